@@ -164,7 +164,7 @@ async fn request_passes_while_full(
         tokio::time::sleep(RETRY).await;
         let now = cluster_now(&*consensus);
         let is_wanted = consensus.state().borrow().allows_early_pass(now);
-        if is_wanted && store.report().volume == VolumeState::Refusing {
+        if is_wanted && store.report().rejects_uploads() {
             let outcome = task.run(consensus.propose(Command::RequestPass)).await;
             tracing::info!(?outcome, "the store is full: requesting a retention pass");
         }

@@ -263,6 +263,7 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
         route: Default::default(),
         access: ACCESS.now(),
         notes: None,
+        call: None,
         via: Default::default(),
     });
     let routes = ROUTES.clone();

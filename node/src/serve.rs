@@ -27,11 +27,14 @@ use weir_auth::{
 use weir_core::{
     background,
     disk::open_files::{self, OpenFiles},
+    memory,
+    shortage::Resource,
     task::spawn,
+    types::units::display::bytes_text,
 };
-use weir_net::outbound::Outbound;
+use weir_net::{http2::WindowBudget, outbound::Outbound};
 use weir_server::{
-    listen::{Listener, PortSettings, RunningServer},
+    listen::{ConnectionLimits, Listener, PortSettings, RunningServer},
     telemetry::requests::{Callers, RequestLayer},
 };
 
@@ -55,6 +58,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // It asks for TLS files to be read again. Where there are none, it would end the process.
     let _hangup = signal(SignalKind::hangup())?;
     open_files::raise_limit();
+    memory::install(config.memory_limit());
     Outbound::of_node(&config.outbound)?.install();
     tokio::select! {
         // First, so that a node with nothing to migrate starts and stops as usual.
@@ -95,6 +99,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     info!(
         node = %data.identity().node,
         name = config.node.name,
+        memory_limit = bytes_text(memory::limit()),
         client = %config.listen.client,
         peer = %config.listen.peer,
         admin = %config.listen.admin,
@@ -125,20 +130,27 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     barred.map_or(Ok(()), Err)
 }
 
-/// `listen.connections`, or less if clients could use up the open files of the process.
-fn connections_per_client_port(config: &Config) -> usize {
+/// `listen.connections`, or less if clients could use up the memory or the open files of the process.
+fn connections_per_client_port(config: &Config) -> ConnectionLimits {
     let (files, wanted) = (OpenFiles::of_process(), config.listen.connections);
     let ports = 1 + config.listen.client_extra.len();
-    let allowed = (files.client_connections / ports).max(1);
-    if allowed < wanted {
-        warn!(
+    let memory_bytes = config.api.memory_shares().connections / ports as u64;
+    let limits = ConnectionLimits::within(wanted, memory_bytes, files.client_connections / ports);
+    let allowed = limits.open;
+    match limits.limited_by {
+        Some(Resource::OpenFiles) => warn!(
             "the limit of {} open files allows {allowed} connections on a client port, not the \
              {wanted} of listen.connections; raise it to {} (LimitNOFILE, ulimit -Hn)",
             files.limit,
             OpenFiles::limit_for(wanted.saturating_mul(ports))
-        );
+        ),
+        Some(_) => info!(
+            "the memory limit allows {allowed} connections on a client port, not the {wanted} of \
+             listen.connections"
+        ),
+        None => {}
     }
-    allowed.min(wanted)
+    limits
 }
 
 impl Listeners {
@@ -156,10 +168,11 @@ impl Listeners {
         let client =
             |address: &SocketAddr| PortSettings::client(*address).with_upload_window(window);
         let connections = connections_per_client_port(config);
+        let unread = WindowBudget::new(config.api.memory_shares().unread);
         let clients = clients.map(|address| {
             let port = outside(client(address)).with_stop_limit(config.shutdown.grace());
             let port = port.with_gzip(listen.gzip_ports.contains(&address.port()));
-            Listener::bind(port.with_connections(connections))
+            Listener::bind(port.with_client_limits(connections, &config.api, &unread))
         });
         Ok(Self {
             clients: try_join_all(clients).await?,

@@ -48,6 +48,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Creates a directory and those above it that are missing; fine if it exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
+    /// Removes a directory if it is empty.
+    fn remove_dir(&self, _path: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// The files in a directory (no directories), in no order. A missing directory is
     /// [`io::ErrorKind::NotFound`].
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
@@ -283,6 +288,14 @@ impl Disk for RealDisk {
             }
         }
         Ok(())
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        Ok(rustix::fs::unlinkat(
+            self.folder()?,
+            path,
+            AtFlags::REMOVEDIR,
+        )?)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {

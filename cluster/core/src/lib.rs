@@ -13,7 +13,9 @@ pub mod clock;
 pub mod disk;
 pub mod entropy;
 pub mod journal;
+pub mod memory;
 pub mod report;
+pub mod shortage;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -113,7 +113,7 @@ impl Browse for BrowseService {
         }
         let share = self
             .limits
-            .answers
+            .responses
             .share_of(&viewer.caller(instance.name())?);
         let permit = share.acquire(2 * bytes.min(BATCH_BYTES)).await?;
         let pieces = pieces(&instance, &blobs).await?;

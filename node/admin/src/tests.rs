@@ -25,11 +25,12 @@ use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
     readiness::Readiness,
+    spool::Spool,
     telemetry::{activity::Activity, metrics::Metrics},
 };
 use weir_service::{
     read_through::Transfers, removals::RemovalLog, result_finder::ResultFinder,
-    settings::ClusterSettings, spool::Spool,
+    settings::ClusterSettings,
 };
 use weir_state::{
     ClusterVersion, Command, Member, MemberStatus, Settings,

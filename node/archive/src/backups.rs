@@ -17,7 +17,7 @@ use futures::{StreamExt, TryStreamExt, executor::block_on, stream};
 use sha2::{Digest, Sha256};
 use weir_core::task::spawn_blocking;
 use weir_proto::cluster::RefRow;
-use weir_service::spool::{Spool, SpoolFile};
+use weir_server::spool::{Spool, SpoolFile};
 use weir_state::{
     Ref, RefKey,
     consensus::Consensus,

@@ -55,7 +55,7 @@ use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
 pub use self::queries::Snapshot;
 pub(crate) use self::reader::ArchiveReader;
-use weir_service::spool::Spool;
+use weir_server::spool::Spool;
 
 /// Size of a pack, unless memory is short.
 const PACK_BYTES: u64 = 64 << 20;

@@ -3,6 +3,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use anyhow::Context;
+use weir_core::memory;
 use weir_service::sources::SourceError;
 use weir_state::{Command, Ref, RefKey};
 
@@ -73,7 +74,7 @@ impl Round<'_> {
                 let closure;
                 (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
                 if closure == Closure::Complete {
-                    if complete.len() == REMEMBERED_CLOSURES {
+                    if complete.len() >= memory::scaled(REMEMBERED_CLOSURES) {
                         complete.clear();
                     }
                     complete.insert(closure_id(found));

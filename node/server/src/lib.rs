@@ -7,4 +7,5 @@ pub mod build_log;
 pub mod config;
 pub mod listen;
 pub mod readiness;
+pub mod spool;
 pub mod telemetry;

@@ -181,7 +181,7 @@ impl ActionResults {
         Some((result, self.reads.reserve(caller, bytes).await.ok()?))
     }
 
-    /// Finds a result within the memory budget. If it needs more than was reserved, the lookup
+    /// Finds a result within the memory budget. If it needs more than was reserved and has to wait for that, the lookup
     /// starts again with a larger permit: no call may wait for memory while it holds some.
     async fn find(
         &self,
@@ -189,22 +189,25 @@ impl ActionResults {
         action: BlobHash,
         inline: &Inline,
     ) -> Result<(Finding, MemoryPermit), Error> {
-        let contents_bytes = inline.reserved_bytes();
+        let share = self.reads.limits.responses.share_of(caller);
         let mut reserved = RECORD_BYTES;
         loop {
-            let mut permit = self
-                .reads
-                .reserve(caller, reserved + contents_bytes)
-                .await?;
+            let mut permit = share.acquire(reserved).await?;
             let record = self.finder.newest(caller.instance(), action).await?;
-            let needed = record.as_ref().map_or(0, memory_bytes);
-            if needed <= reserved {
-                permit.shrink_to(needed + contents_bytes);
-                let finding = self.finder.check(record, action, &self.reads.readable);
-                return Ok((finding.await?, permit));
+            let needed = record
+                .as_ref()
+                .map_or(0, |it| memory_bytes(it) + inline.reserved_bytes());
+            if needed > reserved {
+                // At least doubled, so that updates in between cannot keep it going.
+                reserved = needed.max(2 * reserved);
+                match share.try_acquire(needed) {
+                    Some(larger) => permit = larger,
+                    None => continue,
+                }
             }
-            // At least doubled, so that updates in between cannot keep it going.
-            reserved = needed.max(2 * reserved);
+            permit.shrink_to(needed);
+            let finding = self.finder.check(record, action, &self.reads.readable);
+            return Ok((finding.await?, permit));
         }
     }
 

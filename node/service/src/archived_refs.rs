@@ -85,7 +85,7 @@ async fn check_in_time(
 
 async fn check(transfers: &Transfers, archive: &Source, found: &Ref) -> Result<(), SourceError> {
     let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
-    let share = transfers.limits.answers.for_the_node();
+    let share = transfers.limits.responses.for_the_node();
     let memory = share.acquire(manifest_bytes * CLOSURE_COPIES).await;
     let memory = memory.map_err(SourceError::failed)?;
     let closure = closure(transfers, archive, found).await?;

@@ -8,7 +8,7 @@ use weir_core::{
     blob::{ByteRange, SMALL_BLOB_BYTES, Verified, collect, put_blob},
     task::spawn_blocking,
 };
-use weir_server::listen::caller::Caller;
+use weir_server::listen::{admission::COPIES, caller::Caller};
 
 use super::{
     Error,
@@ -74,7 +74,14 @@ impl Blobs {
             .map(|(digest, content)| content.growth(*digest));
         let _memory = match growth.sum() {
             0 => None,
-            bytes => Some(self.limits.grow(bytes).await?),
+            // Of responses, since the call holds some of the budget of requests.
+            bytes => Some(
+                self.limits
+                    .responses
+                    .share_of(caller)
+                    .acquire(bytes * COPIES)
+                    .await?,
+            ),
         };
         for (digest, _) in &mut blobs {
             digest.space = caller.keyspace();

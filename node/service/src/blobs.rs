@@ -3,6 +3,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use futures::FutureExt;
 use tracing::instrument;
 use weir_core::{
     BlobHash, Digest,
@@ -11,7 +12,13 @@ use weir_core::{
 use weir_replication::chunking::Chunked;
 use weir_server::{
     config::ApiConfig,
-    listen::{admission::Limits, caller::Caller},
+    listen::{
+        admission::{
+            Limits,
+            download::{Admitted, Download, Turns},
+        },
+        caller::Caller,
+    },
 };
 
 use super::{
@@ -42,6 +49,19 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
         true => Cow::Borrowed(digests),
         false => digests.iter().map(|digest| digest.within(space)).collect(),
     }
+}
+
+pub(super) async fn read_in_turns(
+    turns: Turns,
+    store: Arc<dyn BlobStore>,
+    digest: Digest,
+    range: ByteRange,
+) -> Result<BlobStream, weir_core::Error> {
+    let open = move |range| {
+        let store = Arc::clone(&store);
+        async move { store.get(digest, range).await }.boxed()
+    };
+    turns.read(Box::new(open), range.bytes_of(digest)?).await
 }
 
 impl Blobs {
@@ -117,10 +137,26 @@ impl Blobs {
         caller: &Caller,
         digest: Digest,
         range: ByteRange,
-    ) -> Result<BlobStream, Error> {
+    ) -> Result<Download, Error> {
         caller.check_pull()?;
         let digest = digest.within(caller.keyspace());
-        Ok(self.sources.store_for(caller).get(digest, range).await?)
+        let store = self.sources.store_for(caller);
+        Ok(match self.admit_download(caller, digest).await? {
+            Admitted::Stream(permit) => Download::whole(store.get(digest, range).await?, permit),
+            Admitted::Turns(turns) => {
+                let read = read_in_turns(turns, store.into_owned(), digest, range);
+                Download::sliced(Box::pin(read).await?)
+            }
+        })
+    }
+
+    pub(super) async fn admit_download(
+        &self,
+        caller: &Caller,
+        digest: Digest,
+    ) -> Result<Admitted, Error> {
+        let share = self.limits.responses.share_of(caller);
+        Ok(share.admit_download(digest.size).await?)
     }
 
     /// Rejects a blob that is larger than what is announced to clients.

@@ -24,6 +24,7 @@ use weir_core::{
     Digest, Error as BlobError,
     blob::{BlobStore, Lease},
     clock::{system_now, unix_seconds},
+    memory,
 };
 use weir_server::{config::ApiConfig, listen::admission::Limits};
 use weir_state::{
@@ -88,7 +89,7 @@ impl CompletenessChecker {
             settings,
             limits,
             trust: config.closure_trust(),
-            cache: Mutex::new(LruCache::sparse(CACHED_CHECKS)),
+            cache: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_CHECKS))),
         }
     }
 
@@ -113,7 +114,7 @@ impl CompletenessChecker {
             });
         }
         let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
-        let share = self.limits.answers.for_the_node();
+        let share = self.limits.responses.for_the_node();
         let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
         let leased_until = system_now() + lease;
         match self.check_blobs(found, granted).await {

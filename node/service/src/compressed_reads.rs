@@ -5,7 +5,7 @@
 //! A blob in a batch is always a single frame: one-shot decoders often take the size in the first
 //! header for the whole.
 //!
-//! Nothing is kept between two pieces of a stream, so their memory permits are all that it needs.
+//! Nothing is kept between two pieces of a stream, so it needs no more memory than a plain one.
 
 use std::future::ready;
 
@@ -15,11 +15,17 @@ use weir_core::{
     Digest, Error as BlobError,
     blob::{BlobStream, ByteRange, FRAME_BYTES, Frame, FrameStream, plain_frames},
 };
-use weir_server::listen::{admission::compressors::Compressors, caller::Caller};
+use weir_server::listen::{
+    admission::{
+        compressors::Compressors,
+        download::{Admitted, Download},
+    },
+    caller::Caller,
+};
 
 use super::{
     Error,
-    blobs::{Blobs, within},
+    blobs::{Blobs, read_in_turns, within},
     compression::Content,
 };
 
@@ -28,6 +34,9 @@ const LEVEL: i32 = 1;
 
 /// Most bytes that are compressed on the call's own thread (some 200 µs).
 const INLINE_BYTES: usize = 64 << 10;
+
+/// The first bytes of a zstd frame.
+const MAGIC: u32 = 0xfd2f_b528;
 
 /// Largest block of a zstd frame.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -40,7 +49,7 @@ impl Blobs {
         caller: &Caller,
         digest: Digest,
         offset: u64,
-    ) -> Result<BlobStream, Error> {
+    ) -> Result<Download, Error> {
         caller.check_pull()?;
         let digest = digest.within(caller.keyspace());
         let rest = ByteRange {
@@ -48,15 +57,29 @@ impl Blobs {
             ..ByteRange::ALL
         };
         let store = self.sources.store_for(caller);
+        let permit = match self.admit_download(caller, digest).await? {
+            Admitted::Stream(permit) => permit,
+            Admitted::Turns(turns) => {
+                let slices =
+                    Box::pin(read_in_turns(turns, store.into_owned(), digest, rest)).await?;
+                return Ok(Download::sliced(raw_blocks(slices)));
+            }
+        };
         let frames = match offset {
             0 => store.get_frames(digest).await?,
             _ => plain_frames(store.get(digest, rest).await?),
         };
         if offset == digest.size {
             // Decoders reject an empty input.
-            return Ok(stream::once(ready(Ok(raw_frame(&[])))).boxed());
+            return Ok(Download::whole(
+                stream::once(ready(Ok(raw_frame(&[])))).boxed(),
+                permit,
+            ));
         }
-        Ok(encode(frames, self.limits.compressors.clone()))
+        Ok(Download::whole(
+            encode(frames, self.limits.compressors.clone()),
+            permit,
+        ))
     }
 
     /// As [`Self::read_batch`], with each blob as one zstd frame where that is smaller.
@@ -161,9 +184,31 @@ fn compress_piece(plain: &Bytes) -> Bytes {
     frames.collect::<Vec<_>>().concat().into()
 }
 
+/// One zstd frame with a raw block for each slice, for a download that has no memory to compress.
+fn raw_blocks(slices: BlobStream) -> BlobStream {
+    /// No size and no checksum, and a window of [`BLOCK_BYTES`].
+    const DESCRIPTORS: [u8; 2] = [0, 7 << 3];
+    let block = |bytes: &[u8], is_last| {
+        let mut block = Vec::with_capacity(3 + bytes.len());
+        put_raw_block(&mut block, bytes, is_last);
+        Bytes::from(block)
+    };
+    let header = Bytes::from([&MAGIC.to_le_bytes()[..], &DESCRIPTORS].concat());
+    let [header, end] = [header, block(&[], true)].map(|it| stream::once(ready(Ok(it))));
+    header
+        .chain(slices.map_ok(move |it| block(&it, false)))
+        .chain(end)
+        .boxed()
+}
+
+fn put_raw_block(frame: &mut Vec<u8>, block: &[u8], is_last: bool) {
+    // The size, two zero bits for a raw block, and a bit for the last one.
+    frame.put_uint_le((block.len() as u64) << 3 | u64::from(is_last), 3);
+    frame.put_slice(block);
+}
+
 /// A zstd frame that has these bytes in raw blocks (RFC 8878, section 3.1.1).
 fn raw_frame(plain: &[u8]) -> Bytes {
-    const MAGIC: u32 = 0xfd2f_b528;
     /// A single segment, whose size follows in four bytes.
     const DESCRIPTOR: u8 = 0b1010_0000;
     let blocks = plain.len().div_ceil(BLOCK_BYTES).max(1);
@@ -175,10 +220,7 @@ fn raw_frame(plain: &[u8]) -> Bytes {
     for _ in 0..blocks {
         let block;
         (block, rest) = rest.split_at(rest.len().min(BLOCK_BYTES));
-        // The size, two zero bits for a raw block, and a bit for the last one.
-        let header = (block.len() as u64) << 3 | u64::from(rest.is_empty());
-        frame.put_uint_le(header, 3);
-        frame.put_slice(block);
+        put_raw_block(&mut frame, block, rest.is_empty());
     }
     frame.into()
 }

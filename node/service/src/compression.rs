@@ -9,22 +9,23 @@
 //!
 //! - a digest names the uncompressed bytes, which are verified like all others;
 //! - no more than the size in the digest is ever decompressed, whatever was sent;
-//! - memory is bounded, and comes from the budget of all calls ([`upload_bytes`]);
+//! - memory is bounded, and comes from the budget of all calls ([`decoder_bytes`]);
 //! - no other call waits longer than some 100 µs for it.
 
 use std::io;
 
+use async_trait::async_trait;
 use bytes::{Buf, Bytes};
-use weir_core::{Digest, Error, blob::SMALL_BLOB_BYTES, types::error::Mismatch};
+use tokio::task::yield_now;
+use weir_core::{Digest, Error, blob::Upload, types::error::Mismatch};
 use zstd::stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer};
 
 /// Largest window that an upload may ask for, as a power of two: 8 MiB, which every decoder has
 /// to offer (RFC 8878) and all levels up to 19 keep to.
 const WINDOW_LOG: u32 = 23;
 
-/// Part of the memory budget for a decoder without its window. The budget counts each byte eight
-/// times ([`admission`](weir_server::listen::admission)), so that is 256 KiB of memory.
-const DECODER_BYTES: u64 = 32 << 10;
+/// Memory of a decoder without its window.
+const DECODER_BYTES: u64 = 256 << 10;
 
 /// Largest piece that comes out of a decoder, after some 100 µs. Other calls go on between two.
 const PIECE_BYTES: usize = 128 << 10;
@@ -33,10 +34,42 @@ const PIECE_BYTES: usize = 128 << 10;
 /// bytes take that are flushed one by one. Without a limit, empty frames could go on for ever.
 const EXTRA_INPUT_BYTES: u64 = 1 << 20;
 
-/// Part of the memory budget that a compressed upload holds to its end: at most 8 MiB of memory,
-/// like the window. No more of the window is ever used than the blob has bytes.
-pub fn upload_bytes(size: u64) -> u64 {
-    size.saturating_add(DECODER_BYTES).min(SMALL_BLOB_BYTES)
+/// Memory of the decoder of a blob. No more of the window is ever used than the blob has bytes.
+pub(super) fn decoder_bytes(size: u64) -> u64 {
+    size.min(1 << WINDOW_LOG) + DECODER_BYTES
+}
+
+/// An upload whose bytes come compressed.
+pub(super) struct Decompressing {
+    decoder: Decoder,
+    plain: Box<dyn Upload>,
+}
+
+impl Decompressing {
+    pub(super) fn new(digest: Digest, plain: Box<dyn Upload>) -> Result<Self, Error> {
+        let decoder = Decoder::new(digest)?;
+        Ok(Self { decoder, plain })
+    }
+}
+
+#[async_trait]
+impl Upload for Decompressing {
+    async fn write(&mut self, mut buffer: Bytes) -> Result<(), Error> {
+        while let Some(piece) = self.decoder.next(&mut buffer)? {
+            self.plain.write(piece).await?;
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    async fn commit(self: Box<Self>) -> Result<(), Error> {
+        let Self { decoder, mut plain } = *self;
+        let last = decoder.finish()?;
+        if !last.is_empty() {
+            plain.write(last).await?;
+        }
+        plain.commit().await
+    }
 }
 
 /// Streaming decoder of one blob, which may come in several frames.

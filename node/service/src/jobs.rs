@@ -16,8 +16,8 @@ use super::{copy_error::CopyError, single_flight::SingleFlight};
 /// Jobs of one queue that run at once.
 const RUNNING_JOBS: usize = 4;
 
-/// Share of `api.memory_bytes` that the jobs of one queue may hold: 16 MiB by default.
-const QUEUE_SHARE: u64 = 32;
+/// Queues that divide the memory for jobs: of mirrored refs, mirrored results and archived refs.
+const QUEUES: u64 = 3;
 
 /// Memory of a job apart from its key and value, which is mostly its task.
 const JOB_BYTES: usize = 1 << 10;
@@ -58,7 +58,7 @@ where
     V: Clone + Send + Sync + 'static,
 {
     pub(super) fn new(config: &ApiConfig) -> Self {
-        let capacity_bytes = (config.memory_bytes / QUEUE_SHARE) as usize;
+        let capacity_bytes = (config.memory_shares().jobs / QUEUES) as usize;
         Self {
             flights: SingleFlight::default(),
             capacity_bytes,

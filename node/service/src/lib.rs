@@ -49,6 +49,7 @@ use self::{
 };
 
 pub mod action_results;
+mod admitted_upload;
 mod archived_refs;
 pub(crate) mod batches;
 pub mod blobs;
@@ -82,7 +83,6 @@ pub mod settings;
 mod single_flight;
 pub mod sources;
 pub mod split;
-pub mod spool;
 pub mod tree;
 pub(crate) mod uploads;
 pub mod values;
@@ -101,7 +101,7 @@ pub struct ServiceParts<'a> {
     pub limits: Arc<Limits>,
     pub upstreams: Arc<dyn sources::Upstreams>,
     pub archive: Option<Arc<dyn sources::BlobSource>>,
-    pub spool: crate::spool::Spool,
+    pub spool: weir_server::spool::Spool,
     pub config: &'a ApiConfig,
 }
 

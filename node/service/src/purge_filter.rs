@@ -183,9 +183,20 @@ impl BlobStore for PurgeFilter {
     where
         's: 'f,
     {
+        self.put_leased(blobs, Lease::WHOLE)
+    }
+
+    fn put_leased<'s, 'f>(
+        &'s self,
+        blobs: Vec<Verified>,
+        lease: Lease,
+    ) -> BoxFuture<'f, Vec<Result<(), Error>>>
+    where
+        's: 'f,
+    {
         let purged = self.purged(blobs.iter().map(Verified::digest));
         if purged.is_empty() {
-            return self.inner.put_batch(blobs);
+            return self.inner.put_leased(blobs, lease);
         }
         Box::pin(async move {
             let mut responses = vec![Ok(()); blobs.len()];
@@ -193,7 +204,10 @@ impl BlobStore for PurgeFilter {
             let others = others.filter(|(index, _)| purged.binary_search(index).is_err());
             let (indices, others): (Vec<u32>, Vec<_>) = others.unzip();
             if !others.is_empty() {
-                for (index, answer) in indices.into_iter().zip(self.inner.put_batch(others).await) {
+                for (index, answer) in indices
+                    .into_iter()
+                    .zip(self.inner.put_leased(others, lease).await)
+                {
                     responses[index as usize] = answer;
                 }
             }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use weir_core::blob::SMALL_BLOB_BYTES;
 use weir_server::{
     listen::{
         admission::{Limits, memory_budget::MemoryPermit},
@@ -13,8 +12,9 @@ use weir_server::{
 
 use super::{Error, leaderless::Leaderless, readable::ReadCheck};
 
-/// Memory that is reserved to read a record, whose size is not known beforehand: the largest.
-pub(super) const RECORD_BYTES: u64 = SMALL_BLOB_BYTES;
+/// Memory that is reserved to read a record, whose size is not known beforehand. Few are larger, and
+/// with this a lookup never queues behind bulk transfers.
+pub(super) const RECORD_BYTES: u64 = 128 << 10;
 
 /// The checks, limits and counters of lookups. Cheap to clone.
 #[derive(Clone)]
@@ -28,6 +28,11 @@ pub(super) struct RecordReads {
 impl RecordReads {
     /// Waits for memory from the caller's share of the budget for responses.
     pub(super) async fn reserve(&self, caller: &Caller, bytes: u64) -> Result<MemoryPermit, Error> {
-        Ok(self.limits.answers.share_of(caller).acquire(bytes).await?)
+        Ok(self
+            .limits
+            .responses
+            .share_of(caller)
+            .acquire(bytes)
+            .await?)
     }
 }

@@ -53,7 +53,7 @@ impl Blobs {
         tracing::debug!(%caller, %root, skip, "tree");
         Ok(TreeWalk {
             store: self.sources.store_for(caller).into_owned(),
-            share: self.limits.answers.share_of(caller),
+            share: self.limits.responses.share_of(caller),
             max_directory_bytes: self.max_directory_bytes,
             page,
             skip,
@@ -158,7 +158,7 @@ impl TreeWalk {
             );
             return Err(unsendable(directory, &why));
         }
-        Ok(self.share.acquire_now(2 * directory.size)?)
+        Ok(self.share.keep_or_fail(2 * directory.size)?)
     }
 
     /// Notes the subdirectories of a directory.

@@ -9,17 +9,22 @@ use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use tokio::{runtime::Handle, task::yield_now, time::timeout};
+use tokio::{runtime::Handle, time::timeout};
 use tracing::{Instrument, Span, debug_span, instrument};
 use weir_auth::access::{Permission, Permit};
 use weir_core::{
     Digest, Error as BlobError,
-    blob::{BlobStream, Put, REPLAY_BYTES, STREAM_BUFFER_BYTES, Upload, Verified, put_blob},
+    blob::{BlobStream, Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Upload, Verified, put_blob},
 };
 use weir_replication::chunking::{Chunked, MAX_CHUNK_BYTES};
 use weir_server::listen::caller::Caller;
 
-use super::{Error, blobs::Blobs, compression::Decoder, resumable_uploads::ResumableUploads};
+use super::{
+    Error,
+    admitted_upload::{AdmittedUpload, Target},
+    blobs::Blobs,
+    resumable_uploads::ResumableUploads,
+};
 
 /// First bytes of an upload that are kept to be recorded.
 const PREFIX_BYTES: u64 = 4 << 10;
@@ -37,8 +42,6 @@ pub struct ActiveUpload {
     offset: u64,
     upload: Option<Box<dyn Upload>>,
     prefix: Option<Prefix>,
-    /// For an upload that comes compressed.
-    decoder: Option<Decoder>,
     span: Span,
 }
 
@@ -68,11 +71,27 @@ impl Blobs {
         name: &str,
         start: u64,
     ) -> Result<Option<ActiveUpload>, Error> {
+        self.begin(caller, digest, name, start, false).await
+    }
+
+    async fn begin(
+        &self,
+        caller: &Caller,
+        digest: Digest,
+        name: &str,
+        start: u64,
+        is_compressed: bool,
+    ) -> Result<Option<ActiveUpload>, Error> {
         if caller.permit(Permission::Store)? == Permit::Skip {
             return Ok(None);
         }
         let span = debug_span!("upload", %caller, size = digest.size);
-        let opening = self.open(digest.within(caller.keyspace()), name, start, span.clone());
+        let target = Target {
+            store: Arc::clone(&self.store),
+            digest: digest.within(caller.keyspace()),
+            is_compressed,
+        };
+        let opening = self.open(caller, target, name, start, span.clone());
         match opening.instrument(span).await {
             // The store asks for a blob that one owner still lacks, while its status is complete.
             Err(Error::NotResumable(_))
@@ -120,28 +139,35 @@ impl Blobs {
         digest: Digest,
         start: u64,
     ) -> Result<Option<ActiveUpload>, Error> {
-        let Some(mut upload) = self.upload(caller, digest, "", start).await? else {
-            return Ok(None);
+        self.begin(caller, digest, "", start, true).await
+    }
+
+    /// Fails if the cluster has no space for an upload of this size, or too few nodes respond. For a
+    /// client that waits to be asked for its bytes: some uploads find that out only with the first ones.
+    pub async fn check_space(&self, caller: &Caller, size: u64) -> Result<(), Error> {
+        let probe = Digest {
+            size: size.clamp(1, SMALL_BLOB_BYTES),
+            ..Digest::of(b"space probe").within(caller.keyspace())
         };
-        upload.decoder = Some(Decoder::new(digest)?);
-        Ok(Some(upload))
+        Ok(self.store.put(probe).await.map(drop)?)
     }
 
     /// Opens an upload at `start`.
     async fn open(
         &self,
-        digest: Digest,
+        caller: &Caller,
+        target: Target,
         name: &str,
         start: u64,
         span: Span,
     ) -> Result<Option<ActiveUpload>, Error> {
+        let digest = target.digest;
         let active = |upload, name: &str, offset, prefix| ActiveUpload {
             resumable: self.resumable.clone(),
             name: name.to_owned(),
             offset,
             upload: Some(upload),
             prefix,
-            decoder: None,
             span,
         };
         if start > 0
@@ -152,22 +178,29 @@ impl Blobs {
         self.resumable.forget(name);
         let chunked = self.chunked.as_ref();
         let chunked = chunked.filter(|it| !name.is_empty() && it.records_progress(digest));
-        let Put::Upload(mut upload) = self.store.put(digest).await? else {
+        let begun = AdmittedUpload::begin(target, self.settings.lease(), caller, &self.limits);
+        let Some(mut upload) = begun.await? else {
             return Ok(None);
         };
         let mut is_recorded = !name.is_empty() && upload.record_progress(name);
         let mut received = None;
         if start > 0 {
             received = Some(Box::pin(self.read_received(digest, name, start)).await?);
-            match Box::pin(put_resumed(chunked.filter(|_| !is_recorded), digest)).await? {
+            match Box::pin(put_resumed(
+                chunked.filter(|_| !is_recorded && upload.is_streaming()),
+                digest,
+            ))
+            .await?
+            {
                 Some(Put::Present) => return Ok(None),
                 Some(Put::Upload(chunked_upload)) => {
-                    upload = chunked_upload;
+                    upload.replace(chunked_upload);
                     is_recorded = upload.record_progress(name);
                 }
                 None => {}
             }
         }
+        let upload: Box<dyn Upload> = Box::new(upload);
         let mut upload = match is_recorded {
             true => active(upload, "", 0, None),
             false => active(
@@ -270,34 +303,19 @@ impl Prefix {
 }
 
 impl ActiveUpload {
-    /// Bytes of the blob that were accepted.
+    /// Bytes that were accepted, as the client has sent them.
     pub fn offset(&self) -> u64 {
         self.offset
-    }
-
-    /// `true` while the memory that was taken for the upload is in use: its first bytes are kept
-    /// to send them again, and a decoder has its window to the end.
-    pub fn is_buffered(&self) -> bool {
-        self.decoder.is_some() || self.offset <= REPLAY_BYTES as u64
     }
 
     /// Hands over the next bytes, as the client has sent them.
     pub async fn write(&mut self, data: Bytes) -> Result<(), Error> {
         let span = self.span.clone();
-        let writing = async {
-            match self.decoder.take() {
-                None => self.write_blocks(data).await,
-                Some(decoder) => self.decompress(decoder, data).await,
-            }
-        };
-        Ok(writing.instrument(span).await?)
+        Ok(self.write_blocks(data).instrument(span).await?)
     }
 
     /// Ends the upload; on OK the blob is durable.
     pub async fn commit(mut self) -> Result<(), Error> {
-        if let Some(decoder) = self.decoder.take() {
-            self.write_blocks(decoder.finish()?).await?;
-        }
         self.prefix = None;
         let upload = self.take()?;
         Ok(upload.commit().instrument(self.span.clone()).await?)
@@ -306,15 +324,6 @@ impl ActiveUpload {
     /// Drops the upload; it cannot be resumed.
     pub fn give_up(mut self) {
         (self.upload, self.prefix) = (None, None);
-    }
-
-    async fn decompress(&mut self, mut decoder: Decoder, mut data: Bytes) -> Result<(), BlobError> {
-        while let Some(piece) = decoder.next(&mut data)? {
-            self.write_blocks(piece).await?;
-            yield_now().await;
-        }
-        self.decoder = Some(decoder);
-        Ok(())
     }
 
     async fn write_blocks(&mut self, mut data: Bytes) -> Result<(), BlobError> {

@@ -15,22 +15,24 @@
 //! It is tempting to place a large value by its key, as one blob whose hash begins with that. But
 //! then its hash would prove little of its bytes, and each store would have a second way to verify.
 //!
-//! A value whose pieces are not all readable is a miss.
+//! A value whose pieces are not all readable is a miss. Pieces begin with a short lease, which reads
+//! extend: others may share them, so those of a replaced value could not be freed in any other way.
 
 mod upload;
 
 use std::{
     ops::Range,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tracing::instrument;
 use weir_auth::access::{Permission, Permit};
 use weir_core::{
     BlobHash, Digest,
-    blob::{BlobStream, ByteRange},
+    blob::{BlobStore, BlobStream, ByteRange},
     types::{
         digest::{self, PACKED_BYTES},
         key::ActionKey,
@@ -42,7 +44,10 @@ use weir_proto::cluster::{
 };
 use weir_replication::action_cache::MAX_RECORD_BYTES;
 use weir_server::{
-    listen::caller::Caller,
+    listen::{
+        admission::download::{Admitted, Download},
+        caller::Caller,
+    },
     telemetry::metrics::{Cache, Lookup},
 };
 
@@ -54,7 +59,7 @@ use super::{
 };
 
 /// Length of each piece but the last. A gateway holds one for each upload.
-pub const PIECE_BYTES: usize = 4 << 20;
+const PIECE_BYTES: usize = 4 << 20;
 
 /// Room in a record for all but the list of pieces.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
@@ -80,7 +85,7 @@ pub struct ValueKey {
 }
 
 /// A value that there is, without its bytes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct FoundValue {
     pub size: u64,
     pub written_at: SystemTime,
@@ -90,7 +95,7 @@ pub struct FoundValue {
 }
 
 /// A value with its bytes, if there is one.
-type Opened = Option<(FoundValue, BlobStream)>;
+type Opened = Option<(FoundValue, Download)>;
 
 impl ValueKey {
     /// The key with this name, of any bytes.
@@ -179,7 +184,8 @@ impl Values {
         }
         let key = key.hash.within(caller.keyspace());
         let record = self.finder.new_record(caller, key, tool);
-        Ok(Some(ValueUpload::new(self.clone(), key, record)))
+        let call = caller.connection().call.clone();
+        Ok(Some(ValueUpload::new(self.clone(), key, record, call)))
     }
 
     /// Removes a value. `false` if there is none.
@@ -222,8 +228,22 @@ impl Values {
         if found.pieces.len() > 1 && !self.is_complete(&found.pieces).await? {
             return Ok((Lookup::Incomplete, None));
         }
-        match self.stream(&found, select(&found)).await {
-            Ok(stream) => Ok((Lookup::Hit, Some((found, stream)))),
+        let share = self.reads.limits.responses.share_of(caller);
+        let (range, store) = (select(&found), Arc::clone(&self.finder.store));
+        let opened = match share.admit_download(found.size).await? {
+            Admitted::Stream(permit) => {
+                let opened = stream(store, found.clone(), range).await;
+                opened.map(|stream| Download::whole(stream, permit))
+            }
+            Admitted::Turns(turns) => {
+                let (value, bytes) = (found.clone(), overlap(range, 0, found.size));
+                let open = move |range| stream(Arc::clone(&store), value.clone(), range).boxed();
+                let opened = turns.read(Box::new(open), bytes.start as u64..bytes.end as u64);
+                Box::pin(opened).await.map(Download::sliced)
+            }
+        };
+        match opened {
+            Ok(download) => Ok((Lookup::Hit, Some((found, download)))),
             Err(weir_core::Error::NotFound(_)) => Ok((Lookup::Incomplete, None)),
             Err(error) => Err(error.into()),
         }
@@ -270,34 +290,33 @@ impl Values {
         Ok(readable.absent().is_none())
     }
 
-    /// A range of the bytes of a value. Fails if the first piece in it cannot be read.
-    async fn stream(
-        &self,
-        found: &FoundValue,
-        range: ByteRange,
-    ) -> Result<BlobStream, weir_core::Error> {
-        let mut parts = parts_within(&found.pieces, range).into_iter();
-        let Some((first, part)) = parts.next() else {
-            let content = found
-                .content
-                .slice(overlap(range, 0, found.content.len() as u64));
-            let content = Some(content).filter(|content| !content.is_empty());
-            return Ok(Box::pin(stream::iter(content.map(Ok))));
-        };
-        let store = self.finder.store.clone();
-        let first = store.get(first, part).await?;
-        let others = stream::iter(parts).then(move |(piece, part)| {
-            let store = store.clone();
-            async move { store.get(piece, part).await }
-        });
-        Ok(Box::pin(first.chain(others.try_flatten())))
-    }
-
     async fn write(&self, key: BlobHash, record: &ActionRecord) -> Result<(), Error> {
         let action = ActionKey::of(&record.instance, key);
         let record = self.finder.encode(record);
         Ok(self.finder.cache.put(key.space, action, record).await?)
     }
+}
+
+/// A range of the bytes of a value. Fails if the first piece in it cannot be read.
+async fn stream(
+    store: Arc<dyn BlobStore>,
+    found: FoundValue,
+    range: ByteRange,
+) -> Result<BlobStream, weir_core::Error> {
+    let mut parts = parts_within(&found.pieces, range).into_iter();
+    let Some((first, part)) = parts.next() else {
+        let content = found
+            .content
+            .slice(overlap(range, 0, found.content.len() as u64));
+        let content = Some(content).filter(|content| !content.is_empty());
+        return Ok(Box::pin(stream::iter(content.map(Ok))));
+    };
+    let first = store.get(first, part).await?;
+    let others = stream::iter(parts).then(move |(piece, part)| {
+        let store = store.clone();
+        async move { store.get(piece, part).await }
+    });
+    Ok(Box::pin(first.chain(others.try_flatten())))
 }
 
 /// The pieces that a range of a value touches, each with the range to read of it.

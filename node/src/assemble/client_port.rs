@@ -15,11 +15,12 @@ use weir_replication::{action_cache::ActionCache, chunking::Chunked, retention::
 use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
+    spool::Spool,
     telemetry::{metrics::Lookups, requests::is_grpc},
 };
 use weir_service::{
     ServiceParts, Services, publish::RejectionSource, read_through::Transfers,
-    result_finder::ResultFinder, sources::BlobSource, spool::Spool,
+    result_finder::ResultFinder, sources::BlobSource,
 };
 use weir_state::consensus::Consensus;
 use weir_upstream::UpstreamClients;
@@ -68,7 +69,7 @@ impl ClientPort {
     /// Creates the services and their routes. Call it within a Tokio runtime.
     pub async fn new(parts: ClientPortParts) -> Result<Self, Error> {
         let config = &parts.config;
-        let limits = Limits::new(config);
+        let limits = Limits::for_clients(config, parts.outside.spool.clone());
         let upstreams = UpstreamClients::new(parts.consensus.state());
         let services = Services::new(ServiceParts {
             store: parts.store,

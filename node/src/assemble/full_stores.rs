@@ -4,10 +4,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{sync::watch, time::timeout};
-use weir_core::{
-    NodeId,
-    report::{Report, VolumeState},
-};
+use weir_core::NodeId;
 use weir_replication::peer::Peers;
 use weir_service::publish::RejectionSource;
 use weir_state::placement::view::View;
@@ -42,17 +39,13 @@ impl FullStoreCheck {
 
     /// Checks the local store, and then all other members concurrently.
     async fn any_is_full(self: Arc<Self>) -> bool {
-        if is_full(self.store.report()) {
+        if self.store.report().rejects_uploads() {
             return true;
         }
         let view = self.view.borrow().clone();
         let others = view.state().members.keys().filter(|id| **id != self.me);
         let reports: FuturesUnordered<_> = others.map(|id| self.peers.report(*id)).collect();
-        let any = reports.any(|report| ready(report.is_ok_and(is_full)));
+        let any = reports.any(|report| ready(report.is_ok_and(|it| it.rejects_uploads())));
         timeout(TIMEOUT, any).await.unwrap_or(false)
     }
-}
-
-fn is_full(report: Report) -> bool {
-    report.volume == VolumeState::Refusing
 }

@@ -10,7 +10,7 @@ use std::{
 
 use weir_auth::tls::Tls;
 use weir_cluster::raft::DeferredConsensus;
-use weir_core::{clock::unix_now, report::Report};
+use weir_core::{clock::unix_now, report::Report, shortage};
 use weir_replication::{
     chunking::Chunked, peer::server::ReportSource, repair::Repair, retention::RetentionTask,
 };
@@ -73,6 +73,7 @@ impl Reporter {
             state_reloads: self.raft_files.replaced(),
             raft_trouble: self.consensus.trouble().unwrap_or_default(),
             marks_trouble: self.marks_trouble.borrow().clone(),
+            shortage: shortage::lasting(),
             dropped_log_lines: telemetry::dropped_log_lines(),
             unkept_pushes: self.dropped_pushes.load(Relaxed),
             withdrawn_refs: self.retention.removed_refs(),

@@ -21,11 +21,13 @@ use weir_replication::{
 };
 use weir_server::{
     build_log::BuildLog,
+    listen::admission::Limits,
     readiness::Readiness,
+    spool::Spool,
     telemetry::{MeteredStore, activity::Activity, metrics::Metrics},
 };
-use weir_service::spool::Spool;
 use weir_state::consensus::Consensus;
+use weir_store::INDEX_BYTES_PER_BLOB;
 
 use super::{
     ClientPort, ClientPortParts, OutsideParts, browsing, cluster::Cluster,
@@ -83,10 +85,17 @@ impl Services {
         archive.start();
         let outside = OutsideParts {
             archive: Some(archive.reader.clone()),
-            spool,
+            spool: spool.clone(),
         };
         let client = ClientPort::new(client_port_parts(config, cluster, &metrics, outside)).await?;
         metrics.lookups = client.lookups;
+        let store = Arc::clone(&cluster.store);
+        let index_bytes = Box::new(move || store.report().blobs * INDEX_BYTES_PER_BLOB);
+        metrics.load.watch(
+            config.api.memory_shares(),
+            Arc::clone(&client.limits),
+            index_bytes,
+        );
 
         let readiness = Readiness::new(view.clone(), Arc::clone(consensus) as _);
         spawn(client.health.clone().follow(Arc::clone(&readiness)));
@@ -135,14 +144,15 @@ impl Services {
         let for_clients = grpc::add_admitted(client.routes, admin.pins_service(), &client.limits);
         let for_clients =
             Routes::from(for_clients.into_axum_router().merge(readiness.routes())).prepare();
-        let for_operators = browsing::add_for_operators(admin.routes(), &pages, &config.api);
+        let operators = Limits::for_operators(&config.api, spool);
+        let for_operators = browsing::add_for_operators(admin.routes(), &pages, &operators);
         let routes = NodeRoutes {
             client: match config.api.browsing {
                 true => browsing::add_for_clients(for_clients, &pages, &client.limits),
                 false => for_clients,
             },
             peer: peer_routes(data.identity(), cluster, &admin),
-            admin: grpc::admit_operators(for_operators, &config.api).prepare(),
+            admin: grpc::admit_operators(for_operators, &operators).prepare(),
         };
         let services = Self {
             access,

@@ -8,6 +8,10 @@ use std::{
 
 use rustls::pki_types::ServerName;
 use tracing::level_filters::LevelFilter;
+use weir_core::{
+    memory::{self, MemoryShares},
+    types::units::display::bytes_text,
+};
 
 use super::Config;
 
@@ -55,7 +59,30 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     let (filter, warning) = log_filter(&config.log.filter);
     config.log.filter = filter;
     warn("log.filter", warning);
+    let (limit, detected) = (config.memory_limit(), memory::detected_limit());
+    let beyond = || {
+        format!(
+            "this machine or its cgroup allows only {}",
+            bytes_text(detected)
+        )
+    };
+    warn("node.memory_limit", (limit > detected).then(beyond));
+    warn(
+        "api.memory_bytes",
+        oversubscription(limit, config.api.memory_bytes),
+    );
     warnings
+}
+
+fn oversubscription(limit: u64, requests: u64) -> Option<String> {
+    let total = MemoryShares::of(limit, requests).total();
+    (total > limit && requests > memory::default_request_bytes(limit)).then(|| {
+        format!(
+            "with it, the node may use {} under a memory limit of {}; leave it out, or raise the limit",
+            bytes_text(total),
+            bytes_text(limit)
+        )
+    })
 }
 
 /// `https://cache:8980/` as `cache:8980`.

@@ -32,12 +32,15 @@ pub use weir_auth::tls::{PeerTlsMode, TlsConfig};
 pub use weir_net::outbound::OutboundConfig;
 pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
 
-use weir_core::text_file;
+use weir_core::{memory, text_file, types::units::deserialize::bytes};
 
 use crate::store::StoreConfig;
 
 /// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
 const MAX_SEEDS: usize = 128;
+
+/// Half of it is for the program itself.
+const MIN_MEMORY_LIMIT: u64 = 128 << 20;
 
 /// The whole file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -81,6 +84,10 @@ pub struct NodeConfig {
     /// Peer addresses (`host:port`) of other nodes, to start from when none of them is where
     /// this node last knew it. One that works is enough, and its own may be among them.
     pub seeds: Vec<String>,
+    /// Memory of the whole process, from which the shares of requests, connections, caches and
+    /// the index are derived. By default 0: the limit of its cgroup, or else the machine's memory.
+    #[serde(deserialize_with = "bytes")]
+    pub memory_limit: u64,
 }
 
 /// `[log]`: the log on standard error.
@@ -116,6 +123,7 @@ impl Default for NodeConfig {
             weight: 1,
             data: "/var/lib/weir".into(),
             seeds: Vec::new(),
+            memory_limit: 0,
         }
     }
 }
@@ -150,8 +158,18 @@ impl Config {
         overrides: impl Iterator<Item = Override>,
     ) -> Result<Self, ConfigError> {
         let (config, mut faults) = read::parse(place, text);
-        let (mut config, rejected) = read::apply_overrides(config, overrides);
+        let overrides: Vec<_> = overrides.collect();
+        let is_given = |key| read::is_given(key, text, &overrides);
+        let given = ["api.memory_bytes", "api.max_result_bytes"].map(is_given);
+        let (mut config, rejected) = read::apply_overrides(config, overrides.into_iter());
         faults.extend(rejected);
+        let defaults = ApiConfig::within(config.memory_limit());
+        if !given[0] {
+            config.api.memory_bytes = defaults.memory_bytes;
+        }
+        if !given[1] {
+            config.api.max_result_bytes = defaults.max_result_bytes;
+        }
         let warnings = correct::correct(&mut config, env::home_dir().as_deref()).into_iter();
         let warnings = warnings.map(|(key, message)| Fault::new(place, key, message));
         config.warnings = warnings.collect();
@@ -160,6 +178,15 @@ impl Config {
             Ok(config)
         } else {
             Err(ConfigError { faults })
+        }
+    }
+
+    /// The memory limit of the node in bytes, whether it is configured or detected.
+    #[must_use]
+    pub fn memory_limit(&self) -> u64 {
+        match self.node.memory_limit {
+            0 => memory::detected_limit(),
+            configured => configured,
         }
     }
 
@@ -224,6 +251,14 @@ impl Config {
         }
         let message = format!("expected at most {MAX_SEEDS} addresses");
         expect(self.node.seeds.len() <= MAX_SEEDS, "node.seeds", message);
+        let limit = self.node.memory_limit;
+        let message =
+            format!("{limit}: expected a size of at least 128MiB, or 0 to detect the limit");
+        expect(
+            limit == 0 || limit >= MIN_MEMORY_LIMIT,
+            "node.memory_limit",
+            message,
+        );
         if let Err(error) = tracing_subscriber::EnvFilter::try_new(&self.log.filter) {
             expect(
                 false,

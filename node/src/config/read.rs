@@ -106,6 +106,17 @@ impl Override {
     }
 }
 
+/// `true` if the file or an override sets a key, written as `section.key`.
+pub(super) fn is_given(path: &str, text: &str, overrides: &[Override]) -> bool {
+    let (section, key) = path.split_once('.').unwrap_or_default();
+    let file = text.parse::<toml::Table>().unwrap_or_default();
+    file.get(section)
+        .is_some_and(|keys| keys.get(key).is_some())
+        || overrides
+            .iter()
+            .any(|it| it.text.split('=').next() == Some(path))
+}
+
 /// Applies overrides. Wrong ones are ignored and returned as faults.
 pub(super) fn apply_overrides(
     mut config: Config,

@@ -9,7 +9,10 @@
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     env, io, panic,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -22,13 +25,20 @@ use tracing_subscriber::{
     layer::Filter,
 };
 
-use super::{BoxedLayer, log_queue::LogQueue, log_targets::with_moved_targets};
+use super::{
+    BoxedLayer,
+    log_queue::LogQueue,
+    log_targets::with_moved_targets,
+    repeats::{self, Repeats},
+};
 use crate::config::{LogConfig, LogFormat, log_filter};
 
 /// `true` once Raft is being stopped.
 static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
 
 static QUEUE: LogQueue = LogQueue::new();
+
+static REPEATS: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
 /// Longest wait for standard error before the process ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +60,13 @@ pub(super) fn start_writer() -> io::Result<()> {
     thread::Builder::new()
         .name("log".into())
         .spawn(move || QUEUE.write_to(io::stderr(), report))?;
+    let summarise = || loop {
+        thread::sleep(repeats::PERIOD);
+        REPEATS.summarise();
+    };
+    thread::Builder::new()
+        .name("log-repeats".into())
+        .spawn(summarise)?;
     panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
         let mut text = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
@@ -69,6 +86,11 @@ pub(super) fn write_line(text: &str) {
     QUEUE.push(format!("{text}\n").as_bytes());
 }
 
+/// Logs the summaries of repeated lines that are still due.
+pub(super) fn summarise() {
+    REPEATS.summarise();
+}
+
 /// Waits until the queued lines are written, for [`FLUSH_TIMEOUT`] at most.
 pub(super) fn flush() {
     QUEUE.flush(FLUSH_TIMEOUT);
@@ -82,7 +104,8 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
         .and_then(|text| parse(&log_filter(&text).0))
         .or_else(|| parse(&config.filter))
         .unwrap_or_else(|| EnvFilter::new("info"))
-        .and(but_the_end_of_raft(&RAFT_ENDS));
+        .and(but_the_end_of_raft(&RAFT_ENDS))
+        .and(&*REPEATS);
     let layer = fmt::layer().with_writer(|| &QUEUE);
     match config.format {
         LogFormat::Text => layer.with_ansi(false).with_filter(filter).boxed(),

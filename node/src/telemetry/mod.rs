@@ -6,6 +6,7 @@
 mod log;
 mod log_queue;
 mod log_targets;
+mod repeats;
 mod traces;
 
 use tracing_subscriber::{Layer, Registry, layer::SubscriberExt, util::SubscriberInitExt};
@@ -51,6 +52,7 @@ impl Telemetry {
 /// Writes the remaining log lines, and then the error with which the process ends, if any.
 /// Blocks, for a second at most.
 pub(crate) fn finish_log(error: Option<&anyhow::Error>) {
+    log::summarise();
     if let Some(error) = error {
         log::write_line(&format!("weir: {error:#}"));
     }

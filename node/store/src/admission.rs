@@ -14,10 +14,12 @@ use weir_core::{
 };
 
 use crate::{
+    blocking::blocking,
     clock::Clock,
     compressor_control::CompressorControl,
     eviction::{
         candidates::CandidateList,
+        headroom::{Headroom, Resource},
         horizon::{FillLevel, Horizon},
         permit::EvictionPermit,
         shares::Shares,
@@ -45,6 +47,7 @@ pub(crate) struct Admission {
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) horizon: Arc<Horizon>,
+    pub(crate) headroom: Arc<Headroom>,
     pub(crate) shares: Arc<Shares>,
     pub(crate) permit: Arc<EvictionPermit>,
     pub(crate) compressor: Arc<CompressorControl>,
@@ -97,6 +100,30 @@ impl Admission {
         Err(self.no_space(bytes))
     }
 
+    /// Checks that the index and the volume's inodes suffice for so many more blobs; waits for an
+    /// eviction if they do not. A replica that is not leased evicts nothing.
+    pub(crate) async fn admit_blobs(&self, blobs: u64, source: Source) -> Result<(), Error> {
+        for resource in Resource::ALL {
+            if let Source::Adopted(replica) = source
+                && self.headroom.is_above_high_water(resource)
+                && !replica.is_protected(self.index.moment(self.clock.now()))
+            {
+                self.horizon.raise(replica.last_use());
+                self.maintenance.wake();
+                let why = "no room for a copy without evicting more recently used blobs";
+                return Err(Error::Exhausted(why.into()));
+            }
+            if !self.headroom.fits(resource, blobs) {
+                let permitted = self.permit.wait().await;
+                permitted.map_err(|_| self.exhausted(resource))?;
+                let scope = EvictionScope::Resource(resource);
+                let freed = self.maintenance.free_space(blobs, scope);
+                self.volume.unless_stalled(freed).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Bytes of the blobs that the compressor is going to examine.
     pub(crate) fn compressible_bytes(&self) -> u64 {
         match self.compressor.is_enabled() {
@@ -106,8 +133,15 @@ impl Admission {
     }
 
     /// In a full store, makes an instance that is over its share free the space for its own upload.
-    /// Fails if all its blobs are kept or in use.
+    /// Fails if all its blobs are kept or in use, or if those would take the share of another.
     pub(crate) async fn admit_to_share(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
+        if self.shares.may_crowd_others(namespace, bytes) {
+            if !self.shares.has_current_scan() {
+                let shares = self.shares.clone();
+                blocking(move || shares.scan()).await?;
+            }
+            self.shares.check_reserved(namespace, bytes)?;
+        }
         if !self.shares.must_evict_own(namespace, bytes) {
             return Ok(());
         }
@@ -116,10 +150,10 @@ impl Admission {
         self.volume.unless_stalled(freed).await
     }
 
-    /// `true` if the replica is purged or would be evicted again: see
+    /// `true` if the replica is purged, superseded or would be evicted again: see
     /// [`weir_core::blob::Inventory::declines`].
     pub(crate) fn declines(&self, blob: &Held) -> bool {
-        if self.purged.contains(&blob.digest) {
+        if self.purged.contains(&blob.digest) || self.index.is_superseded(&blob.digest) {
             return true;
         }
         let now = self.clock.now();
@@ -127,9 +161,14 @@ impl Admission {
         if blob.lease_seconds > 0 || is_kept || blob.digest.is_empty_blob() {
             return false;
         }
+        let high_water = self.volume.high_water();
         let fill = FillLevel {
-            used: self.volume.used(),
-            high_water: self.volume.high_water(),
+            used: if self.headroom.is_low() {
+                high_water
+            } else {
+                self.volume.used()
+            },
+            high_water,
         };
         if self.shares.is_over_share(blob.digest.space.namespace) {
             return true;
@@ -157,6 +196,23 @@ impl Admission {
             ),
         };
         self.volume.refuse(Some(bytes), why)
+    }
+
+    /// Rejects a write for lack of another resource than space.
+    pub(crate) fn exhausted(&self, resource: Resource) -> Error {
+        let why = match resource {
+            Resource::Index => format!(
+                "no memory for more blobs: the index of this node has its limit of {}, and {}",
+                self.headroom.blob_limit(),
+                self.why_nothing_is_evicted("raise its memory limit (node.memory_limit)")
+            ),
+            Resource::Inodes => format!(
+                "no inodes for more files: the volume has {} left, and {}",
+                self.volume.free_inodes(),
+                self.why_nothing_is_evicted("remove other files, use a volume with more inodes")
+            ),
+        };
+        self.volume.refuse(Some(u64::MAX), why)
     }
 
     /// Explains a rejection that a larger `store.capacity` would not prevent.

@@ -21,6 +21,7 @@ use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, Staged},
     disk::{Disk, is_open_file_limit},
+    shortage::{self, Resource},
 };
 
 use crate::{error::UnknownFormat, volume::sync_failed};
@@ -89,6 +90,7 @@ impl OpenFileLimit {
     /// could deadlock.
     pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.0.clone().try_acquire_owned().map_err(|_| {
+            shortage::note(Resource::OpenFiles);
             let why = io::Error::other("raise this node's limit of open files");
             Error::io("too many concurrent transfers of large blobs", why)
         })
@@ -122,14 +124,30 @@ pub(crate) fn publish(
     })
 }
 
-/// Syncs a directory. Opening it may fail for want of file handles, which is no failed
-/// sync.
+/// Removes the directory of a blob if it is empty, for its inode. `exists` is the lock on it.
+pub(crate) fn remove_directory(
+    disk: &dyn Disk,
+    digest: &Digest,
+    exists: &mut bool,
+) -> io::Result<()> {
+    let directory = directory(digest.hash[0]);
+    if disk.list(&directory).is_ok_and(|files| files.is_empty()) {
+        // Otherwise a power cut could bring back a file that a purge has found to be gone.
+        sync_directory(disk, &directory)?;
+        *exists &= disk.remove_dir(&directory).is_err();
+    }
+    Ok(())
+}
+
+/// Syncs a directory. Opening it may fail because it is gone or for want of file handles, which is
+/// no failed sync.
 pub(crate) fn sync_directory(disk: &dyn Disk, directory: &Path) -> io::Result<()> {
-    disk.sync_dir(directory)
-        .map_err(|error| match is_open_file_limit(&error) {
+    disk.sync_dir(directory).map_err(|error| {
+        match is_open_file_limit(&error) || error.kind() == io::ErrorKind::NotFound {
             true => error,
             false => sync_failed(error),
-        })
+        }
+    })
 }
 
 pub(crate) fn directory(first: u8) -> PathBuf {

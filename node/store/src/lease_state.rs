@@ -101,8 +101,8 @@ pub(crate) enum EvictionClass {
 /// Source of a new blob: it decides the first last use and lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// Upload of a client: used now, and leased as agreed.
-    Put,
+    /// Upload of a client: used now, and leased as agreed, for at most so many seconds.
+    Put(u32),
     /// Replica from another node, with the last use and lease that it had there.
     Adopted(LeaseState),
 }
@@ -177,6 +177,14 @@ impl LeaseGrant {
         Self {
             least,
             full: full.min(TIME_MAX),
+        }
+    }
+
+    /// The shorter of this lease and one of so many seconds.
+    pub(crate) fn at_most(self, now: u32, seconds: u32) -> Self {
+        match seconds < self.least.saturating_sub(now) {
+            true => Self::of(now, seconds),
+            false => self,
         }
     }
 
@@ -310,6 +318,9 @@ impl AtomicLeaseState {
 }
 
 impl Source {
+    /// An upload with the whole lease.
+    pub(crate) const UPLOAD: Self = Self::Put(u32::MAX);
+
     /// Source of a replica that another node reports as `held`.
     ///
     /// No second is added for rounding, unlike to a new lease: `held` has it, and
@@ -329,9 +340,9 @@ impl Source {
     /// `grant`.
     pub(crate) fn lease_state(self, now: u32, grant: LeaseGrant) -> LeaseState {
         match self {
-            Self::Put => LeaseState {
+            Self::Put(seconds) => LeaseState {
                 access: now,
-                lease_end: grant.full,
+                lease_end: grant.at_most(now, seconds).full,
                 pass: 0,
             },
             Self::Adopted(lease_state) => lease_state,

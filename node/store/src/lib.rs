@@ -76,6 +76,7 @@ pub use self::{
     capacity::Capacity,
     config::{Durability, StoreConfig},
     error::{OpenError, UnknownFormat},
+    eviction::headroom::INDEX_BYTES_PER_BLOB,
     local_store::{CompressionStats, LocalStore},
     reset_marks::reset_retention_marks,
 };

@@ -6,7 +6,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 use weir_core::Error;
 
-use crate::error::closed;
+use crate::{error::closed, eviction::headroom::Resource};
 
 /// Interval between two checks of an idle store: a volume that vanished, or has
 /// space again, goes unnoticed for no longer.
@@ -45,6 +45,8 @@ pub(crate) enum EvictionScope {
     UsedBefore(u32),
     /// Those of instances that are over their share: for uploads of one of these.
     OverShare,
+    /// Any whose eviction frees this resource. The amount is a number of blobs.
+    Resource(Resource),
 }
 
 /// A write that waits for free space.

@@ -25,7 +25,8 @@ use std::{
 use parking_lot::Mutex;
 use weir_core::{
     Error,
-    disk::{Disk, is_full, is_process_limit},
+    disk::{Disk, is_full, is_open_file_limit, is_process_limit},
+    shortage::{self, Resource},
 };
 
 use crate::{
@@ -36,7 +37,7 @@ use crate::{
 };
 
 /// Age up to which a rejected write counts as the state of the volume.
-const REJECTION_AGE: Duration = Duration::from_secs(20);
+pub(crate) const REJECTION_AGE: Duration = Duration::from_secs(20);
 
 /// Volume under a store.
 pub(crate) struct Volume {
@@ -58,6 +59,8 @@ pub(crate) struct Volume {
     short_disk: Mutex<Option<DiskSpace>>,
     /// Bytes written to segments and files, or reserved for writes under way.
     used: AtomicU64,
+    /// As of the last [`Self::refresh_limit`], less those of uploads that have begun since.
+    free_inodes: AtomicU64,
     /// The last write that was rejected for lack of space. A blocking mutex: held to read
     /// or replace it.
     refused: Mutex<Option<Rejection>>,
@@ -102,6 +105,7 @@ impl Volume {
             limit: AtomicU64::new(0),
             short_disk: Mutex::new(None),
             used: AtomicU64::new(0),
+            free_inodes: AtomicU64::new(u64::MAX),
             refused: Mutex::new(None),
             fenced: OnceLock::new(),
             closed: AtomicBool::new(false),
@@ -160,6 +164,9 @@ impl Volume {
     /// file handles, rejects this write only; anything else fences the volume for
     /// good.
     pub(crate) fn failed(&self, doing: &str, error: &io::Error) -> Error {
+        if is_open_file_limit(error) {
+            shortage::note(Resource::OpenFiles);
+        }
         if is_process_limit(error) {
             return Error::Exhausted(format!(
                 "this node may open no more files or take no more memory: {doing}: {error}"
@@ -298,6 +305,21 @@ impl Volume {
         self.used.load(Relaxed)
     }
 
+    pub(crate) fn free_inodes(&self) -> u64 {
+        self.free_inodes.load(Relaxed)
+    }
+
+    pub(crate) fn take_inodes(&self, count: u64) {
+        let take = |free: u64| Some(free.saturating_sub(count));
+        let _ = self.free_inodes.fetch_update(Relaxed, Relaxed, take);
+    }
+
+    pub(crate) fn refresh_inodes(&self) {
+        if let Ok(free) = self.disk.free_files() {
+            self.free_inodes.store(free, Relaxed);
+        }
+    }
+
     /// Most bytes that blobs may use.
     pub(crate) fn limit(&self) -> u64 {
         self.limit.load(Relaxed)
@@ -321,6 +343,7 @@ impl Volume {
     /// Adapts capacity and limit to the size and the free space of the volume, beside two
     /// checkpoints of so many bytes, of which one is there.
     pub(crate) fn refresh_limit(&self, checkpoint: u64) {
+        self.refresh_inodes();
         let space = self.disk.total_bytes();
         match space.and_then(|total| Ok((total, self.disk.free_bytes()?))) {
             Ok((total, free)) => {

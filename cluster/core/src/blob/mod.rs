@@ -123,6 +123,12 @@ pub trait BlobStore: Send + Sync + 'static {
     /// Stores whole blobs; one answer per blob, in order, when all are durable.
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>>;
 
+    /// As [`Self::put_batch`], with at most this lease for blobs that may soon be garbage. A blob
+    /// that is stored already keeps a longer one, and any use extends it.
+    async fn put_leased(&self, blobs: Vec<Verified>, _lease: Lease) -> Vec<Result<(), Error>> {
+        self.put_batch(blobs).await
+    }
+
     /// Finds out which blobs have at least one copy, and renews the leases of all copies.
     /// Unlike [`Self::find_missing`], it needs no quorum.
     async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
@@ -189,6 +195,9 @@ impl Lease {
     /// Default lease of finds, uploads and reads, where the cluster has agreed on
     /// no other.
     pub const SHORT: Self = Self::of(3 * 60 * 60);
+
+    /// For [`BlobStore::put_leased`]: whatever the cluster has agreed.
+    pub const WHOLE: Self = Self::of(u32::MAX);
 
     /// The lease of a use.
     #[must_use]

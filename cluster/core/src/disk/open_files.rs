@@ -39,6 +39,12 @@ impl OpenFiles {
         }
     }
 
+    /// Most temporary files of slow clients. They come out of the remaining quarter.
+    #[must_use]
+    pub fn temporary(&self) -> usize {
+        (self.limit / 16).max(1)
+    }
+
     /// The smallest limit that allows so many client connections.
     pub fn limit_for(client_connections: usize) -> usize {
         client_connections.div_ceil(3).saturating_mul(8)

@@ -14,6 +14,8 @@
 //! another program have filled the volume. Only writes are tried again, at the
 //! same place with the same bytes; a sync never is.
 //!
+//! Inodes are reserved likewise, as empty files in `spare/`.
+//!
 //! Not promised: a disk that delays running out of room to the sync (network
 //! and copy-on-write file systems) fails there, as without a reserve; and other
 //! programs may take the space that is released, which is why it is released in
@@ -31,7 +33,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::disk::{DirEntry, Disk, DiskFile, is_full, is_open_file_limit};
+use crate::{
+    disk::{DirEntry, Disk, DiskFile, is_full, is_open_file_limit},
+    shortage::{self, Resource},
+};
 
 /// Bytes released at a time: twice the zeros that a journal writes ahead, so that one
 /// step is enough to go on.
@@ -42,6 +47,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The file, at the root of the disk.
 pub const FILE: &str = "reserve";
+
+/// The directory of spare inodes, and their number: enough for all that a starting node creates.
+const SPARE_DIR: &str = "spare";
+const SPARE_INODES: u64 = 8;
 
 /// A disk with reserved space.
 #[derive(Clone)]
@@ -67,6 +76,8 @@ impl ReservedDisk {
     /// else is free, a step is released at once, so that a node whose
     /// disk is full can start. Blocks.
     pub fn open(disk: Arc<dyn Disk>, full_bytes: u64) -> io::Result<Self> {
+        // A node creates more files when it starts than go through here.
+        while disk.free_files()? < SPARE_INODES && release_inode(&*disk) {}
         let file = match disk.open(Path::new(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => disk.create(Path::new(FILE))?,
             opened => opened?,
@@ -110,6 +121,9 @@ impl ReservedDisk {
             bytes,
             ..
         } = &*self.reserve;
+        if let Err(error) = reserve_inodes(&**disk) {
+            tracing::debug!(%error, "no spare inodes yet");
+        }
         let file = self.reserve.file.lock();
         let lacking = self.lacking();
         let free = disk.free_bytes().unwrap_or(0);
@@ -128,6 +142,26 @@ impl ReservedDisk {
             }
         }
     }
+}
+
+/// Creates the spare inodes that are missing, if the volume has a limit and is not near it.
+fn reserve_inodes(disk: &dyn Disk) -> io::Result<()> {
+    if !(2 * SPARE_INODES..u64::MAX).contains(&disk.free_files()?) {
+        return Ok(());
+    }
+    let directory = Path::new(SPARE_DIR);
+    disk.create_dir(directory)?;
+    let present = disk.list(directory)?;
+    let names = (0..SPARE_INODES).map(|number| number.to_string());
+    let mut missing = names.filter(|name| present.iter().all(|it| it.name != *name));
+    missing.try_for_each(|name| disk.create(&directory.join(name)).map(drop))
+}
+
+/// Removes a spare inode; `false` if none is left.
+fn release_inode(disk: &dyn Disk) -> bool {
+    let directory = Path::new(SPARE_DIR);
+    let spare = disk.list(directory).unwrap_or_default().pop();
+    spare.is_some_and(|it| disk.remove(&directory.join(it.name)).is_ok())
 }
 
 impl Reserve {
@@ -169,6 +203,7 @@ fn retry_open_limit<T>(act: impl Fn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match act() {
             Err(error) if is_open_file_limit(&error) => {
+                shortage::note(Resource::OpenFiles);
                 if !warned {
                     tracing::warn!(%error, "too many open files; raft waits until it can open another");
                     warned = true;
@@ -202,7 +237,10 @@ impl Disk for ReservedDisk {
         let disk = &self.reserve.disk;
         // Released bytes make no room for another file.
         let created = match disk.free_files() {
-            Ok(0) => retry_open_limit(|| disk.create(path)),
+            Ok(0) => {
+                release_inode(&**disk);
+                retry_open_limit(|| disk.create(path))
+            }
             _ => self.reserve.free_space(|| disk.create(path)),
         };
         created.map(|file| self.file(file))

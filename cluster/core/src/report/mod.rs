@@ -50,6 +50,10 @@ pub struct Report {
     /// Reason why it has not caught up with the retention marks although it has a leader, so that
     /// it evicts nothing; empty otherwise.
     pub marks_trouble: String,
+    /// The resources that it has lacked for a minute, with the remedies; empty if there are none.
+    pub shortage: String,
+    /// `true` if it has just rejected an upload of an instance that exceeds its share.
+    pub rejects_over_share: bool,
     /// `true` if it knows no leader that a majority follows.
     pub leaderless: bool,
     /// Members that did not answer its last poll, each with the error.
@@ -86,6 +90,12 @@ impl Report {
         let full_in = self.usage.full_in_seconds;
         self.usage.full_in_seconds = full_in.map(|seconds| ratio.expand(seconds));
         self
+    }
+
+    /// `true` if it has just rejected an upload because nothing could be evicted for it.
+    #[must_use]
+    pub fn rejects_uploads(&self) -> bool {
+        self.volume == VolumeState::Refusing || self.rejects_over_share
     }
 
     /// Bytes that compression saves on this node.

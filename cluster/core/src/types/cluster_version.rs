@@ -36,7 +36,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(9);
+    pub const NEWEST: Self = Self(10);
     /// Retention: rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
@@ -72,6 +72,8 @@ impl ClusterVersion {
     /// Records on which deletions rest: the revisions of pins, damaged refs, the history of the
     /// archive, and the chunks of purged blobs.
     pub const DELETION_PROOFS: Self = Self(9);
+    /// Limits of rates and pins in access rules.
+    pub const CALLER_LIMITS: Self = Self(10);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

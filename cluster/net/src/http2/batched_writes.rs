@@ -11,6 +11,7 @@
 use std::{
     io::{self, IoSlice},
     pin::{Pin, pin},
+    sync::{Arc, atomic::Ordering::SeqCst},
     task::{Context, Poll, ready},
 };
 
@@ -19,6 +20,8 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     task::yield_now,
 };
+
+use super::{ClientLink, receiving::Receiving};
 
 /// Bytes that are read or written in one turn. They stay in the CPU's cache until they are used.
 const TURN_BYTES: usize = 512 << 10;
@@ -51,6 +54,9 @@ pub(super) struct BatchedWrites<T> {
     batch: BytesMut,
     /// `true` if the task was woken to write the batch.
     is_woken: bool,
+    batch_bytes: usize,
+    /// Says how much may be read; none for no limit.
+    receiving: Option<Arc<Receiving>>,
 }
 
 impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
@@ -60,6 +66,17 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
             turn: [0; 2],
             batch: BytesMut::new(),
             is_woken: false,
+            batch_bytes: BATCH_BYTES,
+            receiving: None,
+        }
+    }
+
+    /// For the connection of a client.
+    pub(super) fn on(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
+        Self {
+            batch_bytes: link.buffer_bytes(BATCH_BYTES),
+            receiving: link.unread.as_ref().map(|_| Arc::clone(receiving)),
+            ..self
         }
     }
 
@@ -102,11 +119,11 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
 }
 
 /// A batch with these bytes, and capacity for `more`.
-fn with_capacity(bytes: &[u8], more: usize) -> BytesMut {
+fn with_capacity(bytes: &[u8], more: usize, limit: usize) -> BytesMut {
     if bytes.is_empty() && more <= SHORT_BATCH_BYTES / 4 {
         return BytesMut::with_capacity(SHORT_BATCH_BYTES);
     }
-    let mut batch = BytesMut::with_capacity(SKEW_BYTES + BATCH_BYTES);
+    let mut batch = BytesMut::with_capacity(SKEW_BYTES + limit);
     batch.resize(SKEW_BYTES, 0);
     batch.advance(SKEW_BYTES);
     batch.extend_from_slice(bytes);
@@ -125,12 +142,26 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
         {
             return Poll::Ready(Err(error));
         }
-        let Self { inner, turn, .. } = &mut *self;
+        let Self {
+            inner,
+            turn,
+            receiving,
+            ..
+        } = &mut *self;
+        let may_read = receiving.as_ref().map(|it| &it.may_read);
+        if may_read.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
+            // `Unread` wakes the task.
+            return Poll::Pending;
+        }
         ready!(poll_turn(&mut turn[0], context));
         let before = buffer.filled().len();
         let read = Pin::new(inner).poll_read(context, buffer);
+        let len = buffer.filled().len() - before;
+        if let Some(may_read) = may_read {
+            may_read.store(may_read.load(SeqCst).saturating_sub(len), SeqCst);
+        }
         match read {
-            Poll::Ready(_) => turn[0] += buffer.filled().len() - before,
+            Poll::Ready(_) => turn[0] += len,
             Poll::Pending => *turn = [0; 2],
         }
         read
@@ -163,14 +194,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
-        let is_long = length > COPIED_BYTES || self.batch.len() + length > BATCH_BYTES;
+        let is_long = length > COPIED_BYTES || self.batch.len() + length > self.batch_bytes;
         ready!(poll_turn(&mut self.turn[1], context));
         self.turn[1] += length;
         if is_long {
             return self.poll_write_through(context, pieces);
         }
         if self.batch.len() + length > self.batch.capacity() {
-            self.batch = with_capacity(&self.batch, length);
+            self.batch = with_capacity(&self.batch, length, self.batch_bytes);
         }
         for piece in pieces {
             self.batch.extend_from_slice(piece);

@@ -2,7 +2,6 @@
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
-use bytes::Bytes;
 use futures::FutureExt;
 use h2::client::{Builder, SendRequest};
 use http::{Request, Response};
@@ -17,7 +16,7 @@ use super::{
     batched_writes::BatchedWrites,
     incoming::{self, status_of},
     keepalive::Keepalive,
-    outgoing,
+    outgoing::{self, Data},
     receiving::Receiving,
     tuner::Tuner,
 };
@@ -25,7 +24,7 @@ use super::{
 /// Sends requests on a connection, which closes when all clones and their requests are gone.
 #[derive(Clone)]
 pub struct Client {
-    sender: SendRequest<Bytes>,
+    sender: SendRequest<Data>,
     receiving: Arc<Receiving>,
 }
 
@@ -78,7 +77,9 @@ impl Client {
         let sent = self.sender.send_request(head, is_empty);
         let (response, stream) = sent.map_err(status_of)?;
         // Errors reach the response too. Most bodies are sent at once, and need no task.
-        let mut sending = outgoing::send(body, stream, usize::MAX).map(drop).boxed();
+        let mut sending = outgoing::send(body, stream, usize::MAX, None)
+            .map(drop)
+            .boxed();
         let is_sent = is_empty || (&mut sending).now_or_never().is_some();
         let task = (!is_sent).then(|| AbortOnDrop(spawn(sending)));
         let (head, stream) = response.await.map_err(status_of)?.into_parts();

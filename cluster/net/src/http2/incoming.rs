@@ -47,6 +47,7 @@ pub(super) fn body(
         first,
         left: length.and_then(|length| length.to_str().ok()?.parse().ok()),
         receiving: Arc::clone(receiving),
+        taken: 0,
         sample: (0, Instant::now()),
     })
 }
@@ -59,14 +60,24 @@ struct Incoming {
     /// The rest of the announced length, which `h2` enforces.
     left: Option<u64>,
     receiving: Arc<Receiving>,
+    /// Length of the last data, until the reader asks for more.
+    taken: usize,
     /// Bytes that were read since a time.
     sample: (usize, Instant),
 }
 
 impl Incoming {
+    fn set_taken(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.taken, bytes);
+        if before != bytes {
+            self.receiving.replace_taken(before, bytes);
+        }
+    }
+
     /// Lets the sender go on, and asks for the window that its rate needs.
     fn consume(&mut self, bytes: usize) {
         self.receiving.heard();
+        self.set_taken(bytes);
         // It fails only if the stream has ended.
         let _ = self.stream.flow_control().release_capacity(bytes);
         self.left = self.left.map(|left| left.saturating_sub(bytes as u64));
@@ -91,6 +102,7 @@ impl http_body::Body for Incoming {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.set_taken(0);
         let data = match self.first.take() {
             Some(data) => Some(Ok(data)),
             None => ready!(self.stream.poll_data(context)),
@@ -118,6 +130,7 @@ impl http_body::Body for Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         self.receiving.close(self.id);
+        self.receiving.replace_taken(self.taken, 0);
     }
 }
 

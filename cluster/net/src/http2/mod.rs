@@ -7,10 +7,11 @@
 //! ```
 //!
 //! `h2` implements the protocol. This module decides how much a sender may send ahead (`window`),
-//! and turns many small reads and writes into few system calls.
+//! how much of that may wait (`unread`), and turns many small reads and writes into few system calls.
 
 mod batched_writes;
 mod client;
+mod client_link;
 mod incoming;
 mod keepalive;
 mod outgoing;
@@ -20,12 +21,18 @@ mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tuner;
+mod unread;
 mod window;
 
 use std::time::Duration;
 
 #[doc(hidden)]
-pub use self::client::Client;
+pub use self::{
+    client::Client,
+    client_link::{ClientLink, SocketProgress},
+    server::serve_client,
+    socket::prepare_for_client,
+};
 pub use self::{
     server::serve,
     socket::{ReadAhead, TLS_BUFFER_BYTES, prepare},

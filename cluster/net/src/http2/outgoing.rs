@@ -2,51 +2,103 @@
 
 use std::{
     future::poll_fn,
-    pin::Pin,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
-use futures::FutureExt;
+use bytes::{Buf, Bytes};
+use futures::{FutureExt, task::AtomicWaker};
 use h2::{Reason, SendStream};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
+use tokio::time::timeout;
 use tonic::{Status, body::Body};
+
+use super::ClientLink;
 
 /// Data up to this size are sent together with the end of their body, if that is next.
 const SMALL_BYTES: usize = 32 << 10;
 
+/// Checks for progress within the stall timeout.
+const CHECKS: u32 = 4;
+
 type Next = Option<Result<Frame<Bytes>, Status>>;
 
+/// The data of a frame, which tell their sender when they are written.
+pub(super) struct Data {
+    bytes: Bytes,
+    queue: Option<Arc<Queue>>,
+}
+
+/// The bytes of a stream that `h2` holds and may not be able to write.
+#[derive(Default)]
+struct Queue {
+    bytes: AtomicUsize,
+    sender: AtomicWaker,
+}
+
 /// Sends a body as fast as the receiver takes it, in frames of at most `frame_bytes`. Ends early if the
-/// stream is reset.
+/// stream is reset, and resets it if the receiver stalls.
 pub(super) async fn send(
-    mut body: Body,
-    mut stream: SendStream<Bytes>,
+    body: Body,
+    mut stream: SendStream<Data>,
     frame_bytes: usize,
+    link: Option<&ClientLink>,
 ) -> Result<(), h2::Error> {
-    let mut peeked = None;
+    let sent = send_frames(body, &mut stream, frame_bytes, link).await;
+    if let Err(Stop::Failed(cause)) = &sent {
+        tracing::debug!(cause, "a body failed while it was sent");
+        stream.send_reset(Reason::INTERNAL_ERROR);
+    }
+    match sent {
+        Err(Stop::Closed(error)) => Err(error),
+        Ok(()) | Err(Stop::Failed(_)) => Ok(()),
+    }
+}
+
+enum Stop {
+    Closed(h2::Error),
+    Failed(String),
+}
+
+impl From<h2::Error> for Stop {
+    fn from(error: h2::Error) -> Self {
+        Self::Closed(error)
+    }
+}
+
+async fn send_frames(
+    mut body: Body,
+    stream: &mut SendStream<Data>,
+    frame_bytes: usize,
+    link: Option<&ClientLink>,
+) -> Result<(), Stop> {
+    let (mut peeked, mut queue) = (None, None);
     loop {
         let next = match peeked.take() {
             Some(next) => next,
-            None => poll_fn(|context| poll_next(context, &mut body, &mut stream)).await?,
+            None => poll_fn(|context| poll_next(context, &mut body, stream)).await?,
         };
         let mut data = match next.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(last))) => {
-                return stream.send_trailers(last.into_trailers().unwrap_or_default());
+                break stream.send_trailers(last.into_trailers().unwrap_or_default())?;
             }
-            Some(Err(status)) => {
-                tracing::debug!(%status, "a body failed while it was sent");
-                stream.send_reset(Reason::INTERNAL_ERROR);
-                return Ok(());
-            }
-            None => return stream.send_data(Bytes::new(), true),
+            Some(Err(status)) => return Err(Stop::Failed(status.to_string())),
+            None => break stream.send_data(Data::new(Bytes::new(), None), true)?,
         };
         if !data.is_empty() {
-            // Backpressure. `h2` then buffers the data, and claims the capacity for all of them.
-            stream.reserve_capacity(1);
-            poll_fn(|context| poll_capacity(context, &mut stream)).await?;
+            // Backpressure. `h2` then buffers the data, whatever its capacity.
+            stream.reserve_capacity(data.len());
+            let capacity = poll_fn(|context| poll_capacity(context, stream));
+            unless_stalled(capacity, queue.as_deref(), link).await??;
+            if link.is_some() && stream.capacity() < data.len() {
+                queue.get_or_insert_with(Arc::<Queue>::default);
+            }
         }
         let mut is_last = body.is_end_stream();
         if !is_last && data.len() <= SMALL_BYTES {
@@ -54,19 +106,52 @@ pub(super) async fn send(
             is_last = matches!(peeked, Some(None));
         }
         while data.len() > frame_bytes {
-            stream.send_data(data.split_to(frame_bytes), false)?;
+            stream.send_data(Data::new(data.split_to(frame_bytes), queue.clone()), false)?;
         }
-        stream.send_data(data, is_last)?;
+        stream.send_data(Data::new(data, queue.clone()), is_last)?;
         if is_last {
-            return Ok(());
+            break;
         }
     }
+    match queue {
+        Some(queue) => unless_stalled(queue.emptied(), Some(&queue), link).await,
+        None => Ok(()),
+    }
+}
+
+/// Waits for the receiver as long as it takes bytes of this stream, or the socket is what holds
+/// them up. A socket that takes nothing has its own timeout.
+async fn unless_stalled<T>(
+    wait: impl Future<Output = T>,
+    queue: Option<&Queue>,
+    link: Option<&ClientLink>,
+) -> Result<T, Stop> {
+    let Some((stall, socket)) = link.and_then(|link| Some((link.stall?, &link.socket))) else {
+        return Ok(wait.await);
+    };
+    let mut wait = pin!(wait);
+    if let Poll::Ready(done) = futures::poll!(wait.as_mut()) {
+        return Ok(done);
+    }
+    let progress = || (queue.map(|it| it.bytes.load(SeqCst)), socket.resumptions());
+    let mut vain_checks = 0;
+    while vain_checks < CHECKS {
+        let before = progress();
+        match timeout(stall / CHECKS, wait.as_mut()).await {
+            Ok(done) => return Ok(done),
+            Err(_) if progress() == before => vain_checks += 1,
+            Err(_) => vain_checks = 0,
+        }
+    }
+    Err(Stop::Failed(
+        "the client has stopped reading (api.stall_seconds)".into(),
+    ))
 }
 
 fn poll_next(
     context: &mut Context<'_>,
     body: &mut Body,
-    stream: &mut SendStream<Bytes>,
+    stream: &mut SendStream<Data>,
 ) -> Poll<Result<Next, h2::Error>> {
     match Pin::new(body).poll_frame(context) {
         Poll::Ready(next) => Poll::Ready(Ok(next)),
@@ -76,10 +161,61 @@ fn poll_next(
 
 fn poll_capacity(
     context: &mut Context<'_>,
-    stream: &mut SendStream<Bytes>,
+    stream: &mut SendStream<Data>,
 ) -> Poll<Result<(), h2::Error>> {
     while stream.capacity() == 0 {
         ready!(stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
     }
     Poll::Ready(Ok(()))
+}
+
+impl Queue {
+    async fn emptied(&self) {
+        poll_fn(|context| {
+            self.sender.register(context.waker());
+            match self.bytes.load(SeqCst) {
+                0 => Poll::Ready(()),
+                _ => Poll::Pending,
+            }
+        })
+        .await;
+    }
+}
+
+impl Data {
+    fn new(bytes: Bytes, queue: Option<Arc<Queue>>) -> Self {
+        if let Some(queue) = &queue {
+            queue.bytes.fetch_add(bytes.len(), SeqCst);
+        }
+        Self { bytes, queue }
+    }
+
+    fn dequeue(&self, count: usize) {
+        if let Some(queue) = &self.queue
+            && queue.bytes.fetch_sub(count, SeqCst) == count
+        {
+            queue.sender.wake();
+        }
+    }
+}
+
+impl Buf for Data {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+        self.dequeue(count);
+    }
+}
+
+impl Drop for Data {
+    fn drop(&mut self) {
+        self.dequeue(self.bytes.len());
+    }
 }

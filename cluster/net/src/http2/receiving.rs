@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    sync::atomic::{
+        AtomicBool, AtomicU32, AtomicUsize,
+        Ordering::{Relaxed, SeqCst},
+    },
     time::Duration,
 };
 
@@ -27,6 +30,10 @@ pub(super) struct Receiving {
     /// The bodies that may still get bytes, by stream ID.
     // A blocking mutex: held for map operations, and to read their windows.
     pub(super) bodies: Mutex<BTreeMap<u32, FlowControl>>,
+    /// Bytes that requests have taken from their streams and may not have passed on yet.
+    taken: AtomicUsize,
+    /// Bytes that may be read from the socket before those that wait are counted again.
+    pub(super) may_read: AtomicUsize,
     pub(super) least_window: u32,
     pub(super) task: AtomicWaker,
 }
@@ -40,6 +47,8 @@ impl Receiving {
             is_heard: AtomicBool::new(false),
             round_trip_micros: AtomicU32::new(0),
             bodies: Mutex::default(),
+            taken: AtomicUsize::new(0),
+            may_read: AtomicUsize::new(usize::MAX),
             least_window,
             task: AtomicWaker::new(),
         }
@@ -73,6 +82,25 @@ impl Receiving {
 
     pub(super) fn close(&self, stream: u32) {
         self.bodies.lock().remove(&stream);
+    }
+
+    /// Notes that a request has taken bytes, and has passed on those that it took before.
+    pub(super) fn replace_taken(&self, before: usize, now: usize) {
+        self.taken.fetch_add(now.wrapping_sub(before), SeqCst);
+        if self.may_read.load(SeqCst) == 0 {
+            self.task.wake();
+        }
+    }
+
+    /// Bytes that were received and not passed on.
+    pub(super) fn waiting_bytes(&self) -> u64 {
+        let unread: usize = self
+            .bodies
+            .lock()
+            .values()
+            .map(FlowControl::used_capacity)
+            .sum();
+        (unread + self.taken.load(SeqCst)) as u64
     }
 
     pub(super) fn ask_for(&self, window: u32) {

@@ -3,11 +3,11 @@
 use std::{
     future::poll_fn,
     pin::pin,
+    sync::Arc,
     task::{Poll, ready},
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use h2::server::{Builder, SendResponse};
 use http::{Request, Response, header::CONTENT_LENGTH};
@@ -20,8 +20,14 @@ use tonic::{body::Body, codegen::StdError};
 use weir_core::task::spawn;
 
 use super::{
-    FRAME_BYTES, HEADER_BYTES, Http2Settings, TLS_BUFFER_BYTES, batched_writes::BatchedWrites,
-    incoming, keepalive::Keepalive, outgoing, receiving::Receiving, tuner::Tuner,
+    ClientLink, FRAME_BYTES, HEADER_BYTES, Http2Settings, TLS_BUFFER_BYTES,
+    batched_writes::BatchedWrites,
+    incoming,
+    keepalive::Keepalive,
+    outgoing::{self, Data},
+    receiving::Receiving,
+    tuner::Tuner,
+    unread::Unread,
 };
 
 /// Deadline for the client's preface.
@@ -36,9 +42,21 @@ pub(super) const RESPONSE_FRAME_BYTES: usize = TLS_BUFFER_BYTES;
 pub async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     settings: &Http2Settings,
+    respond: impl FnMut(Request<Body>) -> BoxFuture<'static, Response<Body>>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), StdError> {
+    serve_client(stream, settings, ClientLink::default(), respond, stop).await
+}
+
+/// As [`serve`], on the terms of a link.
+pub async fn serve_client(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    settings: &Http2Settings,
+    link: ClientLink,
     mut respond: impl FnMut(Request<Body>) -> BoxFuture<'static, Response<Body>>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), StdError> {
+    let receiving = Receiving::new(settings.stream_window).into();
     let handshake = Builder::new()
         .initial_window_size(settings.stream_window)
         .initial_connection_window_size(settings.connection_window())
@@ -46,11 +64,11 @@ pub async fn serve(
         // A client may give up all its calls at once, as Pants does when a local run is
         // quicker. By default 20 of them that have not begun end the connection.
         .max_pending_accept_reset_streams(settings.streams as usize)
-        .max_frame_size(FRAME_BYTES)
+        .max_frame_size(link.buffer_bytes(FRAME_BYTES as usize) as u32)
         .max_header_list_size(HEADER_BYTES)
-        .handshake(BatchedWrites::new(stream));
+        .handshake(BatchedWrites::new(stream).on(&link, &receiving));
     let mut connection = timeout(PREFACE_TIMEOUT, handshake).await??;
-    let receiving = Receiving::new(settings.stream_window).into();
+    let (mut unread, link) = (Unread::new(&link, &receiving), Arc::new(link));
     let mut keepalive = Keepalive::new(settings, connection.ping_pong());
     let mut tuner = Tuner::new(settings);
     let mut stop = pin!(stop.fuse());
@@ -66,11 +84,12 @@ pub async fn serve(
                 let (head, stream) = request.into_parts();
                 let body = incoming::body(&head.headers, stream, &receiving);
                 let response = respond(Request::from_parts(head, body));
-                spawn(send_response(response, reply).map(drop));
+                spawn(send_response(response, reply, Arc::clone(&link)).map(drop));
             }
             keepalive.poll(context, &receiving)?;
             let tuner = tuner.as_mut();
             if !tuner.is_some_and(|tuner| tuner.poll(context, &receiving, &mut connection)) {
+                unread.iter_mut().for_each(|unread| unread.count(context));
                 return Poll::Pending;
             }
         }
@@ -81,7 +100,8 @@ pub async fn serve(
 /// An error means that the client has gone.
 async fn send_response(
     mut response: BoxFuture<'static, Response<Body>>,
-    mut reply: SendResponse<Bytes>,
+    mut reply: SendResponse<Data>,
+    link: Arc<ClientLink>,
 ) -> Result<(), h2::Error> {
     let responded = poll_fn(|context| match response.poll_unpin(context) {
         Poll::Ready(response) => Poll::Ready(Ok(response)),
@@ -96,6 +116,14 @@ async fn send_response(
     let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
     match is_empty {
         true => Ok(()),
-        false => outgoing::send(body, stream, RESPONSE_FRAME_BYTES).await,
+        false => {
+            outgoing::send(
+                body,
+                stream,
+                link.buffer_bytes(RESPONSE_FRAME_BYTES),
+                Some(&link),
+            )
+            .await
+        }
     }
 }

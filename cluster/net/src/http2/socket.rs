@@ -13,23 +13,30 @@ use tokio::{
 };
 use tokio_util::io::poll_read_buf;
 
+use super::client_link::{ClientLink, WriteWatch};
+
 /// Bytes that one system call may read ahead.
 const READ_BYTES: usize = 64 << 10;
 
 /// Most bytes that wait unsent in the kernel, where a small response cannot overtake them. Bytes
 /// in flight do not count, so this does not limit a long link.
-const UNSENT_BYTES: u32 = 512 << 10;
+const UNSENT_BYTES: usize = 512 << 10;
 
 /// Bytes that TLS should encrypt for one write to the socket (`set_buffer_limit` of rustls).
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 
 /// Sets the options of a new connection.
 pub fn prepare(stream: TcpStream) -> io::Result<ReadAhead<TcpStream>> {
+    prepare_for_client(stream, ClientLink::default())
+}
+
+/// The same on the terms of a link.
+pub fn prepare_for_client(stream: TcpStream, link: ClientLink) -> io::Result<ReadAhead<TcpStream>> {
     // Otherwise a response would wait for the other end's delayed acknowledgement.
     stream.set_nodelay(true)?;
     // Only an optimisation, which sandboxed kernels may not have.
-    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
-    Ok(ReadAhead::new(stream))
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(link.buffer_bytes(UNSENT_BYTES) as u32);
+    Ok(ReadAhead::new(stream, link))
 }
 
 /// A connection that turns small reads into large ones: rustls reads 4 KiB at a time, and `h2` a
@@ -38,14 +45,16 @@ pub struct ReadAhead<T> {
     inner: T,
     buffer: Vec<u8>,
     consumed: usize,
+    writes: WriteWatch,
 }
 
 impl<T> ReadAhead<T> {
-    fn new(inner: T) -> Self {
+    fn new(inner: T, link: ClientLink) -> Self {
         Self {
             inner,
             buffer: Vec::new(),
             consumed: 0,
+            writes: WriteWatch::new(link),
         }
     }
 }
@@ -61,11 +70,12 @@ impl<T: AsyncRead + Unpin> AsyncRead for ReadAhead<T> {
             let mut buffer = std::mem::take(&mut this.buffer);
             this.consumed = 0;
             let inner = Pin::new(&mut this.inner);
-            if target.remaining() >= READ_BYTES / 2 {
+            let read_bytes = this.writes.link.buffer_bytes(READ_BYTES);
+            if target.remaining() >= read_bytes / 2 {
                 return inner.poll_read(context, target);
             }
             buffer.clear();
-            buffer.reserve_exact(READ_BYTES);
+            buffer.reserve_exact(read_bytes);
             ready!(poll_read_buf(inner, context, &mut buffer))?;
             this.buffer = buffer;
         }
@@ -83,7 +93,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ReadAhead<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(context, bytes)
+        let written = Pin::new(&mut self.inner).poll_write(context, bytes);
+        self.writes.watch(context, written)
     }
 
     fn poll_write_vectored(
@@ -91,7 +102,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ReadAhead<T> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(context, pieces)
+        let written = Pin::new(&mut self.inner).poll_write_vectored(context, pieces);
+        self.writes.watch(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -120,7 +132,8 @@ mod tests {
         let sent = sample(1, 1 << 20);
         let (mut sender, receiver) = duplex(sent.len());
         sender.write_all(&sent).await.unwrap();
-        let (mut receiver, mut received) = (ReadAhead::new(receiver), Vec::new());
+        let (mut receiver, mut received) =
+            (ReadAhead::new(receiver, ClientLink::default()), Vec::new());
         for size in [1, 4_096, READ_BYTES, 2 * READ_BYTES].into_iter().cycle() {
             let mut piece = vec![0; size.min(sent.len() - received.len())];
             if piece.is_empty() {

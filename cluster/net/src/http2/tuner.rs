@@ -2,14 +2,13 @@
 
 use std::{pin::Pin, sync::atomic::Ordering::Relaxed, task::Context, time::Duration};
 
-use bytes::Bytes;
 use h2::FlowControl;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, Sleep, sleep},
 };
 
-use super::{Http2Settings, WINDOW_MAX, receiving::Receiving, window::Reservation};
+use super::{Http2Settings, WINDOW_MAX, outgoing::Data, receiving::Receiving, window::Reservation};
 
 /// Interval in which a connection with a wide window returns the memory that it no longer needs.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,7 +23,7 @@ pub(super) trait Windows {
     fn set_connection_window(&mut self, bytes: u32);
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, Bytes> {
+impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, Data> {
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
         self.set_initial_window_size(bytes)
     }
@@ -34,7 +33,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, By
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::client::Connection<T, Bytes> {
+impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::client::Connection<T, Data> {
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
         self.set_initial_window_size(bytes)
     }

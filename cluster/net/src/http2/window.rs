@@ -48,6 +48,17 @@ impl WindowBudget {
         }))
     }
 
+    /// Counts `new` bytes in the place of `old` ones, whatever is free. Returns what is free then.
+    pub(super) fn replace(&self, old: u64, new: u64) -> u64 {
+        let change = old.wrapping_sub(new);
+        let free = match change {
+            0 => self.0.free.load(Relaxed),
+            _ => self.0.free.fetch_add(change, Relaxed).wrapping_add(change),
+        };
+        // It has wrapped if more is counted than there is.
+        if free > self.0.bytes { 0 } else { free }
+    }
+
     #[cfg(test)]
     pub(super) fn used_bytes(&self) -> u64 {
         self.0.bytes - self.0.free.load(Relaxed)

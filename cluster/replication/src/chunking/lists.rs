@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weir_core::{
     BlobHash, Digest, Error,
     blob::{ByteRange, SMALL_BLOB_BYTES, batches_by_size, collect},
-    blocking,
+    blocking, memory,
 };
 
 use super::{ChunkList, Chunked, ListRecord};
@@ -72,7 +72,7 @@ impl ListCache {
         if let Some(replaced) = entries.lists.put(list.blob(), Entry { list, checked }) {
             entries.chunks -= cost(&replaced.list);
         }
-        while entries.chunks > CACHED_CHUNKS
+        while entries.chunks > memory::scaled(CACHED_CHUNKS)
             && entries.lists.len() > 1
             && let Some((_, oldest)) = entries.lists.pop_lru()
         {

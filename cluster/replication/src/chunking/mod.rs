@@ -17,7 +17,8 @@
 //! - cut points depend on the bytes alone, so a blob has one possible list, which can be cached
 //!   forever. The parameters in `cut` must never change.
 //!
-//! Unlike a whole upload, one that fails leaves its chunks behind until they are evicted.
+//! Unlike a whole upload, one that fails leaves its chunks behind until they are evicted. So chunks
+//! get a short lease, which the end of their upload extends.
 
 mod cut;
 mod lists;
@@ -53,6 +54,10 @@ pub use weir_core::blob::{ChunkList, ListRecord};
 
 /// Largest blob that is chunked. Its list takes about 50 MB of memory.
 const MAX_CHUNKED_BYTES: u64 = 256 << 30;
+
+/// Lease of the chunks and the progress of an unfinished upload: the time in which it can be resumed
+/// on a full cluster. An upload renews it as it goes.
+const UNFINISHED: Lease = Lease::of(15 * 60);
 
 /// The cluster's blobs, with large ones stored as chunks. Clones share everything.
 #[derive(Clone)]
@@ -168,6 +173,10 @@ impl Chunked {
         candidates.sort_unstable();
         candidates.dedup();
         candidates
+    }
+
+    fn unfinished_lease(&self) -> Lease {
+        self.lease().min(UNFINISHED)
     }
 
     /// The lease that reads and uploads grant.

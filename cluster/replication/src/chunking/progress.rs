@@ -133,7 +133,11 @@ impl ProgressRecorder {
         self.number += 1;
         let layer = self.layer.clone();
         self.storing = Some(spawn(async move {
-            log_failure(layer.store_parts(parts.into()).await);
+            log_failure(
+                layer
+                    .store_parts(parts.into(), layer.unfinished_lease())
+                    .await,
+            );
         }));
     }
 
@@ -162,7 +166,9 @@ impl ProgressRecorder {
         }
         let hash = tail_hash(blob, name, self.number, count);
         let (_, parts) = ChunkList::encode(hash, self.chunks, true);
-        layer.store_parts(parts.into()).await
+        layer
+            .store_parts(parts.into(), layer.unfinished_lease())
+            .await
     }
 }
 
@@ -239,7 +245,10 @@ impl Chunked {
         }
         chunks.extend(self.last_tail(blob, name, open_section).await?.1);
 
-        let missing = self.inner.find_missing(&chunks, self.lease()).await?;
+        let missing = self
+            .inner
+            .find_missing(&chunks, self.unfinished_lease())
+            .await?;
         let missing = select(&chunks, &missing);
         let gap = chunks.iter().position(|chunk| missing.contains(chunk));
         chunks.truncate(gap.unwrap_or(chunks.len()));
@@ -275,7 +284,10 @@ impl Chunked {
     /// The number of these lists before the first one that is absent.
     async fn count_stored(&self, lists: &[BlobHash]) -> Result<usize, Error> {
         let records: Vec<_> = lists.iter().copied().map(ListRecord::key).collect();
-        let missing = self.inner.find_missing(&records, self.lease()).await?;
+        let missing = self
+            .inner
+            .find_missing(&records, self.unfinished_lease())
+            .await?;
         Ok(missing.first().map_or(lists.len(), |at| *at as usize))
     }
 

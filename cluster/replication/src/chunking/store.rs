@@ -155,7 +155,11 @@ impl BlobStore for Chunked {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-        self.inner.put_batch(blobs).await
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        self.inner.put_leased(blobs, lease).await
     }
 
     fn reaches_every_quorum(&self) -> bool {

@@ -18,11 +18,12 @@ use futures::future::try_join;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::JoinHandle,
+    time::Instant,
 };
 use tracing::Instrument;
 use weir_core::{
     Digest, Error, Keyspace,
-    blob::{BlobStore, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, put_blob},
+    blob::{BlobStore, Lease, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, put_blob},
     task::spawn,
     types::error::{Mismatch, QuorumError},
 };
@@ -84,7 +85,7 @@ impl Chunked {
         let name = Arc::<OnceLock<String>>::default();
         let progress = ProgressRecorder::new(self.clone(), blob, Arc::clone(&name));
         let (interrupt, interruption) = oneshot::channel();
-        let collector = collect_chunks(queue, progress, interruption, memory);
+        let collector = collect_chunks(self.clone(), queue, progress, interruption, memory);
         let collector = spawn(collector.in_current_span());
         Put::Upload(Box::new(ChunkedUpload {
             layer: self.clone(),
@@ -107,14 +108,15 @@ impl Chunked {
         chunks: Vec<Bytes>,
         space: Keyspace,
     ) -> Result<Vec<Digest>, Error> {
+        let lease = self.unfinished_lease();
         let hash = move |chunk| Verified::of_within(chunk, space);
         let mut chunks: Vec<_> = compute(move || chunks.into_iter().map(hash).collect()).await?;
         let digests: Vec<_> = chunks.iter().map(Verified::digest).collect();
-        let missing = self.inner.find_missing(&digests, self.lease()).await?;
+        let missing = self.inner.find_missing(&digests, lease).await?;
         let mut missing = select(&digests, &missing);
         chunks.retain(|chunk| missing.remove(&chunk.digest()) && !self.is_purged(chunk.digest()));
         let new_bytes = chunks.iter().map(|chunk| chunk.digest().size).sum();
-        self.store_parts(chunks).await?;
+        self.store_parts(chunks, lease).await?;
         let bytes = digests.iter().map(|chunk| chunk.size).sum();
         let counters = &self.shared;
         counters.uploaded_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -123,14 +125,23 @@ impl Chunked {
     }
 
     /// Stores parts whole, whatever their size.
-    pub(super) async fn store_parts(&self, mut parts: Vec<Verified>) -> Result<(), Error> {
+    pub(super) async fn store_parts(
+        &self,
+        mut parts: Vec<Verified>,
+        lease: Lease,
+    ) -> Result<(), Error> {
         let is_large = |part: &mut Verified| part.digest().size > SMALL_BLOB_BYTES;
         for table in parts.extract_if(.., is_large).collect::<Vec<_>>() {
             put_blob(&*self.inner, table).await?;
         }
         match parts.is_empty() {
             true => Ok(()),
-            false => self.inner.put_batch(parts).await.into_iter().collect(),
+            false => self
+                .inner
+                .put_leased(parts, lease)
+                .await
+                .into_iter()
+                .collect(),
         }
     }
 }
@@ -143,16 +154,23 @@ async fn acquire(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Error
 /// Lists the chunks of all windows in order, until one fails. It outlives a dropped upload, so that
 /// what was received can be resumed.
 async fn collect_chunks(
+    layer: Chunked,
     mut windows: mpsc::Receiver<WindowTask>,
     mut progress: ProgressRecorder,
     interruption: oneshot::Receiver<Interruption>,
     _memory: OwnedSemaphorePermit,
 ) -> Result<Vec<Digest>, Error> {
-    let mut chunks = Vec::new();
+    let (mut chunks, mut renewed) = (Vec::new(), Instant::now());
     while let Some(window) = windows.recv().await {
         for chunk in window.await.map_err(task_failed)?? {
             chunks.push(chunk);
             progress.add(chunk);
+        }
+        let lease = layer.unfinished_lease();
+        if renewed.elapsed().as_secs() > u64::from(lease.seconds / 3) {
+            renewed = Instant::now();
+            // The commit finds out whether a chunk is gone.
+            let _ = layer.inner.find_missing(&chunks, lease).await;
         }
     }
     if let Ok(interruption) = interruption.await {
@@ -289,7 +307,7 @@ impl Upload for ChunkedUpload {
             checked => checked?,
         }
         let (list, parts) = compute(move || ChunkList::encode(blob.into(), chunks, false)).await?;
-        layer.store_parts(parts.into()).await?;
+        layer.store_parts(parts.into(), Lease::WHOLE).await?;
         layer.check_no_purge(Some(purge))?;
         layer.shared.lists.insert(Arc::new(list), None);
         Ok(())

@@ -75,7 +75,7 @@ impl GatewayState {
             // Forgets nodes that left; messages under way keep their semaphores.
             in_flight.clear();
         }
-        let budget = || Arc::new(Semaphore::new(put_batch::IN_FLIGHT_BYTES));
+        let budget = || Arc::new(Semaphore::new(put_batch::in_flight_bytes()));
         Arc::clone(in_flight.entry(node).or_insert_with(budget))
     }
 

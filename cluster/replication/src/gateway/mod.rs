@@ -83,6 +83,7 @@ pub(crate) use quorum_error::{indeterminate_error, quorum_error};
 pub(crate) use spares::{SPARE_DELAY, Spares};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::Instrument;
+use weir_core::memory;
 use weir_core::{
     BlobHash, Digest, Error, Keyspace, NodeId,
     blob::{
@@ -142,7 +143,7 @@ impl Replicated {
                 spares: Arc::default(),
                 foreground: Foreground::default(),
                 in_flight: Mutex::default(),
-                finishing: Arc::new(Semaphore::new(FINISHING_BYTES)),
+                finishing: Arc::new(Semaphore::new(memory::scaled(FINISHING_BYTES).max(8 << 20))),
                 compressors: zone_compression::compressors(),
                 lacking,
                 lacking_notes: Mutex::new(Some(notes)),
@@ -232,8 +233,12 @@ impl BlobStore for Replicated {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
         let span = self.span("put_batch");
-        small_cluster::put_batch(&self.gateway, blobs)
+        small_cluster::put_batch(&self.gateway, blobs, lease)
             .instrument(span)
             .await
     }

@@ -19,7 +19,8 @@ use tokio::{
 use tracing::Instrument;
 use weir_core::{
     Digest, Error, NodeId,
-    blob::{Verified, batch_outcome},
+    blob::{Lease, Verified, batch_outcome},
+    memory,
     task::spawn,
 };
 use weir_state::placement::view::View;
@@ -43,13 +44,19 @@ pub(super) const IN_FLIGHT_BYTES: usize = 64 << 20;
 /// Wait of a message for room among those, if no caller waits for it.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// [`IN_FLIGHT_BYTES`] within the memory limit, and one message at least.
+pub(super) fn in_flight_bytes() -> usize {
+    memory::scaled(IN_FLIGHT_BYTES).max(MESSAGE_BYTES as usize)
+}
+
 pub(super) async fn put_batch(
     gateway: &Arc<GatewayState>,
     blobs: Vec<Verified>,
+    lease: Lease,
 ) -> Vec<Result<(), Error>> {
     let view = gateway.ready_view().await;
     if view.is_alone() {
-        return gateway.local.put_batch(blobs).await;
+        return gateway.local.put_leased(blobs, lease).await;
     }
     let (decided, response) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());
@@ -62,6 +69,7 @@ pub(super) async fn put_batch(
         gateway: Arc::clone(gateway),
         view,
         blobs,
+        lease,
         frames,
         writes,
         undecided: 0,
@@ -100,6 +108,7 @@ struct Batch {
     gateway: Arc<GatewayState>,
     view: Arc<View>,
     blobs: Vec<Verified>,
+    lease: Lease,
     /// The same blobs for other zones, if writes to those are compressed.
     frames: Option<Arc<LazyFrames>>,
     writes: Vec<Write>,
@@ -279,17 +288,22 @@ impl Batch {
         let frames = self.frames.clone();
         let frames = frames.filter(|_| crosses_zones(&self.view, node));
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
-        let caller = self.caller.clone();
+        let (caller, lease) = (self.caller.clone(), self.lease);
         let message = async move {
             let stored = async {
                 let _reserved = reserve(&gateway, node, &bodies, caller).await?;
                 let Some(frames) = &frames else {
-                    return batch_outcome(store.put_batch(bodies).await);
+                    return batch_outcome(store.put_leased(bodies, lease).await);
                 };
                 let all = frames.get(&gateway).await?;
                 let frames = blobs.iter().map(|index| all[*index as usize].clone());
                 let bodies: Vec<_> = bodies.into_iter().zip(frames).collect();
-                batch_outcome(gateway.peers.put_compressed(node, epoch, bodies).await)
+                batch_outcome(
+                    gateway
+                        .peers
+                        .put_compressed_leased(node, epoch, bodies, lease)
+                        .await,
+                )
             };
             let outcome = gateway.ask(node, stored).await;
             NodeResponse {
@@ -316,7 +330,7 @@ async fn reserve(
 ) -> Result<OwnedSemaphorePermit, Error> {
     let bytes: u64 = blobs.iter().map(|blob| cost(blob.digest())).sum();
     // A message of one large blob may be more than all the room there is.
-    let bytes = bytes.min(IN_FLIGHT_BYTES as u64) as u32;
+    let bytes = bytes.min(in_flight_bytes() as u64) as u32;
     let waiting = gateway.batch_budget(node).acquire_many_owned(bytes);
     let given_up = async {
         sleep(IN_FLIGHT_TIMEOUT).await;
@@ -327,7 +341,7 @@ async fn reserve(
         Ok(room) = waiting => Ok(room),
         () = given_up => Err(Error::Unreachable {
             node,
-            cause: format!("{IN_FLIGHT_BYTES} bytes are already queued for it"),
+            cause: format!("{} bytes are already queued for it", in_flight_bytes()),
         }),
     }
 }

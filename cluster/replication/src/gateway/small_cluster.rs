@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::{
     Digest, Error,
-    blob::{ByteRange, Put, Upload, Verified, copy_stream},
+    blob::{ByteRange, Lease, Put, Upload, Verified, copy_stream},
 };
 use weir_state::placement::view::View;
 
@@ -40,15 +40,16 @@ pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<P
 pub(super) async fn put_batch(
     gateway: &Arc<GatewayState>,
     blobs: Vec<Verified>,
+    lease: Lease,
 ) -> Vec<Result<(), Error>> {
     loop {
         let begun = gateway.ready_view().await;
         if !is_small_cluster(&begun) {
-            return put_batch::put_batch(gateway, blobs).await;
+            return put_batch::put_batch(gateway, blobs, lease).await;
         }
-        let answers = put_batch::put_batch(gateway, blobs.clone()).await;
+        let answers = put_batch::put_batch(gateway, blobs.clone(), lease).await;
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
-        match has_grown(gateway, &begun, &digests).await {
+        match has_grown(gateway, &begun, &digests, lease).await {
             Ok(false) => return answers,
             Ok(true) => {}
             Err(error) => return vec![Err(error); blobs.len()],
@@ -67,12 +68,13 @@ async fn has_grown(
     gateway: &Arc<GatewayState>,
     begun: &View,
     digests: &[Digest],
+    lease: Lease,
 ) -> Result<bool, Error> {
     let is_newer = || gateway.view().epoch() > begun.epoch();
     if !is_newer() && !begun.is_alone() {
         // They may have heard of it before this node did: then they reject a
         // question under the older one, and the newer is waited for.
-        find_missing(gateway, digests, begun.lease()).await?;
+        find_missing(gateway, digests, begun.lease().min(lease)).await?;
     }
     Ok(is_newer())
 }
@@ -99,7 +101,7 @@ impl Upload for SmallClusterUpload {
             inner,
         } = *self;
         inner.commit().await?;
-        if !has_grown(&gateway, &begun, &[digest]).await? {
+        if !has_grown(&gateway, &begun, &[digest], Lease::WHOLE).await? {
             return Ok(());
         }
         tracing::debug!(%digest, "the cluster has grown: uploading again");

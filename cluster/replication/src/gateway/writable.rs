@@ -13,7 +13,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{sleep, timeout};
 use weir_core::{
     Digest, Error, Keyspace,
-    blob::{SMALL_BLOB_BYTES, Verified},
+    blob::{Lease, SMALL_BLOB_BYTES, Verified},
     entropy,
 };
 
@@ -38,7 +38,7 @@ pub(super) async fn check_writable(
     let bytes = entropy::random::<u64>().to_be_bytes().to_vec();
     let blob = Verified::of_within(bytes.into(), space);
     let storing = async {
-        let outcomes = small_cluster::put_batch(gateway, vec![blob]).await;
+        let outcomes = small_cluster::put_batch(gateway, vec![blob], Lease::WHOLE).await;
         outcomes.into_iter().collect::<Result<(), Error>>()
     };
     let stored = timeout(DEADLINE, storing).await;

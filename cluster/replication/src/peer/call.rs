@@ -57,7 +57,8 @@ impl Traffic {
 
 /// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
 /// A blob with frames is sent as those.
-type Writes = Coalescer<(NodeId, Epoch, Keyspace), (Verified, Vec<Frame>), Result<(), Error>>;
+type Writes =
+    Coalescer<(NodeId, Epoch, Keyspace, Lease), (Verified, Vec<Frame>), Result<(), Error>>;
 
 /// Client of all other nodes, at the addresses that the node table gives.
 #[derive(Clone)]

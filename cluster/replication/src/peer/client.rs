@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use weir_core::blob::Lease;
 use weir_proto::cluster::{
     GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest, ResultEventsRequest,
     ScrubRequest, SummariesRequest,
@@ -54,9 +55,20 @@ impl Peers for GrpcPeers {
         epoch: Epoch,
         blobs: Vec<(Verified, Vec<Frame>)>,
     ) -> Vec<Result<(), Error>> {
+        self.put_compressed_leased(node, epoch, blobs, Lease::WHOLE)
+            .await
+    }
+
+    async fn put_compressed_leased(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+        lease: Lease,
+    ) -> Vec<Result<(), Error>> {
         let peers = self.clone();
         RemoteStore { peers, node, epoch }
-            .put_coalesced(blobs)
+            .put_coalesced(blobs, lease)
             .await
     }
 

@@ -172,10 +172,14 @@ impl<S: BlobStore + ?Sized> BlobStore for EpochFenced<S> {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         let stored = async {
             self.fence.admit().await?;
-            let answers = self.store.put_batch(blobs).await;
+            let answers = self.store.put_leased(blobs, lease).await;
             self.fence.check_copies(&digests)?;
             Ok(answers)
         };

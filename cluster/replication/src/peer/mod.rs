@@ -42,8 +42,8 @@ use bytes::Bytes;
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
-        Version,
+        BlobStore, BlobStream, Frame, Held, Lease, Listing, OfferVerdict, SlotQuery, Summaries,
+        Verified, Version,
     },
     types::key::ActionKey,
 };
@@ -80,6 +80,17 @@ pub trait Peers: Send + Sync + 'static {
     ) -> Vec<Result<(), Error>> {
         let blobs = blobs.into_iter().map(|(blob, _)| blob).collect();
         self.store(to, epoch).put_batch(blobs).await
+    }
+
+    /// The same for [`BlobStore::put_leased`].
+    async fn put_compressed_leased(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        blobs: Vec<(Verified, Vec<Frame>)>,
+        _lease: Lease,
+    ) -> Vec<Result<(), Error>> {
+        self.put_compressed(to, epoch, blobs).await
     }
 
     /// As [`weir_core::blob::Inventory::idle`], in one message. Answered only by a

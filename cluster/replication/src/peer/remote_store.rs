@@ -149,8 +149,12 @@ impl BlobStore for RemoteStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
         let blobs = blobs.into_iter().map(|blob| (blob, Vec::new()));
-        self.put_coalesced(blobs.collect()).await
+        self.put_coalesced(blobs.collect(), lease).await
     }
 }
 
@@ -159,11 +163,15 @@ impl RemoteStore {
     pub(super) async fn put_coalesced(
         &self,
         blobs: Vec<(Verified, Vec<Frame>)>,
+        lease: Lease,
     ) -> Vec<Result<(), Error>> {
         let Some((first, _)) = blobs.first() else {
             return Vec::new();
         };
-        let (this, key) = (self.clone(), (self.node, self.epoch, first.digest().space));
+        let (this, key) = (
+            self.clone(),
+            (self.node, self.epoch, first.digest().space, lease),
+        );
         let sizes = blobs
             .iter()
             .map(|(blob, _)| blob.digest().size + size_of::<Digest>() as u64);
@@ -171,7 +179,7 @@ impl RemoteStore {
         let written = self
             .peers
             .writes
-            .call(key, blobs, bytes, |blobs| this.write(blobs));
+            .call(key, blobs, bytes, move |blobs| this.write(blobs, lease));
         written
             .await
             .unwrap_or_else(|error| vec![Err(error); count])
@@ -211,11 +219,13 @@ impl RemoteStore {
     async fn write(
         self,
         blobs: Vec<(Verified, Vec<Frame>)>,
+        lease: Lease,
     ) -> Result<Vec<Result<(), Error>>, Error> {
         let digests: Vec<_> = blobs.iter().map(|(blob, _)| blob.digest()).collect();
         let mut message = PutBatchRequest {
             epoch: self.epoch.0,
             digests: pack(&digests).into(),
+            lease_seconds: (lease != Lease::WHOLE).then_some(lease.seconds),
             ..PutBatchRequest::default()
         };
         let mut frames = blobs.iter().flat_map(|(_, frames)| frames);

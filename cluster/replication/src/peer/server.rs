@@ -174,7 +174,8 @@ impl PeerService {
         for checked in checked {
             responses.push(checked.map(|blob| good.push(blob)));
         }
-        let stored = self.store(request.epoch).put_batch(good).await;
+        let lease = request.lease_seconds.map_or(Lease::WHOLE, Lease::of);
+        let stored = self.store(request.epoch).put_leased(good, lease).await;
         let mut stored = batch_outcome(stored)?.into_iter();
         for response in responses.iter_mut().filter(|response| response.is_ok()) {
             let left_out = || {

@@ -15,6 +15,7 @@ use lru::LruCache;
 use weir_core::{
     Digest, Error, NodeId,
     blob::{ClusterBlobs, Presence, SMALL_BLOB_BYTES, batch_len, batches_by_size},
+    memory,
 };
 use weir_state::{
     ClusterState, Command, Ref, RefKey,
@@ -79,7 +80,7 @@ impl Pass {
             evaluator: RuleEvaluator::new(rules),
             reached: state.members.keys().copied().collect(),
             survey: Survey::at(now),
-            marked: LruCache::sparse(MARKED_CACHE_BLOBS),
+            marked: LruCache::sparse(memory::scaled_entries(MARKED_CACHE_BLOBS)),
         }
     }
 

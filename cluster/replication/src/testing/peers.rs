@@ -321,9 +321,17 @@ impl BlobStore for FaultyStore {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
         let count = blobs.len();
         let stored = async {
-            let responses = self.call(Verb::PutBatch).await?.put_batch(blobs).await;
+            let responses = self
+                .call(Verb::PutBatch)
+                .await?
+                .put_leased(blobs, lease)
+                .await;
             self.peers.answer(self.node, responses)
         };
         let failed = |error| vec![Err(error); count];

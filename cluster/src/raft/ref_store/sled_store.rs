@@ -19,7 +19,7 @@
 use std::{fs::File, io, mem, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
-use weir_core::{Error, blocking::Throttle, disk::is_full};
+use weir_core::{Error, blocking::Throttle, disk::is_full, memory};
 use weir_state::{ClusterState, Ref, RefKey, RefRows};
 
 use super::{
@@ -35,7 +35,7 @@ use crate::raft::{
 };
 
 /// Memory for sled's pages. sled uses several times this.
-const CACHE_BYTES: u64 = 32 << 20;
+const CACHE_BYTES: usize = 32 << 20;
 
 /// Longest wait at a time to replace the base. New readers wait meanwhile, and an old one may
 /// take long to pass a run of removed refs.
@@ -71,7 +71,7 @@ impl SledRefStore {
     pub(super) fn open(folder: DatabaseDir) -> io::Result<Self> {
         let db = sled::Config::new()
             .path(folder.path())
-            .cache_capacity(CACHE_BYTES)
+            .cache_capacity(memory::scaled(CACHE_BYTES) as u64)
             .flush_every_ms(Some(1_000))
             .open()?;
         let (base, head) = Base::open(&folder.path())?.unzip();

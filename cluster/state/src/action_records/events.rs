@@ -5,7 +5,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
-use weir_core::types::key::ActionKey;
+use weir_core::{memory, types::key::ActionKey};
 
 /// Most events that a node remembers: some 6 MB.
 const REMEMBERED: usize = 100_000;
@@ -29,7 +29,7 @@ pub struct ResultEvent {
 impl ResultEvents {
     pub fn add(&self, action: ActionKey, event: ResultEvent) {
         let mut latest = self.latest.lock();
-        if latest.len() == REMEMBERED {
+        if latest.len() >= memory::scaled(REMEMBERED) {
             latest.pop_front();
         }
         latest.push_back((action, event));

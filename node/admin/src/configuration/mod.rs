@@ -73,6 +73,12 @@ impl Configuration {
                  cannot read it"
             )));
         }
+        if access.limits_callers() && state.version < ClusterVersion::CALLER_LIMITS {
+            return Err(Status::failed_precondition(
+                "requests_per_second, bytes_per_second and pinned_bytes need `weir finalize` after \
+                 the upgrade: nodes of the previous version cannot read them",
+            ));
+        }
         if is_applied(&rules, &state.access, "access")? {
             return Ok(UNCHANGED.into());
         }

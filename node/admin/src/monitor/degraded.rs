@@ -40,6 +40,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(replaced_owners(reports));
     weaker.extend(each(volume_trouble));
     weaker.extend(each(raft_reserve_lacking));
+    weaker.extend(each(shortage));
     weaker.extend(each(missing_blobs));
     weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
     weaker.extend(damaged_refs(reports));
@@ -279,6 +280,14 @@ fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded>
     );
     let until = format!("the disk that holds the data of {name} has free space");
     (lacking > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
+}
+
+/// A node that has been rejecting or delaying work for lack of a resource.
+fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (lacking, name) = (&reports.report(id)?.shortage, reports.name(id));
+    let what = format!("{name} has lacked {lacking} for over a minute");
+    let until = "it has more, or the load drops";
+    (!lacking.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
 }
 
 /// Blobs that a node owns and has not fetched yet.

@@ -4,6 +4,7 @@
 //! the applied state, so they tell what happened and not what was proposed.
 
 mod actor;
+mod quota;
 mod service;
 mod summary;
 
@@ -117,6 +118,9 @@ impl Refs {
         let checked = async move {
             let limit = is_limited.then_some(MAX_CLIENT_REFS);
             admin.check_selection(&selected, limit).await?;
+            if is_limited {
+                admin.check_pin_quota(&selected).await?;
+            }
             Ok::<_, Status>(admin.pages(&selected, judged))
         };
         let context = Arc::new((Arc::clone(self), selection, change));

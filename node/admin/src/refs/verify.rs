@@ -16,6 +16,7 @@ use tonic::Status;
 use weir_core::{
     Digest, Error,
     blob::{SMALL_BLOB_BYTES, Stage},
+    memory,
 };
 use weir_proto::cluster::{VerifiedRef, VerifyRefsRequest, VerifyRefsResponse};
 use weir_replication::retention::{RulesSource, report_damage};
@@ -83,7 +84,7 @@ impl Refs {
                     job: &job,
                     checker: job.checker(),
                     reads: request.read,
-                    known: LruCache::sparse(REMEMBERED_BLOBS),
+                    known: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
                     checked_blobs: &checked_blobs,
                 };
                 let mut pages = pin!(job.pages(&selection, false));

@@ -88,6 +88,7 @@ impl Site {
             route: Default::default(),
             access: AccessSource::fixed(Access::parse(rules).unwrap()).now(),
             notes: None,
+            call: None,
             via: Default::default(),
         };
         let pages = ui::routes(parts, &Limits::new(&ApiConfig::default()));

@@ -59,6 +59,7 @@ impl Caller {
             route: Default::default(),
             access: AccessSource::fixed(rules()).now(),
             notes: None,
+            call: None,
             via: Default::default(),
         };
         let routes = Routes::new(cluster.admin.pins_service()).prepare();

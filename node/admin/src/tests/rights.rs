@@ -105,6 +105,7 @@ fn anybody(address: &str, rules: Access) -> Connection {
         route: Default::default(),
         access: AccessSource::fixed(rules).now(),
         notes: None,
+        call: None,
         via: Default::default(),
     }
 }
@@ -185,6 +186,7 @@ async fn refs_of_an_instance_are_shown_only_to_those_who_may_pull_there() {
             route: Default::default(),
             access: access.now(),
             notes: None,
+            call: None,
             via: Default::default(),
         };
         for what in ["ListRefs", "/search?q=urn"] {
@@ -257,6 +259,7 @@ mod slow {
                         route: Default::default(),
                         access: access.now(),
                         notes: None,
+                        call: None,
                         via: Default::default(),
                     };
                     let is_local = address.starts_with("127.");

@@ -5,7 +5,7 @@ use std::{num::NonZeroUsize, sync::Arc};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use weir_core::{Digest, task::spawn};
+use weir_core::{Digest, memory, task::spawn};
 use weir_reapi::inspect::{
     Error, Source,
     totals::{Totals, count},
@@ -28,7 +28,7 @@ pub(super) struct TreeSizes {
 impl Default for TreeSizes {
     fn default() -> Self {
         Self {
-            known: Mutex::new(LruCache::sparse(CACHED_DIRECTORIES)),
+            known: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_DIRECTORIES))),
             queue: Arc::new(Semaphore::new(WAITING_COUNTS)),
             turn: Semaphore::new(1),
         }

@@ -80,7 +80,7 @@ impl Cas {
         let caller = caller.hashing_by(digest_function(question.function)?);
         let missing = self.blobs.find_missing(&caller, &question.digests).await?;
         let response = FindMissingResponse(missing);
-        let share = self.limits.answers.share_of(&caller);
+        let share = self.limits.responses.share_of(&caller);
         let permit = share.acquire(response.bytes()).await?;
         Ok(with_permit(response, permit))
     }

@@ -1,6 +1,18 @@
-//! Parser of the gRPC framing: a length prefix of five bytes before each message.
+//! The messages of a gRPC request: a length prefix of five bytes before each.
 
-use weir_server::listen::admission::request::{Framing, TooLong};
+use bytes::Bytes;
+use futures::{Stream, stream};
+use tonic::{Status, body::Body};
+use weir_core::blob::STREAM_BUFFER_BYTES;
+use weir_server::listen::admission::{
+    COPIES, OWN_BYTES,
+    backlog::Backlog,
+    request::{RequestBody, RequestError, TooLong},
+};
+
+const PREFIX_BYTES: usize = 5;
+
+type Error = RequestError<Status>;
 
 /// The position between two length prefixes.
 pub(crate) struct GrpcFraming {
@@ -8,9 +20,10 @@ pub(crate) struct GrpcFraming {
     limit_bytes: usize,
     is_single: bool,
     weight: u64,
-    prefix: [u8; 5],
+    prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Bytes of the current message that are still to come.
+    /// Length of the current message, and its bytes that are still to come.
+    length: usize,
     rest: usize,
 }
 
@@ -20,8 +33,9 @@ impl GrpcFraming {
             limit_bytes,
             is_single: false,
             weight: 1,
-            prefix: [0; 5],
+            prefix: [0; PREFIX_BYTES],
             prefix_bytes: 0,
+            length: 0,
             rest: 0,
         }
     }
@@ -39,40 +53,133 @@ impl GrpcFraming {
     pub(crate) fn weighing(self, weight: u64) -> Self {
         Self { weight, ..self }
     }
-}
 
-impl Framing for GrpcFraming {
-    fn scan(&mut self, mut data: &[u8]) -> Result<u64, TooLong> {
-        let mut begun = 0;
-        loop {
-            let skip = self.rest.min(data.len());
-            data = &data[skip..];
-            self.rest -= skip;
-            if data.is_empty() {
-                return Ok(begun);
+    /// Passes the bytes of `data` that belong to the current message, and returns their number.
+    fn scan(&mut self, data: &[u8]) -> Result<usize, TooLong> {
+        let mut taken = 0;
+        if self.rest == 0 {
+            taken = (PREFIX_BYTES - self.prefix_bytes).min(data.len());
+            self.prefix[self.prefix_bytes..][..taken].copy_from_slice(&data[..taken]);
+            self.prefix_bytes = (self.prefix_bytes + taken) % PREFIX_BYTES;
+            if self.prefix_bytes > 0 {
+                return Ok(taken);
             }
-            let take = (5 - self.prefix_bytes).min(data.len());
-            self.prefix[self.prefix_bytes..self.prefix_bytes + take].copy_from_slice(&data[..take]);
-            self.prefix_bytes += take;
-            data = &data[take..];
-            if self.prefix_bytes < 5 {
-                return Ok(begun);
-            }
-            self.prefix_bytes = 0;
             let [_, length @ ..] = self.prefix;
-            let length = u32::from_be_bytes(length);
-            if length as usize > self.limit_bytes {
+            self.length = u32::from_be_bytes(length) as usize;
+            if self.length > self.limit_bytes {
                 return Err(TooLong {
-                    bytes: length.into(),
+                    bytes: self.length as u64,
                     limit_bytes: self.limit_bytes as u64,
                 });
             }
             if self.is_single {
                 self.limit_bytes = 0;
             }
-            self.rest = length as usize;
-            begun += u64::from(length) * self.weight;
+            self.rest = self.length;
         }
+        let content = self.rest.min(data.len() - taken);
+        self.rest -= content;
+        Ok(taken + content)
+    }
+
+    fn is_between_messages(&self) -> bool {
+        self.rest == 0 && self.prefix_bytes == 0
+    }
+
+    /// The memory to work on the current message.
+    fn working_bytes(&self) -> u64 {
+        self.length as u64 * self.weight * COPIES
+    }
+}
+
+/// The bytes of a request as they arrive, for a handler that takes its own memory.
+pub(super) fn streamed(
+    body: RequestBody<Body>,
+    framing: GrpcFraming,
+) -> impl Stream<Item = Result<Bytes, Error>> {
+    stream::try_unfold((body, framing), async |(mut body, mut framing)| {
+        let Some(data) = body.next().await? else {
+            return Ok(None);
+        };
+        let mut unscanned = &data[..];
+        while !unscanned.is_empty() {
+            unscanned = &unscanned[framing.scan(unscanned)?..];
+        }
+        Ok(Some((data, (body, framing))))
+    })
+}
+
+/// The bytes of a request, each message only once it is complete and has its memory.
+pub(super) fn admitted(
+    body: RequestBody<Body>,
+    framing: GrpcFraming,
+) -> impl Stream<Item = Result<Bytes, Error>> {
+    let messages = Box::new(Messages {
+        body,
+        framing,
+        unscanned: Bytes::new(),
+        complete: None,
+    });
+    stream::try_unfold(messages, async |mut messages| {
+        Ok(messages.next().await?.map(|data| (data, messages)))
+    })
+}
+
+struct Messages {
+    body: RequestBody<Body>,
+    framing: GrpcFraming,
+    unscanned: Bytes,
+    /// The rest of the message that is being passed on.
+    complete: Option<Box<Backlog>>,
+}
+
+impl Messages {
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if let Some(complete) = &mut self.complete
+            && let Some(data) = complete.pop(STREAM_BUFFER_BYTES).await?
+        {
+            return Ok(Some(data));
+        }
+        self.complete = None;
+        let Some(first) = self.next_piece().await? else {
+            return Ok(None);
+        };
+        if self.framing.is_between_messages() && self.framing.working_bytes() <= OWN_BYTES {
+            return Ok(Some(first));
+        }
+        Box::pin(self.gather(first)).await
+    }
+
+    /// Receives the message that begins with these bytes, and returns the first ones again. The
+    /// handler rejects one that is cut short.
+    async fn gather(&mut self, first: Bytes) -> Result<Option<Bytes>, Error> {
+        self.body.call().hold_message(None);
+        let (mut backlog, mut next) = (Box::new(self.body.backlog()), Some(first));
+        while let Some(piece) = next.take() {
+            backlog.push(piece, self.framing.working_bytes()).await?;
+            if !self.framing.is_between_messages() {
+                next = self.next_piece().await?;
+            }
+        }
+        let permit = backlog.admit(self.framing.working_bytes()).await?;
+        self.body.call().hold_message(Some(permit));
+        Ok(self
+            .complete
+            .insert(backlog)
+            .pop(STREAM_BUFFER_BYTES)
+            .await?)
+    }
+
+    /// The next bytes of one message; none at the end of the request.
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.unscanned.is_empty() {
+            let Some(data) = self.body.next().await? else {
+                return Ok(None);
+            };
+            self.unscanned = data;
+        }
+        let len = self.framing.scan(&self.unscanned)?;
+        Ok(Some(self.unscanned.split_to(len)))
     }
 }
 
@@ -92,13 +199,18 @@ mod tests {
         let lengths = [0, 3, 300, 0, 70_000, 1];
         let all: Vec<u8> = lengths.into_iter().flat_map(message).collect();
         for cut in [1, 2, 4, 5, 6, 7, 1_000, all.len()] {
-            let mut framing = GrpcFraming::new(70_000);
-            let mut begun = 0;
-            for piece in all.chunks(cut) {
-                begun += framing.scan(piece).unwrap();
+            let (mut framing, mut found) = (GrpcFraming::new(70_000), Vec::new());
+            for mut piece in all.chunks(cut) {
+                while !piece.is_empty() {
+                    piece = &piece[framing.scan(piece).unwrap()..];
+                    found.extend(
+                        framing
+                            .is_between_messages()
+                            .then_some(framing.length as u32),
+                    );
+                }
             }
-            let expected: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
-            assert_eq!(begun, expected);
+            assert_eq!(found, lengths);
         }
         let too_long = TooLong {
             bytes: 1 << 24,

@@ -64,7 +64,11 @@ pub(crate) fn serve(
             let (blobs, limits, of_pages) = (blobs.clone(), limits.clone(), of_pages.clone());
             async move {
                 let caller = caller(&request, &request.get_ref().instance_name)?;
-                let permit = limits.answers.share_of(&caller).acquire(TREE_BYTES).await?;
+                let permit = limits
+                    .responses
+                    .share_of(&caller)
+                    .acquire(TREE_BYTES)
+                    .await?;
                 let tree = walk(&blobs, caller, request.get_ref())?;
                 let pages = pages(tree).await?;
                 let pages = pages.map_ok(move |page| to_message(page, &of_pages));

@@ -20,6 +20,7 @@ use weir_core::blob;
 use weir_server::listen::{
     GzipOffered,
     admission::{Limits, compressors::Compressors, memory_budget::Share, response::hold_permit},
+    caller::Connection,
 };
 
 /// Level 2 sends a seventh fewer bytes, and takes nearly twice the time.
@@ -54,9 +55,13 @@ impl Gzip {
         let values = request.headers().get_all("grpc-accept-encoding");
         let values = values.into_iter().filter_map(|value| value.to_str().ok());
         let mut names = values.flat_map(|value| value.split(','));
+        let call = request
+            .extensions()
+            .get::<Connection>()
+            .and_then(|it| it.call.as_ref());
         names.any(|name| name.trim() == "gzip").then(|| Self {
             compressors: limits.compressors.clone(),
-            memory: limits.encoder_share(request.extensions()),
+            memory: limits.responses.share(call),
         })
     }
 
@@ -85,7 +90,7 @@ impl Gzip {
         if !(MIN_BYTES..=MAX_BYTES).contains(&len) {
             return None;
         }
-        let mut permit = self.memory.acquire_now((len + ENCODER_BYTES) as u64).ok()?;
+        let mut permit = self.memory.keep((len + ENCODER_BYTES) as u64)?;
         let pieces = pieces.to_vec();
         let work = move || {
             let message = compress(&pieces, len)?;
@@ -96,8 +101,7 @@ impl Gzip {
     }
 }
 
-/// Reader of a response body, one message at a time. It never reads ahead: the next message may
-/// wait for the memory that this one holds.
+/// Reader of a response body, one message at a time. It never reads ahead.
 struct Messages {
     gzip: Gzip,
     /// `None` after its end.
@@ -229,7 +233,7 @@ mod tests {
     fn gzip(limits: &Limits, threads: usize) -> Gzip {
         Gzip {
             compressors: Compressors::new(threads),
-            memory: limits.encoder_share(&http::Extensions::new()),
+            memory: limits.responses.for_the_node(),
         }
     }
 

@@ -3,10 +3,8 @@
 //! The path names no size, so the owners are asked for it first. An upload tells it as
 //! `Content-Length`, and a compressed one as `X-Digest-SizeBytes`.
 
-use std::sync::Arc;
-
 use axum::body::Body;
-use futures::{StreamExt, stream};
+use futures::TryStreamExt;
 use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, IfNoneMatch};
 use http::{
     HeaderMap, HeaderValue, Response, StatusCode,
@@ -14,16 +12,10 @@ use http::{
 };
 use weir_auth::access::Permission;
 use weir_core::{
-    BlobHash, Digest, DigestFunction, Error,
-    blob::{BlobStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES},
-    types::error::Mismatch,
+    BlobHash, Digest, DigestFunction, Error, blob::BlobStream, types::error::Mismatch,
 };
 use weir_reapi::digest;
-use weir_server::listen::{
-    admission::{Limits, response::hold_permit},
-    caller::Caller,
-};
-use weir_service::compression::upload_bytes;
+use weir_server::listen::caller::Caller;
 
 use super::{
     HttpCache,
@@ -68,8 +60,8 @@ impl HttpCache {
         }
         let selection = Selection::of(digest.size, tag.as_ref(), headers)?;
         selection.describe(&mut response);
-        let stream = self.blobs.read(caller, digest, selection.range).await?;
-        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
+        let download = self.blobs.read(caller, digest, selection.range).await?;
+        Ok(download.into_body_of(response, body_of))
     }
 
     /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
@@ -83,8 +75,8 @@ impl HttpCache {
         headers.insert(CONTENT_ENCODING, ZSTD);
         // A weak tag: a part of these bytes does not fit a part of the blob.
         headers.typed_insert(tag(digest.into(), "W/")?);
-        let stream = self.blobs.read_compressed(caller, digest, 0).await?;
-        Ok(response.map(|_| send(caller, stream, digest.size, &self.limits)))
+        let download = self.blobs.read_compressed(caller, digest, 0).await?;
+        Ok(download.into_body_of(response, body_of))
     }
 
     /// Answers HEAD. Whoever skips an upload for it finds the blob present for as long as after
@@ -123,23 +115,14 @@ impl HttpCache {
         let digest =
             digest::check_empty(blob.with_size(size)).map_err(weir_service::Error::from)?;
         self.blobs.check_size(digest)?;
-        body.reserve(match uncompressed {
-            Some(size) => upload_bytes(size),
-            None => size.min(SMALL_BLOB_BYTES),
-        });
-        // Memory comes first: an upload that has begun at its owners must not wait for it.
-        let mut next = body.next().await?;
         let upload = match uncompressed {
             Some(_) => self.blobs.upload_compressed(caller, digest, 0).await?,
             None => self.blobs.upload_whole(caller, digest).await?,
         };
         if let Some(mut upload) = upload {
-            while let Some(data) = next {
+            self.check_expectation(caller, headers, size).await?;
+            while let Some(data) = body.next().await? {
                 upload.write(data).await.map_err(upload_rejection)?;
-                if !upload.is_buffered() {
-                    body.release();
-                }
-                next = body.next().await?;
             }
             upload.commit().await.map_err(upload_rejection)?;
         }
@@ -196,26 +179,9 @@ pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Rejection> {
     format!("{weak}\"{blob}\"").parse().map_err(internal)
 }
 
-/// Sends a blob as the store gives it. Each piece has its place in the memory budget until the
-/// client has received it.
-pub(super) fn send(caller: &Caller, stream: BlobStream, length: u64, limits: &Limits) -> Body {
-    let piece_bytes = length.min(STREAM_BUFFER_BYTES as u64);
-    let share = limits.answers.share_of(caller);
-    Body::from_stream(stream::unfold(stream, move |mut stream| {
-        let share = share.clone();
-        async move {
-            let permit = share.acquire(piece_bytes).await;
-            let piece: Result<_, axum::BoxError> = match permit {
-                Ok(permit) => stream.next().await?.map_or_else(
-                    |error| Err(error.into()),
-                    |data| Ok(hold_permit(data, Arc::new(permit))),
-                ),
-                Err(error) => Err(error.into()),
-            };
-            if let Err(error) = &piece {
-                tracing::debug!(%error, "a download was interrupted");
-            }
-            Some((piece, stream))
-        }
-    }))
+/// Sends a blob as the store gives it.
+pub(super) fn body_of(stream: BlobStream) -> Body {
+    Body::from_stream(
+        stream.inspect_err(|error| tracing::debug!(%error, "a download was interrupted")),
+    )
 }

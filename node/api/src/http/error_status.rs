@@ -189,7 +189,9 @@ impl From<RequestError<axum::Error>> for Rejection {
         let status = match error {
             RequestError::Body(_) => StatusCode::BAD_REQUEST,
             RequestError::TooLong(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            RequestError::Overloaded(_) | RequestError::TooSlow => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Overloaded(_) | RequestError::Backlog(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             RequestError::Stalled(_) => StatusCode::REQUEST_TIMEOUT,
         };
         Self::new(status, error.to_string())

@@ -37,14 +37,14 @@ use std::sync::{Arc, atomic::AtomicU64};
 use axum::body::Body;
 use http::{
     HeaderMap, HeaderValue, Method, Request, Response, StatusCode,
-    header::{CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, USER_AGENT},
     request::Parts,
 };
 
 pub use self::pages::{Usage, UsageSource};
 pub use self::results::JsonMapping;
 use weir_server::listen::{
-    admission::{Limits, calls::counted},
+    admission::Limits,
     caller::{Caller, Connection},
 };
 use weir_service::{
@@ -79,12 +79,13 @@ pub struct HttpCache {
 impl HttpCache {
     /// Answers a request.
     pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let call = match self.limits.calls.admit(&head.extensions) {
+        let (mut head, body) = request.into_parts();
+        let call = match self.limits.admit(&head.headers, &mut head.extensions) {
             Ok(call) => call,
             Err(error) => return Rejection::from(error).into_response(),
         };
-        let mut body = UploadBody::new(&head, body, &self.limits);
+        call.begin().await;
+        let mut body = UploadBody::new(&head, body, &call);
         let target = target::parse(head.uri.path());
         let refuse = match &target {
             Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => turborepo::refuse,
@@ -97,14 +98,24 @@ impl HttpCache {
         let discard = body.finish(outcome.is_ok());
         let mut response = outcome.unwrap_or_else(refuse);
         response.extensions_mut().insert(discard);
-        match head.method {
-            Method::HEAD => response.map(|_| Body::empty()),
-            Method::GET => {
-                let watch = self.limits.watch_response(&head.extensions);
-                response.map(|body| Body::new(counted(watch.body(body), call)))
-            }
-            _ => response.map(|body| Body::new(counted(body, call))),
+        let response = response.map(|body| match head.method {
+            Method::HEAD => tonic::body::Body::empty(),
+            _ => tonic::body::Body::new(body),
+        });
+        call.respond(response).await.map(Body::new)
+    }
+
+    /// Rejects an upload for which the cluster has no space, if its client waits to be asked for it.
+    async fn check_expectation(
+        &self,
+        caller: &Caller,
+        headers: &HeaderMap,
+        size: u64,
+    ) -> Result<(), Rejection> {
+        if headers.contains_key(EXPECT) {
+            self.blobs.check_space(caller, size).await?;
         }
+        Ok(())
     }
 
     async fn serve(

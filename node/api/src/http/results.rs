@@ -1,9 +1,7 @@
 //! Action results over HTTP: `/ac/HASH`, as Protobuf or as JSON.
 
-use std::sync::Arc;
-
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
     header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, VARY},
@@ -13,7 +11,7 @@ use prost_reflect::{DescriptorError, DescriptorPool, DynamicMessage, MessageDesc
 use weir_core::BlobHash;
 use weir_proto::reapi::ActionResult;
 use weir_server::listen::{
-    admission::{LIST_WEIGHT, response::hold_permit},
+    admission::{LIST_WEIGHT, response::ResponsePermit},
     caller::Caller,
 };
 use weir_service::{
@@ -48,7 +46,10 @@ impl HttpCache {
             true => (JSON, self.json.write(result)?.into()),
             false => ("application/x-protobuf", result),
         };
-        let mut response = whole(StatusCode::OK, kind, hold_permit(result, Arc::new(permit)));
+        let mut response = whole(StatusCode::OK, kind, result);
+        response
+            .extensions_mut()
+            .insert(ResponsePermit::from(permit));
         let headers = response.headers_mut();
         headers.insert(VARY, ACCEPT.into());
         // It may be replaced, or lose a blob.
@@ -66,14 +67,23 @@ impl HttpCache {
     ) -> Result<Response<Body>, Rejection> {
         let checked = self.results.check_update(caller, action);
         checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        self.check_expectation(caller, headers, body.length().unwrap_or(0))
+            .await?;
         let result = match names_json(headers, &CONTENT_TYPE) {
             true => {
                 let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
-                self.json.read(&read(body, JSON_BYTES, too_large).await?)?
+                self.json.read(
+                    &body
+                        .read(JSON_BYTES, LIST_WEIGHT)
+                        .await?
+                        .ok_or_else(too_large)?,
+                )?
             }
             false => {
                 let limit = self.results.max_bytes();
-                read(body, limit, || Error::ResultTooLarge(limit).into()).await?
+                body.read(limit, LIST_WEIGHT)
+                    .await?
+                    .ok_or(Error::ResultTooLarge(limit))?
             }
         };
         check_entries(&result)?;
@@ -82,27 +92,6 @@ impl HttpCache {
         self.results.update(caller, action, result, tool).await?;
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
-}
-
-/// Reads an upload of at most `limit` bytes into memory.
-async fn read(
-    body: &mut UploadBody,
-    limit: u64,
-    too_large: impl Fn() -> Rejection,
-) -> Result<Bytes, Rejection> {
-    let length = body.length().unwrap_or(limit);
-    if length > limit {
-        return Err(too_large());
-    }
-    body.reserve(length * LIST_WEIGHT);
-    let mut content = BytesMut::new();
-    while let Some(data) = body.next().await? {
-        if (content.len() + data.len()) as u64 > limit {
-            return Err(too_large());
-        }
-        content.extend_from_slice(&data);
-    }
-    Ok(content.freeze())
 }
 
 fn no_json() -> String {

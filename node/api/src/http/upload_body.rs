@@ -1,17 +1,14 @@
-//! Bodies of HTTP uploads, with a place in the memory budget.
-
-use std::sync::Arc;
+//! Bodies of HTTP uploads.
 
 use axum::body::Body;
 use bytes::Bytes;
 use http::request::Parts;
 use http_body::Body as _;
-use http_body_util::BodyExt;
 use weir_server::listen::{
     admission::{
-        Limits,
-        call_memory::CallMemory,
-        request::{AdmittedBody, Framing, TooLong},
+        COPIES,
+        calls::CallPermit,
+        request::{RequestBody, RequestError},
     },
     request_end::DiscardBytes,
 };
@@ -21,33 +18,19 @@ use super::error_status::Rejection;
 /// Bytes of a rejected upload that are read and discarded.
 const REJECTED_BYTES: u64 = 64 << 20;
 
-/// The body of a request.
+/// The body of a request. Reading it is what asks a client for it (`Expect: 100-continue`), so
+/// whatever may reject the request comes first.
 pub(super) struct UploadBody {
-    inner: AdmittedBody<Body, Pieces>,
-    memory: Arc<CallMemory>,
+    inner: RequestBody<Body>,
     /// Its length, unless it comes in pieces of unknown number.
     length: Option<u64>,
-    reserved: Option<u64>,
-}
-
-/// Each piece that arrives counts as a message.
-struct Pieces;
-
-impl Framing for Pieces {
-    fn scan(&mut self, data: &[u8]) -> Result<u64, TooLong> {
-        Ok(data.len() as u64)
-    }
 }
 
 impl UploadBody {
-    pub(super) fn new(head: &Parts, body: Body, limits: &Arc<Limits>) -> Self {
-        let memory = Arc::new(CallMemory::default());
-        let length = body.size_hint().exact();
+    pub(super) fn new(head: &Parts, body: Body, permit: &CallPermit) -> Self {
         Self {
-            inner: AdmittedBody::new(body, &head.extensions, Pieces, limits, 0, memory.clone()),
-            memory,
-            length,
-            reserved: None,
+            length: body.size_hint().exact(),
+            inner: RequestBody::new(body, permit, &head.extensions),
         }
     }
 
@@ -56,31 +39,32 @@ impl UploadBody {
         self.length
     }
 
-    /// Takes memory for so many bytes with the first of them: they are kept until
-    /// [`Self::release`].
-    pub(super) fn reserve(&mut self, bytes: u64) {
-        self.inner.set_first_bytes(bytes);
-        self.reserved = Some(bytes);
-    }
-
-    /// Returns the memory; further bytes are passed on as they come.
-    pub(super) fn release(&self) {
-        self.memory.release();
-    }
-
     /// The next bytes; none at the end. An interrupted upload ends with an error.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Rejection> {
-        while let Some(frame) = self.inner.frame().await {
-            if let Ok(data) = frame?.into_data()
-                && !data.is_empty()
-            {
-                if let Some(bytes) = self.reserved.take() {
-                    self.memory.cover(bytes);
-                }
-                return Ok(Some(data));
-            }
+        Ok(self.inner.next().await?)
+    }
+
+    /// All bytes, each of which counts `weight` times in the memory budget until the response; none
+    /// if they are more than `limit`.
+    pub(super) async fn read(
+        &mut self,
+        limit: u64,
+        weight: u64,
+    ) -> Result<Option<Bytes>, RequestError<axum::Error>> {
+        let most = self.length.unwrap_or(limit);
+        if most > limit {
+            return Ok(None);
         }
-        Ok(None)
+        let mut backlog = self.inner.backlog();
+        while let Some(data) = self.inner.next().await? {
+            if backlog.len() + data.len() as u64 > limit {
+                return Ok(None);
+            }
+            backlog.push(data, most * weight * COPIES).await?;
+        }
+        let permit = backlog.admit(backlog.len() * weight * COPIES).await?;
+        self.inner.call().hold_message(Some(permit));
+        Ok(Some(backlog.into_bytes().await?))
     }
 
     /// The part of the body that is discarded before the response, if it was not read. Many HTTP

@@ -22,11 +22,11 @@ use weir_proto::cluster::{
     build_entry::{Cache, Outcome},
 };
 use weir_server::listen::caller::Caller;
-use weir_service::values::{FoundValue, PIECE_BYTES, ValueKey};
+use weir_service::values::{FoundValue, ValueKey};
 
 use super::{
     HttpCache,
-    blobs::{READ_ONLY, send, tag},
+    blobs::{READ_ONLY, body_of, tag},
     error_status::Rejection,
     program,
     range::Selection,
@@ -126,11 +126,11 @@ impl HttpCache {
             selection.as_ref().map_or(nothing, |it| it.range)
         };
         let found = self.values.get(caller, key, range).await?;
-        let (found, stream) = found.ok_or_else(no_value)?;
+        let (found, download) = found.ok_or_else(no_value)?;
         let selection = selection?;
         let mut response = describe(&found);
         selection.describe(&mut response);
-        Ok(response.map(|_| send(caller, stream, selection.length, &self.limits)))
+        Ok(download.into_body_of(response, body_of))
     }
 
     async fn head_value(
@@ -161,14 +161,11 @@ impl HttpCache {
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         self.values.check_size(body.length().unwrap_or(0))?;
-        let piece_bytes = PIECE_BYTES as u64;
-        body.reserve(body.length().map_or(piece_bytes, |it| it.min(piece_bytes)));
-        // Memory comes first, as for blobs.
-        let mut next = body.next().await?;
         if let Some(mut upload) = self.values.upload(caller, key, program(headers))? {
-            while let Some(data) = next {
+            self.check_expectation(caller, headers, body.length().unwrap_or(0))
+                .await?;
+            while let Some(data) = body.next().await? {
                 upload.write(data).await?;
-                next = body.next().await?;
             }
             upload.commit(stored_headers).await?;
             caller.note(Cache::Values, Outcome::Pushed, String::new);

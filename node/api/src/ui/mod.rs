@@ -37,7 +37,7 @@ use weir_reapi::inspect::Part;
 use weir_server::{
     build_log::Class,
     listen::{
-        admission::{Limits, calls::counted, memory_budget::Share, response::hold_permit},
+        admission::{Limits, memory_budget::Share, response::ResponsePermit},
         caller::Connection,
     },
 };
@@ -129,7 +129,8 @@ pub fn routes(parts: UiParts, limits: &Arc<Limits>) -> Router {
 
 impl Ui {
     async fn respond(&self, request: Request) -> Response {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        let call = self.limits.admit(&head.headers, &mut head.extensions);
         let Some(viewer) = session::viewer(&head) else {
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
@@ -139,7 +140,7 @@ impl Ui {
             viewer: &viewer,
             query: Query::default(),
         };
-        let call = match self.limits.calls.admit(&head.extensions) {
+        let call = match call {
             Ok(call) => call,
             Err(error) => return Failure::unavailable(error).render(&visit),
         };
@@ -148,8 +149,9 @@ impl Ui {
         let served = timeout(DEADLINE, Box::pin(visit.serve(body))).await;
         let response = served.unwrap_or_else(|_| Err(slow()));
         let response = response.unwrap_or_else(|failure| failure.render(&visit));
-        let watch = self.limits.watch_response(&head.extensions);
-        response.map(|body| Body::new(counted(watch.body(body), call)))
+        call.respond(response.map(tonic::body::Body::new))
+            .await
+            .map(Body::new)
     }
 }
 
@@ -187,8 +189,12 @@ impl Visit<'_> {
             name => self.page_of_instance(name).await?,
         };
         let html = self.frame().html(page);
-        let permit = Arc::new(self.memory()?.acquire_now(html.len() as u64)?);
-        Ok(layout::response(hold_permit(html.into(), permit)))
+        let permit = self.memory().acquire(html.len() as u64).await?;
+        let mut response = layout::response(html.into());
+        response
+            .extensions_mut()
+            .insert(ResponsePermit::from(permit));
+        Ok(response)
     }
 
     async fn page_of_instance(&self, name: &str) -> Result<Page, Failure> {
@@ -245,8 +251,12 @@ impl Visit<'_> {
         }
     }
 
-    fn memory(&self) -> Result<Share, Failure> {
-        let caller = self.viewer.caller("").map_err(Failure::invalid)?;
-        Ok(self.ui.limits.answers.share_of(&caller))
+    fn memory(&self) -> Share {
+        let call = self
+            .head
+            .extensions
+            .get::<Connection>()
+            .and_then(|it| it.call.as_ref());
+        self.ui.limits.responses.share(call)
     }
 }

@@ -14,6 +14,17 @@ pub struct Verdict {
     pub rule: Option<usize>,
     /// Uploads and pushes beyond the right are answered OK, and not kept.
     pub(crate) skips: bool,
+    pub limits: CallerLimits,
+}
+
+/// What a rule allows each identity that it matches, or without credentials each address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CallerLimits {
+    /// On each node.
+    pub requests_per_second: Option<u64>,
+    /// On each node, in both directions together.
+    pub bytes_per_second: Option<u64>,
+    pub pinned_bytes: Option<u64>,
 }
 
 /// Treatment of an upload or push that is not rejected.
@@ -53,6 +64,7 @@ impl Access {
                 may: Some(Permission::Admin),
                 rule: None,
                 skips: false,
+                limits: CallerLimits::default(),
             };
         }
         let fits = |rule: &Rule| {
@@ -73,6 +85,7 @@ impl Access {
             },
             rule: rule.map(|index| index + 1),
             skips: decisive.is_some_and(|rule| rule.skips),
+            limits: decisive.map(|rule| rule.limits).unwrap_or_default(),
         }
     }
 

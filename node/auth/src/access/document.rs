@@ -4,10 +4,11 @@ use std::{borrow::Cow, collections::HashMap};
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use weir_core::types::toml_error::toml_message;
+use weir_core::types::{toml_error::toml_message, units::deserialize};
 
 use super::{
     Permission,
+    decision::CallerLimits,
     identity::Who,
     isolation::{Instance, InstanceEntry},
     jwt::{self, Issuer, IssuerEntry, TokenError},
@@ -46,6 +47,7 @@ pub(super) struct Rule {
     pub(super) may: Option<Permission>,
     /// Uploads and pushes beyond the right are answered OK, and not kept.
     pub(super) skips: bool,
+    pub(super) limits: CallerLimits,
 }
 
 /// A document that cannot be read.
@@ -85,7 +87,16 @@ struct RuleEntry {
     may: OneOrMore,
     #[serde(default)]
     denied: DeniedEntry,
+    requests_per_second: Option<u64>,
+    bytes_per_second: Option<Rate>,
+    pinned_bytes: Option<Size>,
 }
+
+#[derive(Clone, Copy, Deserialize)]
+struct Rate(#[serde(deserialize_with = "deserialize::rate")] u64);
+
+#[derive(Clone, Copy, Deserialize)]
+struct Size(#[serde(deserialize_with = "deserialize::bytes")] u64);
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a string, or a list of strings")]
@@ -194,6 +205,21 @@ impl Access {
         Ok(self)
     }
 
+    /// `true` if a rule limits the rates or the pins of its callers.
+    #[doc(hidden)]
+    pub fn limits_callers(&self) -> bool {
+        self.rules
+            .iter()
+            .any(|rule| rule.limits != CallerLimits::default())
+    }
+
+    #[doc(hidden)]
+    pub fn limits_pins(&self) -> bool {
+        self.rules
+            .iter()
+            .any(|rule| rule.limits.pinned_bytes.is_some())
+    }
+
     /// The names of the tokens, in no order.
     #[doc(hidden)]
     pub fn token_names(&self) -> impl Iterator<Item = &str> {
@@ -271,7 +297,20 @@ impl RuleEntry {
                 });
             }
         }
+        let limits = CallerLimits {
+            requests_per_second: self.requests_per_second,
+            bytes_per_second: self.bytes_per_second.map(|it| it.0),
+            pinned_bytes: self.pinned_bytes.map(|it| it.0),
+        };
+        if [limits.requests_per_second, limits.bytes_per_second].contains(&Some(0)) {
+            return Err(
+                "a rate of 0 would never let a request through; leave the key out for no \
+                        limit, or write may = \"nothing\""
+                    .into(),
+            );
+        }
         Ok(Rule {
+            limits,
             who,
             may: self.may()?,
             instance: self.instance,

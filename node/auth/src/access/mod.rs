@@ -27,7 +27,7 @@ use document::is_label;
 use serde::Deserialize;
 
 pub use changes::AccessChanges;
-pub use decision::{Denied, Permit, Verdict};
+pub use decision::{CallerLimits, Denied, Permit, Verdict};
 pub use document::{Access, DocumentError, token_hash};
 pub use identity::Identity;
 pub use isolation::SPACES;

@@ -17,7 +17,10 @@ use std::{collections::VecDeque, io, path::Path};
 use lru::LruCache;
 use parking_lot::Mutex;
 use prost::Message;
-use weir_core::disk::{Disk, read_exact_at, replace_file};
+use weir_core::{
+    disk::{Disk, read_exact_at, replace_file},
+    memory,
+};
 use weir_proto::cluster::{Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls};
 
 use self::recorded::Recorded;
@@ -196,7 +199,8 @@ impl State {
     fn trim(&mut self) {
         let excess = self.rebuilds.len().saturating_sub(MAX_REBUILDS);
         self.rebuilds.drain(..excess);
-        while (self.builds.max(self.clients.len()) > MAX_BUILDS || self.bytes > MAX_BYTES)
+        while (self.builds.max(self.clients.len()) > memory::scaled(MAX_BUILDS)
+            || self.bytes > memory::scaled(MAX_BYTES))
             && let Some((client, mut builds)) = self.clients.pop_lru()
         {
             if let Some(oldest) = builds.builds.pop_front() {

@@ -1,12 +1,12 @@
-//! Limits of the client port (`[api]`). The defaults suit a node with 2 GiB of memory or
-//! more, and the memory budget shrinks with a lower cgroup limit. No limit can be switched off.
-
-mod cgroup;
+//! Limits of the client port (`[api]`). No limit can be switched off.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weir_core::types::units::deserialize::{bytes, seconds};
+use weir_core::{
+    memory::{self, MemoryShares},
+    types::units::deserialize::{bytes, seconds},
+};
 use weir_net::http2::WindowBudget;
 use weir_replication::chunking::{ChunkingConfig, MAX_CHUNK_BYTES};
 
@@ -35,17 +35,14 @@ pub struct ApiConfig {
     pub max_batch_bytes: u64,
     /// Size of the largest action result that is stored, and of the largest Directory that
     /// GetTree sends. Each is one message, and many clients receive at most 4 MiB unless they are
-    /// configured for more. By default 16 MiB, some 100,000 output files, or down to 4 MiB in a
-    /// cgroup with a low memory limit.
+    /// configured for more. By default 16 MiB, some 100,000 output files, or down to 4 MiB under
+    /// a low memory limit.
     #[serde(deserialize_with = "bytes")]
     pub max_result_bytes: u64,
     /// Memory budget for the requests of all clients, in bytes, and as much again for
-    /// answers. A byte of a request counts eight times, since it is also sent to other
-    /// nodes, and theirs are received here. Calls beyond the budget wait for up to
-    /// `overload_patience_seconds`, each with the flow control window that its client has
-    /// sent already. Transfers from upstreams and the archive, and the pack that the leader
-    /// writes, may each take another quarter. At least 16 MiB and at most 4 GiB. By default 512 MiB, or less in a
-    /// cgroup with a low memory limit.
+    /// responses. A byte of a request counts four times, since it is also sent to other
+    /// nodes, and theirs are received here. Other shares of the memory limit follow it
+    /// ([`MemoryShares`]). From 4 MiB to 4 GiB; by default a sixteenth of the limit, up to 512 MiB.
     #[serde(deserialize_with = "bytes")]
     pub memory_bytes: u64,
     /// Fixed flow control window of an upload: the bytes that its client may send in each round
@@ -59,7 +56,7 @@ pub struct ApiConfig {
     #[serde(deserialize_with = "seconds")]
     pub overload_patience_seconds: u64,
     /// Stall timeout: a call ends if its client sends nothing for so long in the middle of
-    /// a request. Its total time is not limited: slow links may take hours.
+    /// a request, or takes nothing of its response. Its total time is not limited: slow links may take hours.
     #[serde(deserialize_with = "seconds")]
     pub stall_seconds: u64,
     /// Limit of the calls under way of one identity, or without credentials of one address.
@@ -117,13 +114,20 @@ pub struct ApiConfig {
 
 impl Default for ApiConfig {
     fn default() -> Self {
-        let memory_bytes = default_memory_bytes(cgroup::memory_limit());
+        Self::within(memory::detected_limit())
+    }
+}
+
+impl ApiConfig {
+    /// The defaults under a memory limit.
+    #[doc(hidden)]
+    pub fn within(limit: u64) -> Self {
         Self {
             max_blob_bytes: 64 << 30,
             max_batch_bytes: 64 << 20,
             // A byte of an update counts 32 times in the budget, since it is decoded into lists.
-            max_result_bytes: (memory_bytes / 32).max(4 << 20),
-            memory_bytes,
+            max_result_bytes: (limit.saturating_sub(256 << 20) / 128).clamp(4 << 20, 16 << 20),
+            memory_bytes: memory::default_request_bytes(limit),
             upload_window_bytes: 0,
             overload_patience_seconds: 60,
             stall_seconds: 60,
@@ -144,31 +148,27 @@ impl Default for ApiConfig {
             record_builds: true,
         }
     }
-}
 
-/// The default memory budget under a cgroup limit: a quarter of what is left beside the node
-/// itself. Requests, responses, windows, compression and chunking together take 3.6 times the budget;
-/// the rest is for the index and for calls that wait.
-fn default_memory_bytes(limit: Option<u64>) -> u64 {
-    const NODE_BYTES: u64 = 256 << 20;
-    let left = limit.unwrap_or(u64::MAX).saturating_sub(NODE_BYTES);
-    (left / 4).clamp(16 << 20, 512 << 20)
-}
+    /// The shares of the memory limit of this process.
+    #[doc(hidden)]
+    pub fn memory_shares(&self) -> MemoryShares {
+        MemoryShares::of_process(self.memory_bytes)
+    }
 
-impl ApiConfig {
-    /// The settings of the chunking layer, which may take half of the memory budget beside it.
+    /// The settings of the chunking layer.
     #[must_use]
     pub fn chunking_config(&self) -> ChunkingConfig {
         ChunkingConfig {
             above_bytes: self.chunking.then_some(self.chunk_above_bytes),
-            memory_bytes: self.memory_bytes / 2,
+            // It takes a quarter as much again to work ahead.
+            memory_bytes: self.memory_shares().chunking / 5 * 4,
         }
     }
 
-    /// Memory for wide flow control windows, of clients and nodes: half of the budget beside it.
+    /// Memory for wide flow control windows, of clients and nodes.
     #[must_use]
     pub fn window_budget(&self) -> WindowBudget {
-        WindowBudget::new(self.memory_bytes / 2)
+        WindowBudget::new(self.memory_shares().windows)
     }
 
     /// Checks the ranges: the key and expected range of every value that would switch a
@@ -199,8 +199,7 @@ impl ApiConfig {
                 3 << 20,
                 256 << 20,
             ),
-            // From a few messages of 4 MiB on; permits are counted in 32 bits.
-            ("api.memory_bytes", self.memory_bytes, 16 << 20, 4 << 30),
+            ("api.memory_bytes", self.memory_bytes, 4 << 20, 4 << 30),
             // From what HTTP/2 begins with, to what leaves a connection 63 streams.
             (
                 "api.upload_window_bytes",
@@ -287,13 +286,16 @@ mod tests {
 
     #[test]
     fn the_default_memory_budget_follows_the_limit_and_a_configured_one_does_not() {
-        for (limit_mib, budget_mib) in [(128, 16), (512, 64), (2_048, 448), (65_536, 512)] {
+        for (limit_mib, budget_mib, result_mib) in
+            [(128, 4, 4), (2_048, 124, 14), (65_536, 512, 16)]
+        {
+            let config = ApiConfig::within(limit_mib << 20);
             assert_eq!(
-                default_memory_bytes(Some(limit_mib << 20)),
-                budget_mib << 20
+                (config.memory_bytes, config.max_result_bytes),
+                (budget_mib << 20, result_mib << 20)
             );
+            assert_eq!(config.faults(), []);
         }
-        assert_eq!(default_memory_bytes(None), 512 << 20);
         let config: ApiConfig = toml::from_str("memory_bytes = '4GiB'").unwrap();
         assert_eq!(config.memory_bytes, 4 << 30);
     }

@@ -19,8 +19,12 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 use tokio_util::{either::Either, sync::CancellationToken};
 use weir_auth::tls::Revocation;
-use weir_core::task::spawn;
-use weir_net::http2::ReadAhead;
+use weir_core::{
+    disk::is_open_file_limit,
+    shortage::{self, Resource},
+    task::spawn,
+};
+use weir_net::http2::{ClientLink, ReadAhead};
 
 use super::{
     caller::Connection,
@@ -85,6 +89,9 @@ async fn next(socket: &TcpListener) -> TcpStream {
             Ok((stream, _)) => return stream,
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
+                if is_open_file_limit(&error) {
+                    shortage::note(Resource::OpenFiles);
+                }
                 tracing::warn!(%error, "cannot accept connections; trying again");
                 tokio::time::sleep(ERROR_PAUSE).await;
             }
@@ -108,6 +115,7 @@ pub(super) type Transport = Either<ReadAhead<TcpStream>, Box<TlsStream<ReadAhead
 /// extension.
 pub(super) struct Accepted {
     stream: Transport,
+    pub(super) link: ClientLink,
     /// Bytes that were read to detect the protocol, and are read again.
     peeked: Bytes,
     connection: Connection,
@@ -122,12 +130,14 @@ pub(super) struct Accepted {
 impl Accepted {
     pub(super) fn new(
         stream: Transport,
+        link: ClientLink,
         connection: Connection,
         revocation: Option<Revocation>,
         place: Place,
     ) -> Self {
         Self {
             stream,
+            link,
             peeked: Bytes::new(),
             connection,
             revocation,

@@ -11,6 +11,7 @@ use weir_proto::cluster::{
 };
 
 use super::{
+    admission::calls::Call,
     instance::{InstanceError, InstanceScope},
     notes::{CallNotes, Noted},
     port::Port,
@@ -40,6 +41,8 @@ pub struct Connection {
     pub notes: Option<Arc<CallNotes>>,
     /// The clusters that have passed this request on, if it comes from a mirror.
     pub via: Via,
+    /// None until admission control has counted the request.
+    pub call: Option<Arc<Call>>,
 }
 
 /// The sender of a call, within the instance that the call names. The functions of
@@ -131,6 +134,9 @@ impl Connection {
     /// The caller of a call whose instance name was checked already.
     pub fn within(&self, scope: InstanceScope) -> Caller {
         self.note(|noted| noted.instance = Some(scope.name().to_owned()));
+        if let Some(call) = &self.call {
+            call.enter_instance(self, scope.name());
+        }
         Caller {
             connection: self.clone(),
             scope,
@@ -267,6 +273,7 @@ mod tests {
             route: Default::default(),
             access: None,
             notes: None,
+            call: None,
             via: Default::default(),
         }
     }

@@ -1,23 +1,71 @@
-//! Limit of the open connections of a port, of which one address or certificate may have half.
+//! Limit of the open connections of a port, which callers share evenly.
 //!
-//! A connection takes memory and a file before anybody knows whose it is. So one machine that
-//! opens them without end cannot keep others out. A trusted HTTP proxy may have all of them, since
-//! they are those of many clients.
+//! A connection takes memory and a file before anybody knows whose it is. So an address or certificate
+//! gets another only while it has fewer than are free: half if it is alone, a third beside one like it.
+//! A trusted HTTP proxy may have all of them, since they are those of many clients.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::sleep,
+};
 use weir_auth::access::Identity;
+use weir_core::shortage::{self, Resource};
 
 use super::{
     port::Port,
     quota::{Holder, Quota, QuotaPermit},
 };
+
+/// Memory of a connection with lean buffers, and what full ones take at most.
+const LEAN_BYTES: u64 = 48 << 10;
+const FULL_BYTES: u64 = 768 << 10;
+
+/// Interval in which an idle connection looks whether its place is needed.
+const IDLE_CHECK: Duration = Duration::from_secs(5);
+
+/// The numbers of connections that a port may have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ConnectionLimits {
+    pub open: usize,
+    /// Of those, the ones with buffers of full size.
+    pub full_size: usize,
+    /// What allows fewer than the operator has configured.
+    pub limited_by: Option<Resource>,
+}
+
+impl ConnectionLimits {
+    pub fn configured(open: usize) -> Self {
+        Self {
+            open,
+            full_size: open,
+            limited_by: None,
+        }
+    }
+
+    /// As many of the configured ones as fit into so much memory and so many files. A quarter of the
+    /// memory at least is for full buffers.
+    pub fn within(configured: usize, memory_bytes: u64, files: usize) -> Self {
+        let fitting = (memory_bytes / 4 * 3 / LEAN_BYTES) as usize;
+        let limits = [
+            (configured, None),
+            (files, Some(Resource::OpenFiles)),
+            (fitting, Some(Resource::Memory)),
+        ];
+        let (open, limited_by) = limits.into_iter().min_by_key(|it| it.0).unwrap_or_default();
+        Self {
+            open: open.max(1),
+            full_size: ((memory_bytes - open as u64 * LEAN_BYTES) / FULL_BYTES) as usize,
+            limited_by,
+        }
+    }
+}
 
 /// Open connections of each port, and those that were rejected. Clones share them.
 #[derive(Clone, Debug)]
@@ -33,7 +81,9 @@ struct PortLabel {
 
 /// The connections of one port.
 pub(super) struct Connections {
+    limits: ConnectionLimits,
     all: Arc<Semaphore>,
+    full_size: Arc<Semaphore>,
     each: Arc<Quota>,
     gauge: Gauge,
     refused: Counter,
@@ -43,6 +93,7 @@ pub(super) struct Connections {
 pub(super) struct Place {
     connections: Arc<Connections>,
     _of_all: OwnedSemaphorePermit,
+    full_size: Option<OwnedSemaphorePermit>,
     of_holders: Vec<QuotaPermit>,
 }
 
@@ -78,11 +129,18 @@ impl ConnectionCounts {
 }
 
 impl Connections {
-    pub(super) fn new(port: Port, limit: usize, counts: &ConnectionCounts) -> Arc<Self> {
+    pub(super) fn new(
+        port: Port,
+        limits: ConnectionLimits,
+        counts: &ConnectionCounts,
+    ) -> Arc<Self> {
         let (gauge, refused) = counts.of(port);
+        let permits = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
         Arc::new(Self {
-            all: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
-            each: Quota::new(limit.div_ceil(2)),
+            limits,
+            all: permits(limits.open),
+            full_size: permits(limits.full_size),
+            each: Arc::default(),
             gauge,
             refused,
         })
@@ -91,6 +149,7 @@ impl Connections {
     /// Counts a new connection; none if it is one too many.
     pub(super) fn admit(self: &Arc<Self>) -> Option<Place> {
         let Ok(of_all) = Arc::clone(&self.all).try_acquire_owned() else {
+            self.limits.limited_by.into_iter().for_each(shortage::note);
             self.refused.inc();
             return None;
         };
@@ -98,12 +157,27 @@ impl Connections {
         Some(Place {
             connections: Arc::clone(self),
             _of_all: of_all,
+            full_size: Arc::clone(&self.full_size).try_acquire_owned().ok(),
             of_holders: Vec::new(),
         })
+    }
+
+    /// Ends when a connection that is idle from now on should make way, as nearly all are taken.
+    pub(super) async fn crowded(&self) {
+        loop {
+            sleep(IDLE_CHECK).await;
+            if self.all.available_permits() <= self.limits.open / 8 {
+                return;
+            }
+        }
     }
 }
 
 impl Place {
+    pub(super) fn is_lean(&self) -> bool {
+        self.full_size.is_none()
+    }
+
     /// Counts the connection for the address of its client, too; none if it is one too many.
     pub(super) fn at(self, address: IpAddr) -> Option<Self> {
         self.held_by(Holder::machine(address))
@@ -118,7 +192,9 @@ impl Place {
     }
 
     fn held_by(mut self, holder: Holder) -> Option<Self> {
-        let Some(permit) = self.connections.each.take(holder) else {
+        // This one counts as free.
+        let free = self.connections.all.available_permits() + 1;
+        let Some(permit) = self.connections.each.take(holder, free) else {
             self.connections.refused.inc();
             return None;
         };
@@ -139,14 +215,18 @@ mod tests {
 
     #[test]
     fn one_address_gets_half_and_gives_it_back() {
-        let connections = Connections::new(Port::Client, 5, &ConnectionCounts::default());
+        let connections = Connections::new(
+            Port::Client,
+            ConnectionLimits::configured(5),
+            &ConnectionCounts::default(),
+        );
         let admit = |address: &str| connections.admit()?.at(address.parse().unwrap());
         let own = ["::ffff:192.0.2.7", "192.0.2.7", "192.0.2.7"].map(admit);
         assert!(own.iter().all(Option::is_some) && admit("192.0.2.7").is_none());
-        let other = ["2001:db8::1", "2001:db8::2"].map(admit);
-        assert!(other.iter().all(Option::is_some));
+        let other = ["2001:db8::1", "2001:db8::2", "2001:db8:2::1"].map(admit);
+        assert_eq!(other.each_ref().map(Option::is_some), [true, false, true]);
         assert!(admit("2001:db8:1::1").is_none(), "all are taken");
-        assert_eq!((connections.gauge.get(), connections.refused.get()), (5, 2));
+        assert_eq!((connections.gauge.get(), connections.refused.get()), (5, 3));
         drop(own);
         assert!(admit("192.0.2.7").is_some());
         drop(other);
@@ -154,8 +234,31 @@ mod tests {
     }
 
     #[test]
+    fn the_scarcest_resource_sets_the_limit_and_spare_memory_buys_full_buffers() {
+        for (memory_mib, files, open, full_size, limited_by) in [
+            (4_096, 100_000, 8_192, 4_949, None),
+            (4_096, 384, 384, 5_437, Some(Resource::OpenFiles)),
+            (36, 384_000, 576, 12, Some(Resource::Memory)),
+        ] {
+            let expected = ConnectionLimits {
+                open,
+                full_size,
+                limited_by,
+            };
+            assert_eq!(
+                ConnectionLimits::within(8_192, memory_mib << 20, files),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn one_certificate_gets_half_from_any_addresses() {
-        let connections = Connections::new(Port::Client, 4, &ConnectionCounts::default());
+        let connections = Connections::new(
+            Port::Client,
+            ConnectionLimits::configured(4),
+            &ConnectionCounts::default(),
+        );
         let identity = Identity::Certificate(Arc::default());
         let admit = |host| {
             connections

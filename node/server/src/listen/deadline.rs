@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::BoxFuture};
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use tokio::time::timeout;
 use tonic::{Status, TimeoutExpired, body::Body};
 
@@ -12,13 +12,16 @@ pub(super) fn with_deadline(
     request: Request<Body>,
     respond: impl FnOnce(Request<Body>) -> BoxFuture<'static, Response<Body>>,
 ) -> BoxFuture<'static, Response<Body>> {
-    let header = request.headers().get("grpc-timeout");
-    let Some(limit) = header.and_then(|header| parse(header.to_str().ok()?)) else {
+    let Some(limit) = deadline_of(request.headers()) else {
         return respond(request);
     };
     let expired = |_| Status::cancelled(TimeoutExpired(()).to_string()).into_http();
     let response = timeout(limit, respond(request));
     response.map(move |it| it.unwrap_or_else(expired)).boxed()
+}
+
+pub(super) fn deadline_of(headers: &HeaderMap) -> Option<Duration> {
+    parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// At most eight digits and a unit; anything else is no deadline.

@@ -30,7 +30,7 @@ impl From<RequestError<Status>> for Status {
             )),
             RequestError::Overloaded(error) => error.into(),
             RequestError::Stalled(_) => Self::aborted(error.to_string()),
-            RequestError::TooSlow => Self::unavailable(error.to_string()),
+            RequestError::Backlog(_) => Self::unavailable(error.to_string()),
         }
     }
 }

@@ -1,14 +1,8 @@
 //! First bytes of a connection: the PROXY header, the TLS handshake, and clients that speak another
 //! protocol than the port.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
 use rustls::{
     AlertDescription, CertificateError, Error as RustlsError, ServerConfig,
     pki_types::CertificateDer,
@@ -20,7 +14,7 @@ use weir_auth::{
     access::Identity,
     tls::{CertificateNames, Revocation},
 };
-use weir_net::http2::{self, TLS_BUFFER_BYTES};
+use weir_net::http2::{self, ClientLink, TLS_BUFFER_BYTES, WindowBudget};
 
 use super::{
     accept::Accepted,
@@ -34,9 +28,6 @@ use crate::config::ProxyMechanism;
 
 /// Deadline for the first byte of a connection, and for its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Shortest time between two log lines about clients that cannot connect.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The usual reason of a client to end a handshake.
 const TRUST: &str = "trust this node's certificate: name the CA in its configuration, and the host \
@@ -53,7 +44,8 @@ pub(super) struct Handshake {
     pub(super) plain: bool,
     pub(super) proxies: Proxies,
     pub(super) connections: Arc<Connections>,
-    pub(super) logged: Mutex<Option<Instant>>,
+    pub(super) stall: Option<Duration>,
+    pub(super) unread: Option<WindowBudget>,
 }
 
 /// A client that is not let in.
@@ -65,7 +57,7 @@ enum HandshakeError {
     PlainOnTlsPort,
     #[error(
         "too many connections are open, of all clients, or of this address or certificate \
-         (listen.connections)"
+         (listen.connections, node.memory_limit)"
     )]
     TooMany,
     #[error(
@@ -92,10 +84,9 @@ impl Handshake {
             Ok(Err(HandshakeError::Silent(error))) => {
                 tracing::debug!(%address, port = %self.port, %error, "a client disconnected");
             }
-            Ok(Err(rejected)) if self.may_log() => {
+            Ok(Err(rejected)) => {
                 tracing::warn!(%address, port = %self.port, "a client cannot connect: {rejected}");
             }
-            Ok(Err(_)) => {}
             Err(_) => tracing::debug!(%address, port = %self.port, "a client sent nothing"),
         }
         None
@@ -134,8 +125,9 @@ impl Handshake {
             _ => {
                 let is_local = address.ip().to_canonical().is_loopback();
                 connection.is_secure = is_local || self.proxies.allow_insecure_push;
-                let stream = Either::Left(http2::prepare(stream)?);
-                Ok(Accepted::new(stream, connection, None, place))
+                let link = self.link(&place);
+                let stream = Either::Left(http2::prepare_for_client(stream, link.clone())?);
+                Ok(Accepted::new(stream, link, connection, None, place))
             }
         }
     }
@@ -170,9 +162,14 @@ impl Handshake {
             PortTls::Outside(tls) => tls.server(),
             PortTls::BetweenNodes(tls) => tls.server(),
         };
-        let stream = TlsAcceptor::from(Arc::clone(&server)).accept(http2::prepare(stream)?);
+        let link = self.link(&place);
+        let stream = http2::prepare_for_client(stream, link.clone())?;
+        let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
         let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
-        stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+        stream
+            .get_mut()
+            .1
+            .set_buffer_limit(Some(link.buffer_bytes(TLS_BUFFER_BYTES)));
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let (identity, revocation) = self.identify(chain, &server);
         let place = place.identified(&identity).ok_or(HandshakeError::TooMany)?;
@@ -183,7 +180,16 @@ impl Handshake {
             ..connection
         };
         let stream = Either::Right(Box::new(stream));
-        Ok(Accepted::new(stream, connection, revocation, place))
+        Ok(Accepted::new(stream, link, connection, revocation, place))
+    }
+
+    fn link(&self, place: &Place) -> ClientLink {
+        ClientLink {
+            stall: self.stall,
+            is_lean: place.is_lean(),
+            unread: self.unread.clone(),
+            socket: Arc::default(),
+        }
     }
 
     /// The identity behind a verified certificate, if there is one.
@@ -219,18 +225,9 @@ impl Handshake {
             },
             access: None,
             notes: None,
+            call: None,
             via: Default::default(),
         }
-    }
-
-    /// `true` at most once in [`LOG_INTERVAL`]: a client that cannot connect tries again.
-    fn may_log(&self) -> bool {
-        let mut logged = self.logged.lock();
-        let is_due = logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
-        if is_due {
-            *logged = Some(Instant::now());
-        }
-        is_due
     }
 
     /// The reason of a failed handshake, with what to do about the usual ones.
@@ -282,8 +279,13 @@ mod tests {
             tls: PortTls::BetweenNodes(tls),
             plain: false,
             proxies: Proxies::default(),
-            connections: Connections::new(Port::Peer, 1, &ConnectionCounts::default()),
-            logged: Mutex::default(),
+            connections: Connections::new(
+                Port::Peer,
+                crate::listen::ConnectionLimits::configured(1),
+                &ConnectionCounts::default(),
+            ),
+            stall: None,
+            unread: None,
         };
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
             let left = handshake.refusal(&kind.into());

@@ -27,7 +27,7 @@ mod deadline;
 mod flood;
 pub mod grpc_status;
 mod handshake;
-mod hangup;
+mod http1;
 mod identify;
 pub mod instance;
 pub mod metadata;
@@ -46,6 +46,6 @@ mod tls_tests;
 pub mod via;
 mod wrong_protocol;
 
-pub use connections::ConnectionCounts;
+pub use connections::{ConnectionCounts, ConnectionLimits};
 pub use port::{GzipOffered, Port, PortSettings};
 pub use server::{Listener, RunningServer};

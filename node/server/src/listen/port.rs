@@ -3,10 +3,10 @@
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_auth::tls::{NodeTls, Tls, TlsConfig};
-use weir_net::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX};
+use weir_net::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX, WindowBudget};
 
-use super::proxies::Proxies;
-use crate::config::{DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
+use super::{connections::ConnectionLimits, proxies::Proxies};
+use crate::config::{ApiConfig, DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
 
 /// Limit of open streams on a connection. BuildStream opens tens, a
 /// proxy in front of a build farm some hundreds.
@@ -75,8 +75,11 @@ pub struct PortSettings {
     pub(super) proxies: Proxies,
     /// `true` if gRPC responses may be compressed with gzip.
     pub(super) gzip: bool,
-    /// Limit of open connections; one address may have half of them.
-    pub(super) connections: usize,
+    pub(super) connections: ConnectionLimits,
+    /// Time for which a client may take nothing of a response; none for no limit.
+    pub(super) stall: Option<Duration>,
+    /// Memory for bytes that wait for their requests; none for no limit.
+    pub(super) unread: Option<WindowBudget>,
     /// Time that callers get to finish their calls when the node stops.
     pub(super) stop_limit: Duration,
 }
@@ -95,7 +98,9 @@ impl PortSettings {
             plain: false,
             proxies: Proxies::default(),
             gzip: false,
-            connections: DEFAULT_CONNECTIONS,
+            connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
+            stall: None,
+            unread: None,
             stop_limit: ShutdownConfig::default().grace(),
         }
     }
@@ -113,7 +118,9 @@ impl PortSettings {
             plain: true,
             proxies: Proxies::default(),
             gzip: false,
-            connections: DEFAULT_CONNECTIONS,
+            connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
+            stall: None,
+            unread: None,
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -132,7 +139,9 @@ impl PortSettings {
             plain: true,
             proxies: Proxies::default(),
             gzip: false,
-            connections: DEFAULT_CONNECTIONS,
+            connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
+            stall: None,
+            unread: None,
             stop_limit: Duration::from_secs(1),
         }
     }
@@ -184,7 +193,24 @@ impl PortSettings {
     #[must_use]
     pub fn with_connections(self, connections: usize) -> Self {
         Self {
+            connections: ConnectionLimits::configured(connections),
+            ..self
+        }
+    }
+
+    /// With the limits of a client port. All of those share the budget for `unread` bytes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_client_limits(
+        self,
+        connections: ConnectionLimits,
+        config: &ApiConfig,
+        unread: &WindowBudget,
+    ) -> Self {
+        Self {
             connections,
+            stall: Some(config.stall()),
+            unread: Some(unread.clone()),
             ..self
         }
     }

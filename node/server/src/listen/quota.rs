@@ -1,4 +1,4 @@
-//! Quotas of callers: how many connections or calls one address or identity has at once.
+//! Callers as they are counted, and how many connections each has.
 
 use std::{
     collections::HashMap,
@@ -16,15 +16,15 @@ pub(super) enum Holder {
     Proven(Identity),
 }
 
-/// One limit for each [`Holder`]. It takes memory only for those that hold something.
+/// A count for each [`Holder`]. It takes memory only for those that hold something.
+#[derive(Default)]
 pub(super) struct Quota {
-    pub(super) limit: usize,
     /// A blocking mutex: held to change one number.
     held: Mutex<HashMap<Holder, usize>>,
 }
 
 /// Counts against a quota until it is dropped.
-pub struct QuotaPermit {
+pub(super) struct QuotaPermit {
     quota: Arc<Quota>,
     holder: Holder,
 }
@@ -49,16 +49,11 @@ impl Holder {
 }
 
 impl Quota {
-    pub(super) fn new(limit: usize) -> Arc<Self> {
-        let held = Mutex::default();
-        Arc::new(Self { limit, held })
-    }
-
-    /// Counts one more; none if that is one too many.
-    pub(super) fn take(self: &Arc<Self>, holder: Holder) -> Option<QuotaPermit> {
+    /// Counts one more; none if the holder has `limit` already, which is at least one.
+    pub(super) fn take(self: &Arc<Self>, holder: Holder, limit: usize) -> Option<QuotaPermit> {
         let mut held = self.held.lock();
         let count = held.entry(holder.clone()).or_default();
-        (*count < self.limit).then(|| {
+        (*count < limit).then(|| {
             *count += 1;
             let quota = Arc::clone(self);
             QuotaPermit { quota, holder }
@@ -82,8 +77,8 @@ mod tests {
 
     #[test]
     fn each_holder_has_its_own_limit_and_is_forgotten_afterwards() {
-        let quota = Quota::new(2);
-        let take = |address: &str| quota.take(Holder::machine(address.parse().unwrap()));
+        let quota = Arc::<Quota>::default();
+        let take = |address: &str| quota.take(Holder::machine(address.parse().unwrap()), 2);
         let permits = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8:1::1"].map(take);
         assert_eq!(
             permits.each_ref().map(Option::is_some),

@@ -6,7 +6,6 @@ use anyhow::Context;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use http::{Request, Response};
-use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -99,15 +98,19 @@ impl Listener {
             proxies,
             gzip,
             connections,
+            stall,
+            unread,
             stop_limit,
         } = self.settings;
+        let connections = Connections::new(port, connections, &self.counts);
         let handshake = Handshake {
             port,
             tls,
             plain,
             proxies: proxies.clone(),
-            connections: Connections::new(port, connections, &self.counts),
-            logged: Mutex::default(),
+            connections: Arc::clone(&connections),
+            stall,
+            unread,
         };
         let service = Identified {
             inner: service,
@@ -123,6 +126,7 @@ impl Listener {
             http2,
             http1,
             proxies,
+            connections,
             respond: Box::new(respond),
             stop: stop.clone(),
         });

@@ -1,18 +1,21 @@
-//! A [`BlobStore`] that records the sizes of what goes through it.
+//! A [`BlobStore`] that records the bytes that were read from it and stored in it.
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{
+    FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::BoxFuture, stream::BoxStream,
+};
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,
     blob::{
         BlobStore, BlobStream, ByteRange, ClusterBlobs, Copies, Frame, FrameStream, Lease, Put,
-        Verified,
+        Upload, Verified,
     },
 };
 
-use super::blob_sizes::BlobSizes;
+use super::blob_sizes::{BlobSizes, SizeHistogram};
 
 /// The cluster's blobs as clients reach them, metered. It wraps [`ClusterBlobs`], so that every
 /// layer below it has to handle retention, too.
@@ -26,9 +29,65 @@ impl MeteredStore {
     pub fn new(inner: Arc<dyn ClusterBlobs>, sizes: BlobSizes) -> Self {
         Self { inner, sizes }
     }
+
+    /// Counts the bytes that are taken from a stream, when it is dropped.
+    fn metered<T: 'static>(
+        &self,
+        stream: BoxStream<'static, Result<T, Error>>,
+        len: fn(&T) -> usize,
+    ) -> BoxStream<'static, Result<T, Error>> {
+        let mut read = Read(self.sizes.read.clone(), 0);
+        stream.inspect_ok(move |piece| read.add(len(piece))).boxed()
+    }
 }
 
-/// These are no `async` functions, so that a call costs no future beside that of the store.
+struct Read(SizeHistogram, u64);
+
+impl Read {
+    fn add(&mut self, bytes: usize) {
+        self.1 += bytes as u64;
+    }
+}
+
+impl Drop for Read {
+    fn drop(&mut self) {
+        self.0.observe([self.1]);
+    }
+}
+
+fn observe_ok<T>(
+    histogram: &SizeHistogram,
+    sizes: impl IntoIterator<Item = u64>,
+    outcomes: &[Result<T, Error>],
+) {
+    let all = sizes.into_iter().zip(outcomes);
+    histogram.observe(all.filter_map(|(size, outcome)| outcome.is_ok().then_some(size)));
+}
+
+struct MeteredUpload {
+    inner: Box<dyn Upload>,
+    sizes: SizeHistogram,
+    size: u64,
+}
+
+#[async_trait]
+impl Upload for MeteredUpload {
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        self.inner.write(buffer).await
+    }
+
+    async fn commit(self: Box<Self>) -> Result<(), Error> {
+        self.inner.commit().await?;
+        self.sizes.observe([self.size]);
+        Ok(())
+    }
+
+    fn record_progress(&mut self, name: &str) -> bool {
+        self.inner.record_progress(name)
+    }
+}
+
+/// These are no `async` functions, so that a lookup costs no future beside that of the store.
 #[deny(clippy::missing_trait_methods)]
 impl BlobStore for MeteredStore {
     fn find_missing<'store, 'digests, 'answer>(
@@ -62,8 +121,10 @@ impl BlobStore for MeteredStore {
     where
         'store: 'answer,
     {
-        self.sizes.read.observe([digest.size]);
-        self.inner.get(digest, range)
+        let opened = self.inner.get(digest, range);
+        opened
+            .map_ok(|stream| self.metered(stream, Bytes::len))
+            .boxed()
     }
 
     fn get_batch<'store, 'digests, 'answer>(
@@ -75,8 +136,9 @@ impl BlobStore for MeteredStore {
         'digests: 'answer,
     {
         let sizes = digests.iter().map(|digest| digest.size);
-        self.sizes.read.observe(sizes);
-        self.inner.get_batch(digests)
+        let read = self.inner.get_batch(digests);
+        read.inspect(|read| observe_ok(&self.sizes.read, sizes, read))
+            .boxed()
     }
 
     fn get_frames<'store, 'answer>(
@@ -86,8 +148,10 @@ impl BlobStore for MeteredStore {
     where
         'store: 'answer,
     {
-        self.sizes.read.observe([digest.size]);
-        self.inner.get_frames(digest)
+        let opened = self.inner.get_frames(digest);
+        opened
+            .map_ok(|stream| self.metered(stream, Frame::plain_len))
+            .boxed()
     }
 
     fn get_frames_batch<'store, 'digests, 'answer>(
@@ -99,16 +163,21 @@ impl BlobStore for MeteredStore {
         'digests: 'answer,
     {
         let sizes = digests.iter().map(|digest| digest.size);
-        self.sizes.read.observe(sizes);
-        self.inner.get_frames_batch(digests)
+        let read = self.inner.get_frames_batch(digests);
+        read.inspect(|read| observe_ok(&self.sizes.read, sizes, read))
+            .boxed()
     }
 
     fn put<'store, 'answer>(&'store self, digest: Digest) -> BoxFuture<'answer, Result<Put, Error>>
     where
         'store: 'answer,
     {
-        self.sizes.written.observe([digest.size]);
-        self.inner.put(digest)
+        let (sizes, size) = (self.sizes.written.clone(), digest.size);
+        let metered = move |put| match put {
+            Put::Upload(inner) => Put::Upload(Box::new(MeteredUpload { inner, sizes, size })),
+            Put::Present => Put::Present,
+        };
+        self.inner.put(digest).map_ok(metered).boxed()
     }
 
     fn put_batch<'store, 'answer>(
@@ -118,9 +187,22 @@ impl BlobStore for MeteredStore {
     where
         'store: 'answer,
     {
-        let sizes = blobs.iter().map(|blob| blob.digest().size);
-        self.sizes.written.observe(sizes);
-        self.inner.put_batch(blobs)
+        self.put_leased(blobs, Lease::WHOLE)
+    }
+
+    fn put_leased<'store, 'answer>(
+        &'store self,
+        blobs: Vec<Verified>,
+        lease: Lease,
+    ) -> BoxFuture<'answer, Vec<Result<(), Error>>>
+    where
+        'store: 'answer,
+    {
+        let sizes: Vec<_> = blobs.iter().map(|blob| blob.digest().size).collect();
+        let stored = self.inner.put_leased(blobs, lease);
+        stored
+            .inspect(|stored| observe_ok(&self.sizes.written, sizes, stored))
+            .boxed()
     }
 
     fn find_copies<'store, 'digests, 'answer>(

@@ -1,7 +1,7 @@
 //! Figures that are counted where things happen, for `/metrics`.
 //!
-//! All label values come from closed lists, and the series of requests have a limit, so that a
-//! node has less than a thousand lines.
+//! Label values come from closed lists, or have a limit, so that a node has little more than a
+//! thousand lines.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,6 +17,7 @@ use weir_proto::cluster::build_entry::Outcome;
 use super::{
     activity::Activity,
     blob_sizes::BlobSizes,
+    load::Load,
     peer_bytes::PeerBytes,
     request_names::{self, RequestName},
 };
@@ -41,6 +42,8 @@ pub struct Metrics {
     pub skipped: Counter,
     pub connections: ConnectionCounts,
     pub peer_bytes: PeerBytes,
+    #[doc(hidden)]
+    pub load: Load,
 }
 
 impl Metrics {
@@ -66,6 +69,11 @@ impl Metrics {
             self.requests.series.clone(),
         );
         page.register(
+            "failed_blobs",
+            "Blobs that failed inside a batch request that itself succeeded, by status code",
+            self.requests.failed_blobs.clone(),
+        );
+        page.register(
             "cache_lookups",
             "Lookups by result: hit, absent, incomplete (a blob of it is gone) or unreachable \
              (too few nodes respond)",
@@ -84,6 +92,7 @@ impl Metrics {
         );
         self.connections.register(page);
         self.peer_bytes.register(page);
+        self.load.register(page);
     }
 }
 
@@ -93,6 +102,7 @@ pub struct RequestTimes {
     series: Family<RequestLabels, Histogram>,
     /// Series that may still be added. A blocking mutex: held to add one.
     room: Arc<Mutex<usize>>,
+    failed_blobs: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
@@ -107,7 +117,9 @@ impl Default for RequestTimes {
         let times = Self {
             series: Family::new_with_constructor(|| Histogram::new(REQUEST_SECONDS)),
             room: Arc::new(Mutex::new(FURTHER_SERIES)),
+            failed_blobs: Family::default(),
         };
+        times.record_failed_blobs("UNAVAILABLE", 0);
         for name in request_names::beginning_at_zero() {
             for code in ["OK", "UNAVAILABLE"] {
                 drop(times.series.get_or_create(&labels(name, code)));
@@ -118,6 +130,12 @@ impl Default for RequestTimes {
 }
 
 impl RequestTimes {
+    pub(super) fn record_failed_blobs(&self, code: &'static str, count: u64) {
+        self.failed_blobs
+            .get_or_create(&[("code", code)])
+            .inc_by(count);
+    }
+
     pub(super) fn record(
         &self,
         name: RequestName,

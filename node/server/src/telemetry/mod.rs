@@ -7,6 +7,7 @@
 
 pub mod activity;
 mod blob_sizes;
+pub mod load;
 mod metered_store;
 pub mod metrics;
 pub mod peer_bytes;

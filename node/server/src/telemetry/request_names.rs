@@ -246,6 +246,10 @@ pub(super) fn of_grpc_status(value: &[u8]) -> &'static str {
         .unwrap_or(UNKNOWN)
 }
 
+pub(super) fn of_grpc_code(code: tonic::Code) -> &'static str {
+    CODES[code as usize]
+}
+
 /// The class of an HTTP status. A miss is one of its own: it is no error.
 pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
     match status.as_u16() {

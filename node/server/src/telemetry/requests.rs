@@ -6,6 +6,7 @@
 //! has no body.
 
 use std::{
+    collections::BTreeMap,
     convert::Infallible,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -16,6 +17,7 @@ use bytes::Buf;
 use http::{HeaderMap, Request, Response, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
+use tonic::Code;
 use tower::{Layer, Service};
 use tracing::{Span, field::Empty};
 
@@ -92,6 +94,7 @@ impl RequestLayer {
             is_grpc,
             begun: Instant::now(),
             status: None,
+            failure_inside: None,
             span,
             observed,
         }
@@ -179,8 +182,34 @@ where
             ready!(this.inner.poll(context))?
         };
         let mut call = this.call.take().expect("it is not polled after its end");
+        if let Some(failed) = response.extensions().get::<FailedBlobs>() {
+            call.failure_inside = failed.worst();
+            for (code, count) in &failed.0 {
+                call.times.record_failed_blobs(code, *count);
+            }
+        }
         call.headers(response.status(), response.headers());
         Poll::Ready(Ok(response.map(|inner| CountedBody { inner, call })))
+    }
+}
+
+/// Extension of a gRPC response that is OK although blobs in it have failed. Its call is counted with
+/// the code of the worst.
+#[derive(Clone, Default)]
+#[doc(hidden)]
+pub struct FailedBlobs(BTreeMap<&'static str, u64>);
+
+impl FailedBlobs {
+    pub fn add(&mut self, code: Code) {
+        *self.0.entry(request_names::of_grpc_code(code)).or_default() += 1;
+    }
+
+    fn worst(&self) -> Option<&'static str> {
+        let worst = self
+            .0
+            .iter()
+            .max_by_key(|(code, count)| (FAULTS.contains(code), **count));
+        worst.map(|(code, _)| *code)
     }
 }
 
@@ -191,6 +220,7 @@ struct Call {
     is_grpc: bool,
     begun: Instant,
     status: Option<&'static str>,
+    failure_inside: Option<&'static str>,
     span: Span,
     observed: Option<Observed>,
 }
@@ -220,7 +250,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let status = self.status.unwrap_or(CANCELLED);
+        let status = self.failure_inside.or(self.status).unwrap_or(CANCELLED);
         let (took, is_fault) = (self.begun.elapsed(), FAULTS.contains(&status));
         self.times.record(self.name, status, is_fault, took);
         if let Some(observed) = self.observed.take() {

@@ -11,7 +11,7 @@ use futures::{StreamExt, future::BoxFuture, stream::FuturesOrdered};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use weir_core::task::spawn;
+use weir_core::{memory, task::spawn};
 
 use super::Remote;
 use crate::{
@@ -104,7 +104,7 @@ impl Recent {
     pub(super) fn new() -> Self {
         Self {
             hasher: RandomState::new(),
-            times: Mutex::new(LruCache::sparse(RECENT_KEYS)),
+            times: Mutex::new(LruCache::sparse(memory::scaled_entries(RECENT_KEYS))),
         }
     }
 

@@ -206,7 +206,7 @@ impl ResultCopy {
             true => None,
             false => Some(self.closures.list(action.space, roots.directories).await?),
         };
-        let share = remote.transfers.limits.answers.for_the_node();
+        let share = remote.transfers.limits.responses.for_the_node();
         let memory = share.acquire(RECORD_BYTES).await;
         let _memory = memory.map_err(|error| CopyError::Transient(error.to_string()))?;
         let newest = self.finder.newest(&record.instance, *action).await?;

@@ -18,10 +18,10 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout, timeout_at};
 use weir_core::{Digest, Keyspace, types::hasher::Hasher};
+use weir_server::spool::{Spool, SpoolFile};
 use weir_state::settings::downloads::Downloads;
 
 use self::{checksum::Verifier, client::Client, guard::Guard};
-use crate::spool::{Spool, SpoolFile};
 
 mod addresses;
 mod checksum;

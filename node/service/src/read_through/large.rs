@@ -14,12 +14,12 @@ use weir_core::{
     blob::{Put, STREAM_BUFFER_BYTES},
     task::spawn,
 };
+use weir_server::spool::SpoolFile;
 
 use super::{Source, Transfers, aborted, verify};
 use crate::{
     single_flight::wait_for,
     sources::{SourceError, SourceStream},
-    spool::SpoolFile,
 };
 
 const BUFFER_BYTES: u64 = STREAM_BUFFER_BYTES as u64;

@@ -30,20 +30,21 @@ use weir_core::{
 use weir_server::{
     config::ApiConfig,
     listen::{
-        admission::{Limits, TRANSFERS_SHARE, memory_budget::MemoryPermit},
+        admission::{Limits, memory_budget::MemoryPermit},
         caller::Caller,
     },
 };
 
 use self::activity::Activity;
 pub(super) use self::store::ReadThrough;
+use weir_server::spool::Spool;
+
 use super::{
     closure_builder::missing,
     settings::ClusterSettings,
     single_flight::SingleFlight,
     sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError, UpstreamCache, Upstreams},
 };
-use crate::spool::Spool;
 
 /// Batches or large blobs that one copy transfers at once.
 const COPY_CONCURRENCY: usize = 4;
@@ -143,7 +144,7 @@ impl Transfers {
         spool: Spool,
         config: &ApiConfig,
     ) -> Self {
-        let budget_bytes = config.memory_bytes / TRANSFERS_SHARE;
+        let budget_bytes = config.memory_shares().transfers;
         Self(Arc::new(Shared {
             store,
             settings,

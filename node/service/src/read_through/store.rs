@@ -164,7 +164,7 @@ impl ReadThrough {
     /// so a slow source must then turn into a miss.
     async fn starvation(&self) {
         sleep(STARVATION_CHECK).await;
-        while !self.transfers.limits.is_starved_of_answers() {
+        while !self.transfers.limits.responses.is_starving() {
             sleep(STARVATION_CHECK).await;
         }
     }
@@ -267,7 +267,11 @@ impl BlobStore for ReadThrough {
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
-        self.transfers.store.put_batch(blobs).await
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        self.transfers.store.put_leased(blobs, lease).await
     }
 
     fn reaches_every_quorum(&self) -> bool {

@@ -1,18 +1,27 @@
 //! Uploads of values, which are cut into pieces as they arrive.
 
-use bytes::{Bytes, BytesMut};
+use std::{mem, sync::Arc};
+
+use bytes::Bytes;
 use weir_core::{
     BlobHash, Digest,
-    blob::{Verified, put_blob},
+    blob::{Lease, Verified},
     types::digest,
 };
 use weir_proto::cluster::{ActionRecord, StoredHeader, Value};
+use weir_server::listen::admission::{
+    COPIES, backlog::Backlog, calls::Call, memory_budget::MemoryPermit,
+};
 
 use super::{Error, PIECE_BYTES, Values};
 
 /// Largest value inside a record. All owners of a record send it to whoever asks for the newest,
 /// while a piece is read from one.
 const INLINE_BYTES: usize = 64 << 10;
+
+/// Lease of a piece until its value is read. After it, the piece is evicted in the order of its last
+/// use like any other blob.
+const UNREAD: Lease = Lease::of(5);
 
 /// A value that is being received. Nobody sees it before [`Self::commit`].
 pub struct ValueUpload {
@@ -21,32 +30,40 @@ pub struct ValueUpload {
     key: BlobHash,
     size: u64,
     pieces: Vec<Digest>,
+    call: Option<Arc<Call>>,
     /// The bytes that are in no piece yet.
-    rest: BytesMut,
+    rest: Backlog,
 }
 
 impl ValueUpload {
-    pub(super) fn new(values: Values, key: BlobHash, record: ActionRecord) -> Self {
+    pub(super) fn new(
+        values: Values,
+        key: BlobHash,
+        record: ActionRecord,
+        call: Option<Arc<Call>>,
+    ) -> Self {
         Self {
+            rest: values.reads.limits.backlog(call.as_ref()),
             values,
             record,
             key,
             size: 0,
             pieces: Vec::new(),
-            rest: BytesMut::new(),
+            call,
         }
     }
 
-    /// Takes the next bytes. Returns when at most one piece of them is in memory.
+    /// Takes the next bytes. Returns when less than a piece of them waits.
     pub async fn write(&mut self, mut data: Bytes) -> Result<(), Error> {
         self.size += data.len() as u64;
         self.values.check_size(self.size)?;
         while !data.is_empty() {
-            let room = PIECE_BYTES - self.rest.len();
-            self.rest
-                .extend_from_slice(&data.split_to(room.min(data.len())));
-            if self.rest.len() == PIECE_BYTES {
-                self.store_piece().await?;
+            let room = PIECE_BYTES - self.rest.len() as usize;
+            let part = data.split_to(room.min(data.len()));
+            self.rest.push(part, PIECE_BYTES as u64 * COPIES).await?;
+            if self.rest.len() == PIECE_BYTES as u64 {
+                let (piece, _memory) = self.take_rest().await?;
+                self.store_piece(piece).await?;
             }
         }
         Ok(())
@@ -55,13 +72,17 @@ impl ValueUpload {
     /// Ends the upload; on OK the value is durable, and the newest. The caller limits `headers`
     /// to a few KiB.
     pub async fn commit(mut self, headers: Vec<StoredHeader>) -> Result<(), Error> {
-        let is_small = self.pieces.is_empty() && self.rest.len() <= INLINE_BYTES;
-        if !is_small && !self.rest.is_empty() {
-            self.store_piece().await?;
+        let (mut content, _memory) = self.take_rest().await?;
+        let is_small = self.pieces.is_empty() && content.len() <= INLINE_BYTES;
+        if !is_small && !content.is_empty() {
+            self.store_piece(mem::take(&mut content)).await?;
+        }
+        if self.pieces.len() > 1 {
+            self.check_pieces().await?;
         }
         self.record.value = Some(Value {
             size: self.size,
-            content: self.rest.freeze(),
+            content,
             pieces: digest::pack(&self.pieces).into(),
             removed: false,
             headers,
@@ -69,10 +90,53 @@ impl ValueUpload {
         self.values.write(self.key, &self.record).await
     }
 
-    async fn store_piece(&mut self) -> Result<(), Error> {
-        let piece = Verified::of_within(self.rest.split().freeze(), self.key.space);
-        let stored = put_blob(&*self.values.finder.store, piece).await?;
-        self.pieces.push(stored);
-        Ok(())
+    async fn take_rest(&mut self) -> Result<(Bytes, MemoryPermit), Error> {
+        let empty = self.values.reads.limits.backlog(self.call.as_ref());
+        let mut rest = mem::replace(&mut self.rest, empty);
+        let permit = rest.admit(rest.len() * COPIES).await?;
+        Ok((rest.into_bytes().await?, permit))
+    }
+
+    async fn store_piece(&mut self, bytes: Bytes) -> Result<(), Error> {
+        let piece = Verified::of_within(bytes, self.key.space);
+        self.pieces.push(piece.digest());
+        let stored = self
+            .values
+            .finder
+            .store
+            .put_leased(vec![piece], UNREAD)
+            .await;
+        Ok(stored.into_iter().collect::<Result<(), _>>()?)
+    }
+
+    /// Fails if a full cluster has evicted an early piece, so that the value before this one stays.
+    async fn check_pieces(&self) -> Result<(), Error> {
+        let finder = &self.values.finder;
+        let is_purged = |piece: &Digest| {
+            finder
+                .settings
+                .with_blob_purges(|it| it.contains(&piece.hash))
+        };
+        let pieces: Vec<_> = self
+            .pieces
+            .iter()
+            .copied()
+            .filter(|it| !is_purged(it))
+            .collect();
+        let lease = UNREAD.min(finder.settings.lease());
+        match self
+            .values
+            .reads
+            .readable
+            .check(&pieces, lease)
+            .await?
+            .absent()
+        {
+            None => Ok(()),
+            Some(_) => {
+                let why = "no space for the value: its first pieces were evicted during its upload";
+                Err(weir_core::Error::Exhausted(why.into()).into())
+            }
+        }
     }
 }

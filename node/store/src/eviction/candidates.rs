@@ -72,6 +72,15 @@ impl CandidateList {
         self.arrived().push((rank, leased_until));
     }
 
+    /// Has a sealed segment examined again, since blobs were dropped from it.
+    pub(crate) fn reconsider(&self, number: u32) {
+        if self.segments.get(number).is_some_and(|it| !it.is_active()) {
+            let (last_use, _) = self.index.counts().eviction_rank(number);
+            self.order()
+                .reconsider((last_use, CandidateId::Segment(number)));
+        }
+    }
+
     /// Has what was kept examined again, as a retention pass has ended.
     pub(crate) fn release(&self) {
         self.is_released.store(true, Relaxed);

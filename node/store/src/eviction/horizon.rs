@@ -124,7 +124,11 @@ mod tests {
 
         fn free_space(&mut self, bytes: u64, before: u32) -> bool {
             let bytes = (self.used() + bytes).saturating_sub(HIGH_WATER);
-            let want = Demand { bytes, before };
+            let want = Demand {
+                bytes,
+                before,
+                only_segments: false,
+            };
             let plan = self.order.plan(want, NOW, &mut self.held);
             if plan.freed < bytes {
                 return false;

@@ -1,9 +1,11 @@
 //! Eviction: frees space. [`policy`] chooses the segments and files, [`removal`] deletes them.
 
 pub(crate) mod candidates;
+pub(crate) mod headroom;
 pub(crate) mod horizon;
 pub(crate) mod permit;
 pub(crate) mod policy;
+mod protected;
 pub(crate) mod removal;
 pub(crate) mod shares;
 
@@ -60,7 +62,9 @@ impl Eviction {
             return Ok(Evicted::default());
         }
         let before = self.volume.used();
-        self.shares.evict(&self.remover, demand.bytes)?;
+        if !demand.only_segments {
+            self.shares.evict(&self.remover, demand.bytes)?;
+        }
         let given = before.saturating_sub(self.volume.used());
         let (need, demand) = (
             need.saturating_sub(given),

@@ -81,6 +81,19 @@ pub(crate) struct Demand {
     pub(crate) bytes: u64,
     /// Only blobs last used before this store time go.
     pub(crate) before: u32,
+    /// `true` if entries of the index are needed, of which a file has only one.
+    pub(crate) only_segments: bool,
+}
+
+impl Demand {
+    /// So many bytes, of any blobs.
+    pub(crate) fn of(bytes: u64) -> Self {
+        Self {
+            bytes,
+            before: u32::MAX,
+            only_segments: false,
+        }
+    }
 }
 
 /// Plan of an eviction: the candidates to remove, in this order.
@@ -181,7 +194,7 @@ impl EvictionOrder {
         let mut plan = Plan::default();
         let mut at = None;
         while plan.freed < demand.bytes
-            && let Some(rank) = next(&self.idle, at, demand.before)
+            && let Some(rank) = next(&self.idle, at, demand)
         {
             at = Some(rank);
             plan.add(rank, self.evaluate(rank, source));
@@ -193,6 +206,11 @@ impl EvictionOrder {
     pub(crate) fn release(&mut self) {
         let kept = self.leased.split_off(&(KEPT, (0, CandidateId::Segment(0))));
         self.released.extend(kept.into_iter().map(|(_, rank)| rank));
+    }
+
+    /// Has a candidate examined before its leases end, since blobs were dropped from it.
+    pub(crate) fn reconsider(&mut self, rank: Rank) {
+        self.released.insert(rank);
     }
 
     /// Puts the next candidates that may have been let go among those that may go.
@@ -225,7 +243,7 @@ impl EvictionOrder {
         }
         let mut at = None;
         while plan.freed < demand.bytes
-            && let Some(rank) = next(&self.low_yield, at, demand.before)
+            && let Some(rank) = next(&self.low_yield, at, demand)
         {
             at = Some(rank);
             plan.add(rank, self.evaluate_low_yield(rank, source));
@@ -293,11 +311,13 @@ impl EvictionOrder {
     }
 }
 
-/// Next rank after `at`, if its last use is before `before`.
-fn next(ranks: &BTreeSet<Rank>, at: Option<Rank>, before: u32) -> Option<Rank> {
-    let after = at.map_or(Unbounded, Excluded);
-    let next = ranks.range((after, Unbounded)).next().copied();
-    next.filter(|(last_use, _)| *last_use < before)
+/// Next rank after `at` that the demand allows.
+fn next(ranks: &BTreeSet<Rank>, at: Option<Rank>, demand: Demand) -> Option<Rank> {
+    let after = ranks.range((at.map_or(Unbounded, Excluded), Unbounded));
+    let mut early = after.take_while(|(last_use, _)| *last_use < demand.before);
+    let is_wanted =
+        |(_, id): &&Rank| !demand.only_segments || matches!(id, CandidateId::Segment(_));
+    early.find(is_wanted).copied()
 }
 
 impl Plan {

@@ -95,7 +95,15 @@ fn evict(
     before: u32,
 ) -> Vec<CandidateId> {
     held.moment.now = now;
-    let plan = order.plan(Demand { bytes, before }, now, held);
+    let plan = order.plan(
+        Demand {
+            bytes,
+            before,
+            only_segments: false,
+        },
+        now,
+        held,
+    );
     let victims = plan.victims.iter().map(|rank| {
         order.remove(rank);
         held.candidates.remove(&rank.1);

@@ -13,6 +13,7 @@ use weir_core::{
 };
 use weir_state::action_records::{ResultEvent, ResultEvents};
 
+use super::headroom::{Headroom, Resource};
 use crate::{
     clock::Clock,
     files::{self, FileNames},
@@ -46,6 +47,7 @@ pub(crate) struct Remover {
     pub(crate) queue: Arc<Queue>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) headroom: Arc<Headroom>,
     /// Records which action results were evicted.
     pub(crate) results: ResultEvents,
     /// Held while a segment is emptied and removed, since the compressor does that too. A blocking
@@ -220,7 +222,7 @@ impl Remover {
         condition: impl FnOnce(&AtomicLeaseState) -> bool,
     ) -> Result<bool, Error> {
         let volume = &self.volume;
-        let _name = self.names.lock(digest);
+        let mut name = self.names.lock(digest);
         volume.check_writable()?;
         let Some(extent) = self.index.remove_large_if(digest, condition) else {
             return Ok(false);
@@ -228,6 +230,10 @@ impl Remover {
         self.volume
             .remove_file(&files::path(digest), "cannot remove a file")?;
         volume.free(extent.stored_len());
+        if self.headroom.is_above_high_water(Resource::Inodes) {
+            files::remove_directory(&*volume.disk, digest, &mut name)
+                .map_err(|error| volume.failed("cannot remove a directory", &error))?;
+        }
         Ok(true)
     }
 }

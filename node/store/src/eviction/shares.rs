@@ -3,7 +3,8 @@
 //! Each isolated instance has a namespace of its own, so its bytes can be told from those of
 //! others. One that is over its share of a full store loses what it used least recently, before
 //! anything of others goes; and its uploads take the place of its own blobs alone, or are
-//! rejected. Shares are soft: while there is space, everybody has more.
+//! rejected. Shares are soft: while there is space, everybody has more. But leased and kept blobs
+//! cannot give way, so these must leave the others their unused shares.
 //!
 //! Candidates for eviction are found by a scan of the index, since nobody needs that order
 //! otherwise. They are remembered, and a scan takes a twentieth of the time at most.
@@ -11,25 +12,25 @@
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock};
-use weir_core::{Error, throttle::DutyCycle};
+use weir_core::{Error, types::units::display::bytes_text};
 
-use super::{policy::CandidateId, removal::Remover};
+use super::{
+    policy::CandidateId,
+    protected::{ProtectedBytes, SCANS},
+    removal::Remover,
+};
 use crate::{
     clock::Clock,
     index::Index,
     layout::prefix_of,
     lease_state::{AtomicLeaseState, LeaseState},
     segments::Segments,
-    volume::Volume,
+    volume::{REJECTION_AGE, Volume},
 };
-
-/// Of scans of the whole index.
-const SCANS: DutyCycle =
-    DutyCycle::new(19.0, Duration::from_secs(600)).at_least(Duration::from_secs(1));
 
 /// Parts of a segment that have to be over a share for the copying of the rest to be worth it: a
 /// quarter or, if no segment has so much, a 32nd.
@@ -46,6 +47,12 @@ pub(crate) struct Shares {
     percent: RwLock<HashMap<u32, u8>>,
     /// A blocking mutex: held during an eviction.
     last_scan: Mutex<OverShareScan>,
+    /// A blocking lock: held to read or replace it.
+    protected: RwLock<ProtectedBytes>,
+    /// A blocking mutex: held during a scan for `protected`, on a thread that may block.
+    scanning: Mutex<()>,
+    /// Time of the last rejection. A blocking mutex: held to read or replace it.
+    rejected: Mutex<Option<Instant>>,
 }
 
 /// Candidates of instances over their share, the last to go first.
@@ -71,6 +78,9 @@ impl Shares {
             segments,
             percent: RwLock::default(),
             last_scan: Mutex::default(),
+            protected: RwLock::default(),
+            scanning: Mutex::default(),
+            rejected: Mutex::default(),
         }
     }
 
@@ -102,6 +112,71 @@ impl Shares {
         namespace > 0
             && self.volume.used().saturating_add(bytes) > self.volume.high_water()
             && self.over_share().contains(&namespace)
+    }
+
+    /// `false` if an upload would leave the others their shares even if all blobs were protected.
+    pub(crate) fn may_crowd_others(&self, namespace: u32, bytes: u64) -> bool {
+        let stored = |namespace| self.index.counts().bytes_of(namespace);
+        namespace > 0 && self.crowds_others(namespace, bytes, self.volume.used(), stored)
+    }
+
+    /// Rejects an upload with which the protected blobs of its instance would take the unused
+    /// share of another.
+    pub(crate) fn check_reserved(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
+        let protected = self.protected.read().estimate(&self.index);
+        let of = |namespace| protected.get(&namespace).copied().unwrap_or(0);
+        match self.crowds_others(namespace, bytes, protected.values().sum(), of) {
+            true => Err(self.reject(
+                bytes,
+                "the rest is reserved for the shares of other instances",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// `true` if `bytes` more exceed the share of a namespace, and leave less than the unused shares
+    /// of the others. `of` gives the bytes of each, of `all`.
+    fn crowds_others(&self, namespace: u32, bytes: u64, all: u64, of: impl Fn(u32) -> u64) -> bool {
+        let (high_water, percent) = (self.volume.high_water(), self.percent.read());
+        let share = |percent: &u8| high_water / 100 * u64::from(*percent);
+        let is_over = |own| of(namespace).saturating_add(bytes) > share(own);
+        let others = percent.iter().filter(|(other, _)| **other != namespace);
+        let unused = others.map(|(other, percent)| share(percent).saturating_sub(of(*other)));
+        let unused: u64 = unused.sum();
+        percent.get(&namespace).is_some_and(is_over)
+            && unused > 0
+            && (all + unused).saturating_add(bytes) > high_water
+    }
+
+    pub(crate) fn has_current_scan(&self) -> bool {
+        self.protected.read().is_current()
+    }
+
+    /// Counts the protected bytes, unless that was done a moment ago. Blocks.
+    pub(crate) fn scan(&self) {
+        let _scanning = self.scanning.lock();
+        if !self.has_current_scan() {
+            let scanned = ProtectedBytes::scan(&self.index, self.index.moment(self.clock.now()));
+            *self.protected.write() = scanned;
+        }
+    }
+
+    /// Rejects an upload of an instance that is over its share. That is a configured limit, and no
+    /// trouble of the volume.
+    pub(crate) fn reject(&self, bytes: u64, why: &str) -> Error {
+        *self.rejected.lock() = Some(Instant::now());
+        Error::Exhausted(format!(
+            "no space for {}: {why}, and this instance has more than its share, all of which is \
+             kept or was uploaded, looked up or read within the setting `lease`; give it a larger \
+             share in the access rules, or try again later",
+            bytes_text(bytes)
+        ))
+    }
+
+    pub(crate) fn has_just_rejected(&self) -> bool {
+        self.rejected
+            .lock()
+            .is_some_and(|at| at.elapsed() < REJECTION_AGE)
     }
 
     /// Looks for what may go of these namespaces.

@@ -35,9 +35,18 @@ pub(crate) struct Counts {
     /// Segments that small blobs are in. A blocking mutex: held for one operation on
     /// the map.
     live: Mutex<HashMap<u32, Live>>,
-    /// Stored bytes of isolated instances, by namespace. A blocking mutex: held for one operation on
+    /// Bytes that were ever added to the shared namespace.
+    added_shared: AtomicU64,
+    /// Bytes of isolated instances, by namespace. A blocking mutex: held for one operation on
     /// the map.
-    isolated: Mutex<HashMap<u32, u64>>,
+    isolated: Mutex<HashMap<u32, Isolated>>,
+}
+
+#[derive(Default)]
+struct Isolated {
+    stored: u64,
+    /// Also those that were removed since.
+    added: u64,
 }
 
 /// The small blobs in one segment, never none.
@@ -76,6 +85,7 @@ impl Counts {
             slot_blobs: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
             slot_sums: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             live: Mutex::default(),
+            added_shared: AtomicU64::new(0),
             isolated: Mutex::default(),
         }
     }
@@ -131,7 +141,21 @@ impl Counts {
 
     /// Stored bytes of an isolated instance, by the namespace of its blobs.
     pub(crate) fn bytes_of(&self, namespace: u32) -> u64 {
-        self.isolated.lock().get(&namespace).copied().unwrap_or(0)
+        self.isolated
+            .lock()
+            .get(&namespace)
+            .map_or(0, |it| it.stored)
+    }
+
+    /// Bytes that were added since the store was opened, or with that, by namespace.
+    pub(crate) fn added_bytes(&self) -> HashMap<u32, u64> {
+        let isolated = self.isolated.lock();
+        let isolated = isolated
+            .iter()
+            .map(|(namespace, it)| (*namespace, it.added));
+        isolated
+            .chain([(0, self.added_shared.load(Relaxed))])
+            .collect()
     }
 
     /// Number of small blobs in a segment.
@@ -155,9 +179,14 @@ impl Counts {
         let slot = digest.slot().index();
         self.slot_blobs[slot].fetch_add(1, Relaxed);
         self.slot_sums[slot].fetch_add(fingerprint(digest), Relaxed);
+        let bytes = stored(digest, footprint);
         if digest.space.namespace > 0 {
             let mut isolated = self.isolated.lock();
-            *isolated.entry(digest.space.namespace).or_default() += stored(digest, footprint);
+            let own = isolated.entry(digest.space.namespace).or_default();
+            own.stored += bytes;
+            own.added += bytes;
+        } else {
+            self.added_shared.fetch_add(bytes, Relaxed);
         }
         // Last: whoever sees the new version sees the new sums.
         self.changes.fetch_add(1, Release);
@@ -172,9 +201,9 @@ impl Counts {
         self.slot_blobs[slot].fetch_sub(1, Relaxed);
         self.slot_sums[slot].fetch_sub(fingerprint(digest), Relaxed);
         if digest.space.namespace > 0
-            && let Some(bytes) = self.isolated.lock().get_mut(&digest.space.namespace)
+            && let Some(own) = self.isolated.lock().get_mut(&digest.space.namespace)
         {
-            *bytes -= stored(digest, footprint);
+            own.stored -= stored(digest, footprint);
         }
         self.changes.fetch_add(1, Release);
     }
@@ -184,9 +213,9 @@ impl Counts {
         self.add_footprint(new);
         self.remove_footprint(old);
         if digest.space.namespace > 0
-            && let Some(bytes) = self.isolated.lock().get_mut(&digest.space.namespace)
+            && let Some(own) = self.isolated.lock().get_mut(&digest.space.namespace)
         {
-            *bytes = *bytes + stored(digest, new) - stored(digest, old);
+            own.stored = own.stored + stored(digest, new) - stored(digest, old);
         }
     }
 

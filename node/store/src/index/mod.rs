@@ -10,11 +10,15 @@ mod lookup;
 mod rewrite;
 mod table;
 mod touch;
+mod versions;
 
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, AtomicU32},
+};
 
 use hashbrown::HashTable;
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weir_core::{
     Digest,
     blob::{Lease, SMALL_BLOB_BYTES},
@@ -74,6 +78,8 @@ pub(crate) struct Index {
     /// Pass that renews the marks that a crash has lost; 0 if none are.
     marks_lost_until: AtomicU32,
     counts: Counts,
+    /// Segments that have lost superseded records. A blocking mutex: held to add and to take.
+    superseded: Mutex<BTreeSet<u32>>,
 }
 
 impl SmallEntry {
@@ -112,6 +118,7 @@ impl Index {
             expects_passes: AtomicBool::new(false),
             marks_lost_until: AtomicU32::new(0),
             counts: Counts::new(),
+            superseded: Mutex::default(),
         }
     }
 
@@ -158,6 +165,7 @@ impl Index {
                 shard.small.insert(entry, |entry| self.key(&entry.key.hash));
                 self.counts.added(&digest, footprint);
                 self.counts.added_to(segment, lease_state, footprint);
+                self.drop_superseded(&mut shard, &digest);
             }
         }
     }

@@ -176,7 +176,7 @@ impl Index {
     /// Renews a blob that was sent again, if it is stored.
     pub(crate) fn renew(&self, digest: &Digest, source: Source, now: u32) -> Touch {
         match source {
-            Source::Put => self.touch(digest, now, self.grant(now)),
+            Source::Put(seconds) => self.touch(digest, now, self.grant(now).at_most(now, seconds)),
             Source::Adopted(LeaseState {
                 lease_end, pass, ..
             }) => {

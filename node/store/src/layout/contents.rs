@@ -63,6 +63,10 @@ impl Contents {
         self.entries.extend_from_slice(&offset.to_le_bytes());
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.entries.len() / ENTRY
+    }
+
     /// Length of the table with so many more records, in bytes.
     pub(crate) fn len_with(&self, more: usize) -> u64 {
         (GROUP + self.entries.len() + more * ENTRY + FOOTER) as u64

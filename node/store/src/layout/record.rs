@@ -104,7 +104,7 @@ impl NewRecord {
                     body_len: body.iter().map(|frame| frame.len() as u64).sum(),
                     body,
                     encoding: Encoding::Compressed,
-                    source: Source::Put,
+                    source: Source::UPLOAD,
                     lease_state,
                 }
             }
@@ -121,7 +121,7 @@ impl NewRecord {
             body,
             body_len: digest.size,
             encoding: Encoding::Plain,
-            source: Source::Put,
+            source: Source::UPLOAD,
             lease_state,
         }
     }

@@ -6,7 +6,7 @@ use weir_core::{
     BlobHash, Digest, Error,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, SMALL_BLOB_BYTES,
-        Verified, put_blob,
+        Verified, put_verified,
     },
 };
 
@@ -68,23 +68,22 @@ impl BlobStore for LocalStore {
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
-        let here = self.touch(&digest);
-        if here.is_present() {
-            let renewal = here.renewal();
-            self.leases.persist(renewal.as_slice()).await?;
-            return Ok(Put::Present);
-        }
-        self.begin(digest, Source::Put).await
+        self.put_from(digest, Source::UPLOAD).await
     }
 
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_leased(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        let source = Source::Put(lease.seconds);
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         let (small, large): (Vec<_>, Vec<_>) = blobs
             .into_iter()
             .partition(|blob| blob.digest().size <= SMALL_BLOB_BYTES);
         let appended = match small.is_empty() {
             true => Ok(()),
-            false => self.small_writer.append(small).await,
+            false => self.small_writer.append(small, source).await,
         };
         let mut large = large.into_iter();
         let (mut answers, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
@@ -93,9 +92,9 @@ impl BlobStore for LocalStore {
                 if digest.size > SMALL_BLOB_BYTES
                     && let Some(blob) = large.next()
                 {
-                    put_blob(self, blob).await.map(drop)
+                    async { put_verified(self.put_from(digest, source).await?, blob).await }.await
                 } else if let Err(Error::Exhausted(_)) = appended
-                    && let here = self.touch(&digest)
+                    && let here = self.renew(&digest, source)
                     && here.is_present()
                 {
                     // It needs no space.
@@ -114,17 +113,35 @@ impl BlobStore for LocalStore {
 }
 
 impl LocalStore {
+    async fn put_from(&self, digest: Digest, source: Source) -> Result<Put, Error> {
+        let here = self.renew(&digest, source);
+        if here.is_present() {
+            self.leases.persist(here.renewal().as_slice()).await?;
+            return Ok(Put::Present);
+        }
+        self.begin(digest, source).await
+    }
+
+    /// Renews a blob that is uploaded again, if it is stored.
+    fn renew(&self, digest: &Digest, source: Source) -> Touch {
+        match digest.is_empty_blob() {
+            true => Touch::Present,
+            false => self.index.renew(digest, source, self.clock.now()),
+        }
+    }
+
     /// Begins an upload of a blob that is not stored yet.
     pub(super) async fn begin(&self, digest: Digest, source: Source) -> Result<Put, Error> {
         self.volume.check_writable()?;
         if self.purged.contains(&digest) {
             return Ok(Put::Present);
         }
-        if source == Source::Put {
+        if matches!(source, Source::Put(_)) {
             self.admission
                 .admit_to_share(digest.space.namespace, digest.size)
                 .await?;
         }
+        self.admission.admit_blobs(1, source).await?;
         let upload = match digest.size <= SMALL_BLOB_BYTES {
             true => self.small_writer.begin(digest, source).await?,
             false => self.large_writer.begin(digest, source).await?,
@@ -155,10 +172,6 @@ impl LocalStore {
     /// Marks the blob as used, if it is stored, and renews its lease as the cluster
     /// has agreed.
     pub(crate) fn touch(&self, digest: &Digest) -> Touch {
-        let (now, index) = (self.clock.now(), &self.index);
-        match digest.is_empty_blob() {
-            true => Touch::Present,
-            false => index.touch(digest, now, index.grant(now)),
-        }
+        self.renew(digest, Source::UPLOAD)
     }
 }

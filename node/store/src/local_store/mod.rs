@@ -106,6 +106,7 @@ impl LocalStore {
             capacity_bytes: volume.capacity(),
             volume: state,
             why,
+            rejects_over_share: self.shares.has_just_rejected(),
             oldest_write_ms: volume.stall.oldest().as_millis() as u64,
             usage,
             version: env!("CARGO_PKG_VERSION").into(),
@@ -218,6 +219,12 @@ impl LocalStore {
         if !was_permitted && !duration.is_zero() {
             self.maintenance.wake();
         }
+    }
+
+    /// Limits the memory of the index, before the store is used. An index that is larger already
+    /// keeps its size.
+    pub fn limit_index(&self, bytes: u64) {
+        self.admission.headroom.limit_index(bytes);
     }
 
     /// Sets the shares of isolated instances: percent of this store, by namespace.

@@ -20,8 +20,8 @@ use crate::{
     config::StoreConfig,
     error::OpenError,
     eviction::{
-        Eviction, candidates::CandidateList, horizon::Horizon, permit::EvictionPermit,
-        removal::Remover, shares::Shares,
+        Eviction, candidates::CandidateList, headroom::Headroom, horizon::Horizon,
+        permit::EvictionPermit, removal::Remover, shares::Shares,
     },
     files::OpenFileLimit,
     maintenance::{Evictor, Maintenance},
@@ -123,6 +123,7 @@ impl LocalStore {
         }));
 
         let candidates = Arc::new(CandidateList::new(index.clone(), segments.clone()));
+        let headroom = Arc::new(Headroom::new(volume.clone(), index.clone()));
         let horizon = Arc::new(Horizon::default());
         let shares = Arc::new(Shares::new(
             config.segment_bytes,
@@ -141,6 +142,7 @@ impl LocalStore {
             queue: queue.clone(),
             leases: leases.clone(),
             quarantine: quarantine.clone(),
+            headroom: headroom.clone(),
             results: ResultEvents::default(),
             emptying: Mutex::default(),
         });
@@ -194,6 +196,7 @@ impl LocalStore {
             shares: shares.clone(),
             compressor: control,
             horizon,
+            headroom,
             permit,
             kept: Mutex::default(),
         });
@@ -302,6 +305,7 @@ impl LocalStore {
             purged: self.purged.clone(),
             maintenance: self.maintenance.clone(),
             candidates: self.candidates.clone(),
+            headroom: self.admission.headroom.clone(),
             committer,
             pipeline,
             tail: Tail::default(),

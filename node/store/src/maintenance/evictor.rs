@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use weir_core::{Error, types::units::display::bytes_text};
+use weir_core::Error;
 
 use crate::{
     admission::Admission,
     clock::Clock,
-    eviction::{Eviction, policy::Demand},
+    eviction::{Eviction, headroom::Resource, policy::Demand},
     volume::Volume,
 };
 
@@ -99,8 +99,8 @@ impl Evictor {
             return Err(refused());
         }
         let want = Demand {
-            bytes: want,
             before: last_use,
+            ..Demand::of(want)
         };
         let evicted = self.eviction.evict(want.bytes, want)?;
         if evicted.freed > 0 {
@@ -123,17 +123,40 @@ impl Evictor {
         let want = volume.used().saturating_sub(most);
         match self.eviction.evict_over_shares(want)? || volume.used() <= most {
             true => Ok(()),
-            false => Err(volume.refuse(
-                Some(bytes),
-                format!(
-                    "no space for {}: this node is full, and this instance has more than its \
-                     share, all of which is kept or was uploaded, looked up or read within the \
-                     setting `lease`; give it a larger share in the access rules, or try again \
-                     later",
-                    bytes_text(bytes)
-                ),
-            )),
+            false => Err(self.eviction.shares.reject(bytes, "this node is full")),
         }
+    }
+
+    /// Evicts until an upload of so many blobs has enough of a resource.
+    pub(super) fn free_resource(&self, resource: Resource, blobs: u64) -> Result<(), Error> {
+        while !self.admission.headroom.fits(resource, blobs) {
+            if !self.evict_one(resource)? {
+                return Err(self.admission.exhausted(resource));
+            }
+        }
+        Ok(())
+    }
+
+    /// Evicts a round towards the high-water marks of the other resources. Returns `true` if another
+    /// should follow.
+    pub(super) fn free_resources_ahead(&self) -> bool {
+        let has_evicted = |resource| {
+            self.admission.headroom.is_above_high_water(resource)
+                && self.evict_one(resource).unwrap_or(false)
+        };
+        let fills_round = |resource| (0..ROUND_SEGMENTS).all(|_| has_evicted(resource));
+        Resource::ALL.map(fills_round).contains(&true)
+    }
+
+    /// Evicts the segment or file that is next; `false` if there is none.
+    fn evict_one(&self, resource: Resource) -> Result<bool, Error> {
+        let demand = Demand {
+            only_segments: resource == Resource::Index,
+            ..Demand::of(1)
+        };
+        let evicted = self.eviction.evict(0, demand)?;
+        self.volume.refresh_inodes();
+        Ok(evicted.evictable > 0)
     }
 
     /// Evicts towards the high-water mark, before a write has to wait. Returns `true` if
@@ -158,10 +181,7 @@ impl Evictor {
         if want == 0 || (known && self.evictable < need) {
             return Ok(0);
         }
-        let demand = |bytes| Demand {
-            bytes,
-            before: u32::MAX,
-        };
+        let demand = Demand::of;
         let round = want.min(need.saturating_add(self.round_bytes()));
         let evicted = match self.eviction.evict(need, demand(round)) {
             // On a full disk only what goes as a whole helps, and that may come later.

@@ -69,12 +69,13 @@ impl Maintenance {
                         evictor.free_for_replica(bytes, last_use)
                     }
                     EvictionScope::OverShare => evictor.free_of_shares(bytes),
+                    EvictionScope::Resource(resource) => evictor.free_resource(resource, bytes),
                 });
             }
             for (number, reply) in self.requests.take_rewrites() {
                 let _ = reply.send(self.remover.rewrite_segment(number));
             }
-            if self.evictor.free_ahead() {
+            if self.evictor.free_ahead() | self.evictor.free_resources_ahead() {
                 self.requests.wake();
             }
             if self.volume.fenced().is_none() {
@@ -92,12 +93,16 @@ impl Maintenance {
     }
 
     fn remove_emptied(&self) {
-        let dropped = self.requests.take_dropped();
+        let mut dropped = self.requests.take_dropped();
+        dropped.extend(self.index.take_superseded());
         if dropped.is_empty() {
             return;
         }
         // A failure has fenced the volume and was logged there.
         if let Ok(active) = self.remover.remove_emptied(&dropped) {
+            dropped
+                .iter()
+                .for_each(|it| self.candidates.reconsider(*it));
             self.requests.defer_dropped(active);
         }
     }

@@ -20,7 +20,7 @@
 mod files;
 mod segments;
 
-use std::{path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use weir_core::{Error, blob::SMALL_BLOB_BYTES};
 
@@ -81,7 +81,10 @@ impl Eraser {
     /// Makes the removals in a directory durable.
     fn sync_removals(&self, directory: &Path) -> Result<(), Error> {
         let doing = "cannot sync the removal of a purged blob";
-        sync_directory(&*self.volume.disk, directory)
-            .map_err(|error| self.volume.failed(doing, &error))
+        match sync_directory(&*self.volume.disk, directory) {
+            // It was empty, and synced before its removal.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.volume.check_root(),
+            synced => synced.map_err(|error| self.volume.failed(doing, &error)),
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::{collections::VecDeque, mem, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use weir_core::memory;
 
 /// Buffers have a multiple of this size, so that one fits blobs of similar sizes. Shorter reads
 /// get a new buffer.
@@ -59,9 +60,10 @@ impl AsRef<[u8]> for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
+        let limit = memory::scaled(IDLE_BYTES).max(2 << 20);
         let mut idle = self.home.0.lock();
         idle.push_back(mem::take(&mut self.buffer));
-        while idle.len() > IDLE_BUFFERS || idle.iter().map(Vec::len).sum::<usize>() > IDLE_BYTES {
+        while idle.len() > IDLE_BUFFERS || idle.iter().map(Vec::len).sum::<usize>() > limit {
             idle.pop_front();
         }
     }

@@ -48,6 +48,10 @@ impl Disk for WatchedDisk {
         self.detector.write(|| self.disk.create_dir(path))
     }
 
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        self.detector.write(|| self.disk.remove_dir(path))
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         self.disk.list(dir)
     }

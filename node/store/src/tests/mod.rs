@@ -45,6 +45,7 @@ impl LocalStore {
         let want = Demand {
             bytes: want,
             before: u32::MAX,
+            only_segments: false,
         };
         let evicting = std::thread::spawn(move || eviction.evict(0, want).unwrap().freed);
         evicting.join().unwrap()

@@ -18,7 +18,7 @@ use super::committer::{ActiveSegment, Committer, Group, Pipeline, Written, Writt
 use crate::{
     clock::Clock,
     config::Durability,
-    eviction::candidates::CandidateList,
+    eviction::{candidates::CandidateList, headroom::Headroom},
     index::{Index, Touch},
     layout::{Location, contents::Contents, record::NewRecord, segment::SEGMENT_HEADER},
     lease_state::{Renewal, Source},
@@ -54,6 +54,7 @@ pub(crate) struct Appender {
     pub(crate) purged: Arc<Purged>,
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) candidates: Arc<CandidateList>,
+    pub(crate) headroom: Arc<Headroom>,
     pub(crate) committer: Committer,
     pub(crate) pipeline: Pipeline,
     pub(crate) tail: Tail,
@@ -173,6 +174,7 @@ impl Appender {
     /// contents.
     fn fits(&self, segment: &Segment, end: u64, records: usize) -> bool {
         end + self.tail.contents.len_with(records) <= segment.allocated
+            && (self.tail.contents.count() + records) as u64 <= self.headroom.blobs_per_segment()
     }
 
     /// Writes records with one call.

@@ -26,10 +26,11 @@ use crate::{
     volume::{Reservation, Volume},
 };
 
-/// Bytes reserved ahead of those that have arrived. So a client that declares a
-/// large blob and goes away evicts little, and blocks little space. To reserve so
-/// much takes far less time than to write it.
-pub(crate) const STEP_BYTES: u64 = 16 << 20;
+/// Least and most bytes that are reserved ahead. In between it is as many as have arrived, so a
+/// client that declares a large blob and goes away evicts little, and blocks little space. To
+/// reserve them takes far less time than to write them.
+pub(super) const FIRST_STEP_BYTES: u64 = 4 << 20;
+const STEP_BYTES: u64 = 16 << 20;
 
 /// Reserves space for the files of uploads, seals them, and adds them to the store.
 pub(crate) struct FilePublisher {
@@ -158,7 +159,8 @@ impl FilePublisher {
     /// evicted.
     fn reserve(&self, new: &mut NewFile, file: &dyn DiskFile, end: u64) -> Result<(), Error> {
         while new.reserved < end {
-            let step = STEP_BYTES.min(new.extent.stored_len() - new.reserved);
+            let step = new.reserved.min(STEP_BYTES);
+            let step = step.min(new.extent.stored_len() - new.reserved);
             let reservation = self.admission.admit(step, new.source);
             let reservation = futures::executor::block_on(reservation);
             // The space that this upload now gives back does not end the rejection.

@@ -26,7 +26,7 @@ use weir_core::{
     types::key::BlobKind,
 };
 
-use super::file::{FilePublisher, FileWriter, NewFile, STEP_BYTES};
+use super::file::{FIRST_STEP_BYTES, FilePublisher, FileWriter, NewFile};
 use crate::{
     admission::Admission, blocking::ReadPool, error::closed, files::OpenFileLimit, index::Index,
     layout::FileExtent, lease_state::Source, volume::Volume,
@@ -80,7 +80,8 @@ impl LargeWriter {
         if len > self.volume.limit() {
             return Err(self.admission.no_space(len));
         }
-        let reserved = len.min(STEP_BYTES);
+        let reserved = len.min(FIRST_STEP_BYTES);
+        self.admission.headroom.take_inodes();
         let file = NewFile {
             digest,
             extent,

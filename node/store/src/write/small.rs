@@ -58,7 +58,11 @@ impl SmallWriter {
     }
 
     /// Stores small blobs through the appender; returns when they are durable.
-    pub(crate) async fn append(&self, blobs: Vec<impl Into<VerifiedPieces>>) -> Result<(), Error> {
+    pub(crate) async fn append(
+        &self,
+        blobs: Vec<impl Into<VerifiedPieces>>,
+        source: Source,
+    ) -> Result<(), Error> {
         self.volume.check_writable()?;
         let permit = self.volume.unless_stalled(self.queue.permit()).await?;
         let now = self.clock.now();
@@ -67,7 +71,7 @@ impl SmallWriter {
             .into_iter()
             .map(Into::<VerifiedPieces>::into)
             .filter(|blob| !blob.digest().is_empty_blob())
-            .map(|blob| NewRecord::of(blob, Source::Put, now, grant))
+            .map(|blob| NewRecord::of(blob, source, now, grant))
             .collect();
         if records.is_empty() {
             return Ok(());
@@ -76,7 +80,10 @@ impl SmallWriter {
         // A batch is from one client, and so from one instance.
         let namespace = records[0].digest.space.namespace;
         self.admission.admit_to_share(namespace, bytes).await?;
-        let reservation = self.admission.admit(bytes, Source::Put).await?;
+        self.admission
+            .admit_blobs(records.len() as u64, source)
+            .await?;
+        let reservation = self.admission.admit(bytes, source).await?;
         let written = self.queue.put(records, reservation, permit);
         self.volume.unless_stalled(written).await
     }
@@ -118,7 +125,13 @@ impl SmallWriter {
                 continue;
             }
             let record = NewRecord::of(blob, source, now, grant);
-            match self.admission.admit(record.len(), source).await {
+            let admitted = async {
+                self.admission
+                    .admit_blobs(records.len() as u64 + 1, source)
+                    .await?;
+                self.admission.admit(record.len(), source).await
+            };
+            match admitted.await {
                 Ok(more) => {
                     match &mut reservation {
                         Some(reservation) => reservation.merge(more),
@@ -167,7 +180,7 @@ impl Upload for SmallUpload {
     async fn commit(self: Box<Self>) -> Result<(), Error> {
         let blob = self.stage.finish()?;
         match self.source {
-            Source::Put => self.writer.append(vec![blob]).await,
+            Source::Put(_) => self.writer.append(vec![blob], self.source).await,
             source => self.writer.adopt(blob, source).await,
         }
     }

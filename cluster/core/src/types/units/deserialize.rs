@@ -5,12 +5,19 @@ use std::fmt;
 
 use serde::de::{Deserializer, Error, Visitor};
 
-use super::{ValueError, parse_bytes, parse_duration_ms, parse_seconds};
+use super::{ValueError, parse_bytes, parse_duration_ms, parse_rate, parse_seconds};
 
 pub fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     from.deserialize_any(Quantity {
         parse: parse_bytes,
         expected: "a number of bytes, or a text such as \"100GiB\"",
+    })
+}
+
+pub fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    from.deserialize_any(Quantity {
+        parse: parse_rate,
+        expected: "a number of bytes per second, or a text such as \"50MiB\"",
     })
 }
 

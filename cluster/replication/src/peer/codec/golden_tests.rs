@@ -105,6 +105,7 @@ fn writes_stay_as_they_are() {
     };
     check(&response, &[b"\x08\x01\x10\x01"]);
     let put_batch = PutBatchRequest {
+        lease_seconds: None,
         epoch: 4,
         digests: bytes("d"),
         data: vec![bytes("x")],
@@ -154,6 +155,7 @@ fn frames_stay_as_they_are() {
     };
     check(&put, &[b"\x20\x09"]);
     let put_batch = PutBatchRequest {
+        lease_seconds: None,
         frames: vec![frames],
         ..PutBatchRequest::default()
     };

@@ -56,6 +56,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
         marks_trouble: report.marks_trouble,
+        shortage: report.shortage,
+        rejects_over_share: report.rejects_over_share,
         leaderless: report.leaderless,
         unreachable: unreachable
             .map(|(NodeId(node), cause)| report_response::Unreachable { node, cause })
@@ -150,6 +152,8 @@ pub fn report_of(message: ReportResponse) -> Report {
         raft_trouble: message.raft_trouble,
         archive_trouble: message.archive_trouble,
         marks_trouble: message.marks_trouble,
+        shortage: message.shortage,
+        rejects_over_share: message.rejects_over_share,
         leaderless: message.leaderless,
         unreachable: unreachable
             .map(|peer| (NodeId(peer.node), peer.cause))

@@ -84,7 +84,11 @@ impl Refs {
     }
 
     /// A ref with the blobs that it needs here; none if its manifest cannot be read now.
-    async fn with_closure(&self, found: Ref, actor: &Actor) -> (Ref, Option<Vec<Digest>>) {
+    pub(super) async fn with_closure(
+        &self,
+        found: Ref,
+        actor: &Actor,
+    ) -> (Ref, Option<Vec<Digest>>) {
         let _turn = self.client_permit(actor).await;
         let closure = match found.value.index_only {
             true => Some(Vec::new()),

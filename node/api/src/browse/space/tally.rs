@@ -7,7 +7,7 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use indexmap::IndexSet;
-use weir_core::Digest;
+use weir_core::{Digest, memory};
 use weir_replication::retention::{is_sampled, survey::key_of};
 
 /// Memory of the sample, which holds some 100,000 blobs.
@@ -116,7 +116,7 @@ impl Tally {
                 self.memory_bytes += MEMBERSHIP_BYTES;
             }
         }
-        while self.memory_bytes > SAMPLE_BYTES && self.threshold < u64::MAX {
+        while self.memory_bytes > memory::scaled(SAMPLE_BYTES) && self.threshold < u64::MAX {
             self.thin_out();
         }
     }

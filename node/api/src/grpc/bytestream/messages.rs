@@ -6,7 +6,9 @@
 //!
 //! The length of a message is checked before it gets here (`grpc::Admission`).
 
-use bytes::{Buf, Bytes, BytesMut};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
 use prost::{
     Message,
@@ -14,6 +16,8 @@ use prost::{
 };
 use tonic::{Code, Status, body::Body};
 use weir_proto::bytestream::WriteRequest;
+use weir_server::listen::admission::{COPIES, Limits, calls::Call, memory_budget::MemoryPermit};
+use weir_service::grpc_status::from_error;
 
 /// Bytes before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -36,6 +40,8 @@ pub(super) struct Head {
 /// The messages of one request.
 pub(super) struct Messages {
     body: Body,
+    limits: Arc<Limits>,
+    call: Option<Arc<Call>>,
     /// Received bytes that were not read yet.
     unread: Bytes,
     /// Data of the current message, if it was decoded whole.
@@ -45,9 +51,11 @@ pub(super) struct Messages {
 }
 
 impl Messages {
-    pub(super) fn new(body: Body) -> Self {
+    pub(super) fn new(body: Body, limits: Arc<Limits>, call: Option<Arc<Call>>) -> Self {
         Self {
             body,
+            limits,
+            call,
             unread: Bytes::new(),
             decoded: Bytes::new(),
             data_left: 0,
@@ -108,27 +116,64 @@ impl Messages {
         Ok(Some(self.unread.split_to(len)))
     }
 
-    /// All data of the current message in one piece.
-    pub(super) async fn data(&mut self) -> Result<Bytes, Status> {
-        self.fill(self.data_left).await?;
-        Ok(self.piece().await?.unwrap_or_default())
+    /// All data of the current message in one piece, with the memory to store them.
+    pub(super) async fn data(&mut self) -> Result<(Bytes, MemoryPermit), Status> {
+        let len = self.data_left + self.decoded.len();
+        let first = self.piece().await?.unwrap_or_default();
+        if first.len() == len
+            && let Some(permit) = self
+                .limits
+                .requests
+                .share(self.call.as_ref())
+                .try_acquire(len as u64 * COPIES)
+        {
+            return Ok((first, permit));
+        }
+        let (data, permit) = Box::pin(self.gather(first, len)).await?;
+        self.data_left = 0;
+        Ok((data, permit))
     }
 
     /// Waits until `len` bytes are unread. Copies them if they are in several frames.
     async fn fill(&mut self, len: usize) -> Result<(), Status> {
-        let mut joined = BytesMut::new();
-        while joined.len() + self.unread.len() < len {
-            // A buffer grows with what has come, not with what was announced.
-            joined.extend_from_slice(&std::mem::take(&mut self.unread));
-            self.unread = self.frame().await?.ok_or_else(|| {
-                Status::invalid_argument("upload ended within a message; nothing was stored")
-            })?;
+        while self.unread.is_empty() && len > 0 {
+            self.unread = self.frame_within_message().await?;
         }
-        if !joined.is_empty() {
-            joined.extend_from_slice(&self.unread);
-            self.unread = joined.freeze();
+        if self.unread.len() < len {
+            let first = std::mem::take(&mut self.unread);
+            let (filled, _memory) = Box::pin(self.gather(first, len)).await?;
+            self.unread = [filled, std::mem::take(&mut self.unread)].concat().into();
         }
         Ok(())
+    }
+
+    /// Receives the rest of `len` bytes that begin with `first`, and waits for the memory to work on them.
+    async fn gather(&mut self, first: Bytes, len: usize) -> Result<(Bytes, MemoryPermit), Status> {
+        let (mut backlog, working_bytes) =
+            (self.limits.backlog(self.call.as_ref()), len as u64 * COPIES);
+        backlog.push(first, working_bytes).await?;
+        while let rest @ 1.. = len - backlog.len() as usize {
+            if self.unread.is_empty() {
+                self.unread = self.frame_within_message().await?;
+            }
+            backlog
+                .push(
+                    self.unread.split_to(rest.min(self.unread.len())),
+                    working_bytes,
+                )
+                .await?;
+        }
+        let permit = backlog.admit(working_bytes).await?;
+        Ok((
+            backlog.into_bytes().await.map_err(|it| from_error(&it))?,
+            permit,
+        ))
+    }
+
+    async fn frame_within_message(&mut self) -> Result<Bytes, Status> {
+        let cut_short =
+            || Status::invalid_argument("upload ended within a message; nothing was stored");
+        self.frame().await?.ok_or_else(cut_short)
     }
 
     /// The next frame that has bytes; none if the client has ended or cancelled the request.

@@ -14,7 +14,11 @@ fn framed(message: &[u8]) -> Vec<u8> {
 
 fn messages(frames: Vec<Bytes>) -> Messages {
     let frames = stream::iter(frames.into_iter().map(Ok::<_, Infallible>));
-    Messages::new(Body::new(axum::body::Body::from_stream(frames)))
+    Messages::new(
+        Body::new(axum::body::Body::from_stream(frames)),
+        Limits::new(&Default::default()),
+        None,
+    )
 }
 
 /// Reads a request that comes in frames of these lengths, over and over.
@@ -32,7 +36,7 @@ fn read(request: &[u8], cuts: &[usize]) -> Result<Vec<WriteRequest>, Code> {
         while let Some(head) = messages.next().await? {
             let mut data = Vec::new();
             if all.len() % 2 == 1 {
-                data.extend(messages.data().await?);
+                data.extend(messages.data().await?.0);
             }
             while let Some(piece) = messages.piece().await? {
                 data.extend(piece);
@@ -139,5 +143,5 @@ fn data_do_not_keep_the_padding_of_their_message_in_memory() {
     let data = block_on(messages.data()).unwrap();
     drop(messages);
     assert!(frame.is_unique(), "the data hold the frame");
-    assert_eq!(data, sample(1, 1_000));
+    assert_eq!(data.0, sample(1, 1_000));
 }

@@ -10,7 +10,7 @@
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -18,15 +18,12 @@ use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
 use http_body::Frame;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use tonic::{Status, Streaming, body::Body, codec::Codec, metadata::GRPC_CONTENT_TYPE};
-use weir_core::blob::{BlobStream, ByteRange, STREAM_BUFFER_BYTES};
+use weir_core::blob::{BlobStream, ByteRange};
 use weir_proto::{
     bytestream::{ReadRequest, ReadResponse},
     codec::ReservingCodec,
 };
-use weir_server::listen::admission::{
-    memory_budget::{MemoryPermit, PendingPermit, Share},
-    response::hold_permit,
-};
+use weir_server::listen::admission::download::Download;
 use weir_service::grpc_status::from_error;
 
 use crate::grpc::{
@@ -37,24 +34,20 @@ use crate::grpc::{
 };
 
 /// Longest data that is copied into the frame of its head.
-const COPIED_BYTES: usize = 8 << 10;
+const COPIED_BYTES: usize = 9 << 10;
 
 /// Answers a Read call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         Ok(match open(&service, request).await {
-            Ok((stream, bytes, share)) => answer(stream, bytes, share),
+            Ok(download) => respond(download),
             Err(status) => status.into_http(),
         })
     })
 }
 
-/// Opens the requested range of a blob; returns its stream and length, and the caller's share of
-/// the memory for answers.
-async fn open(
-    service: &ByteStream,
-    request: Request<Body>,
-) -> Result<(BlobStream, u64, Share), Status> {
+/// Opens the requested range of a blob.
+async fn open(service: &ByteStream, request: Request<Body>) -> Result<Download, Status> {
     let connection = connection(request.extensions())?;
     let body = request.into_body();
     let decoder = ReservingCodec::<ReadResponse, ReadRequest>::default().decoder();
@@ -66,8 +59,6 @@ async fn open(
     let caller = connection.within(name.scope).hashing_by(name.function);
     let digest = name.digest;
     let range = range(digest.size, &request)?;
-    let bytes = (digest.size - range.offset).min(range.length);
-    let share = service.limits.answers.share_of(&caller);
     if name.is_compressed {
         if request.read_limit != 0 {
             return Err(Status::invalid_argument(
@@ -75,10 +66,9 @@ async fn open(
             ));
         }
         let read = service.blobs.read_compressed(&caller, digest, range.offset);
-        return Ok((read.await?, bytes, share));
+        return Ok(read.await?);
     }
-    let stream = service.blobs.read(&caller, digest, range).await?;
-    Ok((stream, bytes, share))
+    Ok(service.blobs.read(&caller, digest, range).await?)
 }
 
 /// Reads the range from a request for a blob of `size` bytes.
@@ -105,37 +95,25 @@ fn range(size: u64, request: &ReadRequest) -> Result<ByteRange, Status> {
     Ok(ByteRange { offset, length })
 }
 
-fn answer(stream: BlobStream, bytes: u64, share: Share) -> Response<Body> {
-    let mut response = Response::new(Body::new(Messages {
-        share,
-        chunk_bytes: bytes.min(STREAM_BUFFER_BYTES as u64),
-        stream,
-        state: State::Next,
-    }));
+fn respond(download: Download) -> Response<Body> {
+    let mut response = Response::new(());
     response
         .headers_mut()
         .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    response
+    download.into_body_of(response, |stream| {
+        Body::new(Messages {
+            stream: Some(stream),
+            data: None,
+        })
+    })
 }
 
 /// The response body: encoded `ReadResponse` messages.
 struct Messages {
-    share: Share,
-    /// Most bytes of data in one message.
-    chunk_bytes: u64,
-    stream: BlobStream,
-    state: State,
-}
-
-enum State {
-    /// The next message needs memory first.
-    Next,
-    Waiting(PendingPermit),
-    /// The memory is there; the store has to deliver the bytes.
-    Head(MemoryPermit),
-    /// The head is sent.
-    Data(Bytes),
-    Over,
+    /// None after its end.
+    stream: Option<BlobStream>,
+    /// The data of the message whose head was sent last.
+    data: Option<Bytes>,
 }
 
 impl http_body::Body for Messages {
@@ -146,49 +124,24 @@ impl http_body::Body for Messages {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        loop {
-            let (state, frame) = match std::mem::replace(&mut self.state, State::Over) {
-                State::Next => match self.share.try_acquire(self.chunk_bytes) {
-                    Ok(permit) => (State::Head(permit), None),
-                    Err(wait) => (State::Waiting(wait), None),
-                },
-                State::Waiting(mut wait) => match wait.as_mut().poll(context) {
-                    Poll::Ready(Ok(permit)) => (State::Head(permit), None),
-                    Poll::Ready(Err(error)) => (State::Over, Some(trailers(&error.into()))),
-                    Poll::Pending => {
-                        self.state = State::Waiting(wait);
-                        return Poll::Pending;
-                    }
-                },
-                State::Head(mut permit) => match self.stream.as_mut().poll_next(context) {
-                    Poll::Ready(Some(Ok(data))) if data.len() <= COPIED_BYTES => {
-                        let message = head(data.len(), &data);
-                        let message = hold_permit(message, Arc::new(permit));
-                        (State::Next, Some(Frame::data(message)))
-                    }
-                    Poll::Ready(Some(Ok(data))) => {
-                        let head = Frame::data(head(data.len(), &[]));
-                        permit.shrink_to(data.len() as u64);
-                        let data = hold_permit(data, Arc::new(permit));
-                        (State::Data(data), Some(head))
-                    }
-                    Poll::Ready(Some(Err(error))) => {
-                        (State::Over, Some(trailers(&from_error(&error))))
-                    }
-                    Poll::Ready(None) => (State::Over, Some(trailers(&Status::ok("")))),
-                    Poll::Pending => {
-                        self.state = State::Head(permit);
-                        return Poll::Pending;
-                    }
-                },
-                State::Data(data) => (State::Next, Some(Frame::data(data))),
-                State::Over => return Poll::Ready(None),
-            };
-            self.state = state;
-            if let Some(frame) = frame {
-                return Poll::Ready(Some(Ok(frame)));
-            }
+        if let Some(data) = self.data.take() {
+            return Poll::Ready(Some(Ok(Frame::data(data))));
         }
+        let Some(stream) = &mut self.stream else {
+            return Poll::Ready(None);
+        };
+        let frame = match ready!(stream.as_mut().poll_next(context)) {
+            Some(Ok(data)) if data.len() <= COPIED_BYTES => Frame::data(head(data.len(), &data)),
+            Some(Ok(data)) => Frame::data(head(self.data.insert(data).len(), &[])),
+            end => {
+                self.stream = None;
+                trailers(
+                    &end.and_then(Result::err)
+                        .map_or(Status::ok(""), |it| from_error(&it)),
+                )
+            }
+        };
+        Poll::Ready(Some(Ok(frame)))
     }
 }
 

@@ -8,15 +8,11 @@ use std::{mem::take, sync::Arc};
 
 use http::Request;
 use tonic::{Status, Streaming, body::Body, server::Grpc};
-use weir_core::blob::SMALL_BLOB_BYTES;
 use weir_proto::{
     bytestream::{WriteRequest, WriteResponse},
     codec::ReservingCodec,
 };
-use weir_server::listen::{
-    admission::call_memory::CallMemory, caller::Connection, request_end::DiscardBytes,
-};
-use weir_service::compression;
+use weir_server::listen::{caller::Connection, request_end::DiscardBytes};
 
 use super::{
     ByteStream,
@@ -35,17 +31,19 @@ const AT_ONCE_BYTES: u64 = 256 << 10;
 
 /// Answers a Write call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
-    let memory = request.extensions().get::<Arc<CallMemory>>().cloned();
-    let memory = memory.unwrap_or_default();
     Box::pin(async move {
         // tonic checks the headers and encodes the answer, but gets none of the messages.
         let (head, mut body) = request.into_parts();
+        let call = head
+            .extensions
+            .get::<Connection>()
+            .and_then(|it| it.call.clone());
         let discard = DiscardBytes(service.drain_bytes);
         let request = Request::from_parts(head, Body::empty());
         let service = tower::service_fn(move |request: tonic::Request<Streaming<WriteRequest>>| {
-            let (service, memory) = (service.clone(), memory.clone());
-            let request = request.map(|_| Messages::new(take(&mut body)));
-            async move { service.write(request, &memory).await }
+            let messages =
+                Messages::new(take(&mut body), Arc::clone(&service.limits), call.clone());
+            Arc::clone(&service).write(request.map(|_| messages))
         });
         let codec = ReservingCodec::<WriteResponse, WriteRequest>::default();
         let mut response = Grpc::new(codec).client_streaming(service, request).await;
@@ -58,7 +56,6 @@ impl ByteStream {
     async fn write(
         self: Arc<Self>,
         request: tonic::Request<Messages>,
-        memory: &CallMemory,
     ) -> Result<tonic::Response<WriteResponse>, Status> {
         let connection = connection(request.extensions())?;
         let mut messages = request.into_inner();
@@ -69,13 +66,7 @@ impl ByteStream {
         };
         let name = resource_name::upload(&first.resource_name)?;
         self.blobs.check_size(name.digest)?;
-        memory.cover(match name.is_compressed {
-            true => compression::upload_bytes(name.digest.size),
-            false => name.digest.size.min(SMALL_BLOB_BYTES),
-        });
-        let committed = self
-            .receive(&connection, name, first, messages, memory)
-            .await?;
+        let committed = self.receive(&connection, name, first, messages).await?;
         Ok(tonic::Response::new(WriteResponse {
             committed_size: committed.map_or(-1, |size| i64::try_from(size).unwrap_or(i64::MAX)),
         }))
@@ -88,7 +79,6 @@ impl ByteStream {
         name: ResourceName,
         first: Head,
         mut messages: Messages,
-        memory: &CallMemory,
     ) -> Result<Option<u64>, Status> {
         let ResourceName {
             scope,
@@ -101,7 +91,7 @@ impl ByteStream {
         let start = cursor.offset();
         cursor.accept(&first)?;
         if first.finish_write && start == 0 && !is_compressed && digest.size <= AT_ONCE_BYTES {
-            let data = messages.data().await?;
+            let (data, _memory) = messages.data().await?;
             self.blobs.store_small(&caller, digest, data).await?;
             return Ok(Some(digest.size));
         }
@@ -123,9 +113,6 @@ impl ByteStream {
             if message.finish_write {
                 upload.commit().await?;
                 return Ok(Some(cursor.offset()));
-            }
-            if !upload.is_buffered() {
-                memory.release();
             }
             message = match messages.next().await? {
                 Some(message) => message,

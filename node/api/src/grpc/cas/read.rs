@@ -10,8 +10,10 @@ use weir_proto::{
     rpc,
 };
 use weir_reapi::digest;
-use weir_server::{config::ANNOUNCED_BATCH_BYTES, listen::caller::Connection};
-use weir_service::compression::Content;
+use weir_server::{
+    config::ANNOUNCED_BATCH_BYTES, listen::caller::Connection, telemetry::requests::FailedBlobs,
+};
+use weir_service::{compression::Content, grpc_status::from_error};
 
 use super::Cas;
 use crate::grpc::{
@@ -41,7 +43,7 @@ impl Cas {
         let parse = |digest| digest::parse(digest).map_err(Status::from);
         let mut asked: Vec<_> = batch.digests.iter().map(parse).collect();
         let answer_bytes = leave_out(&mut asked)?;
-        let share = self.limits.answers.share_of(&caller);
+        let share = self.limits.responses.share_of(&caller);
         let permit = share.acquire(answer_bytes).await?;
         let mut explained = 0;
         let digests: Vec<_> = asked.iter().flatten().copied().collect();
@@ -52,6 +54,13 @@ impl Cas {
             let plain = self.blobs.read_batch(&caller, &digests).await?.into_iter();
             plain.map(|blob| blob.map(Content::Plain)).collect()
         };
+        let failures = answers.iter().filter_map(|it| it.as_ref().err());
+        let mut failed = None::<FailedBlobs>;
+        for failure in failures.filter(|it| !matches!(it, Error::NotFound(_))) {
+            failed
+                .get_or_insert_default()
+                .add(from_error(failure).code());
+        }
         let mut answers = answers.into_iter();
         let responses = batch.digests.into_iter().zip(asked);
         let responses = responses.map(|(wire, asked)| {
@@ -78,7 +87,11 @@ impl Cas {
         let response = BatchReadBlobsResponse {
             responses: responses.collect(),
         };
-        Ok(with_permit(response, permit))
+        let mut response = with_permit(response, permit);
+        if let Some(failed) = failed {
+            response.extensions_mut().insert(failed);
+        }
+        Ok(response)
     }
 }
 

@@ -48,7 +48,7 @@ impl Cas {
             )));
         };
         let bytes = chunks.len() * ENTRY_BYTES * RESPONSE_COPIES;
-        let share = self.limits.answers.share_of(&caller);
+        let share = self.limits.responses.share_of(&caller);
         let permit = share.acquire(bytes as u64).await?;
         Ok(with_permit(split_response(chunks), permit))
     }

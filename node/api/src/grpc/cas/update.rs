@@ -9,7 +9,7 @@ use weir_proto::reapi::{
     batch_update_blobs_response, compressor,
 };
 use weir_reapi::digest;
-use weir_server::listen::caller::Connection;
+use weir_server::{listen::caller::Connection, telemetry::requests::FailedBlobs};
 use weir_service::compression::Content;
 
 use super::Cas;
@@ -59,9 +59,16 @@ impl Cas {
             digest: blob.digest,
             status: Some(of_blob(outcome)),
         });
-        Ok(Response::new(BatchUpdateBlobsResponse {
+        let mut response = Response::new(BatchUpdateBlobsResponse {
             responses: responses.collect(),
-        }))
+        });
+        for failure in outcomes.iter().filter_map(|it| it.as_ref().err()) {
+            response
+                .extensions_mut()
+                .get_or_insert_default::<FailedBlobs>()
+                .add(failure.code());
+        }
+        Ok(response)
     }
 
     fn check(

@@ -1,45 +1,235 @@
-//! Limit of the calls that one caller has under way, over all its connections.
+//! Calls in progress, and the account of their caller: an identity, or without credentials an address.
 //!
-//! A caller is an identity, or without credentials an address. Calls beyond the limit are
-//! rejected and do not wait: waiting calls are what the limit bounds.
+//! Calls beyond a limit are rejected and do not wait: waiting calls are what the limit bounds.
 
-use std::{net::Ipv4Addr, sync::Arc};
-
-use http::Extensions;
-use http_body::Body;
-use http_body_util::BodyExt;
-
-use crate::listen::{
-    caller::Connection,
-    quota::{Holder, Quota, QuotaPermit},
+use std::{
+    collections::HashMap,
+    fmt,
+    net::Ipv4Addr,
+    num::NonZero,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::available_parallelism,
+    time::Duration,
 };
 
-/// The calls under way, by caller.
-pub struct Calls(Arc<Quota>);
+use http::{Extensions, HeaderMap};
+use parking_lot::Mutex;
+use tokio::{
+    sync::Semaphore,
+    task::yield_now,
+    time::{Instant, sleep},
+};
+use weir_core::shortage::{self, Resource};
+
+use super::{
+    Limits, OWN_BYTES,
+    memory_budget::{KEPT_PER_FREE, MemoryPermit, Payer},
+    rates::{Rates, RuleRates},
+    usage::{Direction, Tally},
+};
+use crate::listen::{caller::Connection, deadline::deadline_of, quota::Holder};
+
+/// Memory of a call: its task and headers, and what it may hold without a permit.
+const CALL_BYTES: u64 = OWN_BYTES + (8 << 10);
+
+/// Calls that a caller may have in progress without taking turns.
+const LIGHT_CALLS: usize = 8;
+
+/// Bytes that count as much as a request, for turns.
+pub(super) const TURN_BYTES: u64 = 64 << 10;
+
+/// Time after a call of another caller in which the node still counts as shared.
+const SHARED_FOR: Duration = Duration::from_secs(1);
+
+/// Longest single pause for a rate limit: half the usual timeout of proxies.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// The accounts of a port.
+pub(super) struct Callers {
+    per_caller: usize,
+    limit: usize,
+    cores: usize,
+    /// `true` while several callers use the node.
+    is_shared: AtomicBool,
+    // A blocking mutex: held to count a call.
+    table: Mutex<Table>,
+}
+
+struct Table {
+    accounts: HashMap<Holder, Arc<Account>>,
+    opened: u64,
+    calls: usize,
+    /// Accounts with calls in progress.
+    active: usize,
+    /// The account of the last call, and when that last changed.
+    latest: (u64, Option<Instant>),
+}
+
+struct Account {
+    number: u64,
+    /// Changed under the lock of the table.
+    calls: AtomicUsize,
+    turns: Semaphore,
+    rates: Rates,
+}
+
+/// One call, as its [`Connection`] carries it.
+pub struct Call {
+    pub(super) payer: Payer,
+    account: Arc<Account>,
+    limits: Weak<Limits>,
+    /// Time from which on a rate limit no longer delays it, so that it does not fail at its deadline.
+    unpaced_from: Option<Instant>,
+    /// Set when it names its instance.
+    terms: OnceLock<Terms>,
+    /// Bytes and microseconds of waiting from before that.
+    early_bytes: AtomicU64,
+    early_wait: AtomicU64,
+    /// Memory of its message, until it is answered. A blocking mutex: held to replace it.
+    message: Mutex<Option<MemoryPermit>>,
+}
+
+struct Terms {
+    tally: Arc<Tally>,
+    rates: Option<Arc<RuleRates>>,
+}
+
+/// Counts a call as in progress until it is dropped.
+pub struct CallPermit {
+    pub(super) limits: Arc<Limits>,
+    pub(super) call: Arc<Call>,
+}
 
 /// The error of a call that is one too many.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "this identity or address has {0} calls in progress, its limit (api.calls_per_caller); try \
-     again in a second, or on another node"
-)]
-pub struct TooManyCalls(usize);
+pub enum TooManyCalls {
+    #[error(
+        "this identity or address has {0} calls in progress, its limit (api.calls_per_caller); try \
+         again in a second, or on another node"
+    )]
+    Configured(usize),
+    #[error(
+        "this identity or address has {0} calls in progress, its share of this node's memory limit \
+         (node.memory_limit); try again in a second, or on another node"
+    )]
+    Memory(usize),
+}
 
-impl Calls {
-    pub(super) fn new(limit: usize) -> Self {
-        Self(Quota::new(limit))
+impl Callers {
+    pub(super) fn new(per_caller: usize, memory_bytes: u64) -> Self {
+        Self {
+            per_caller,
+            limit: (memory_bytes / CALL_BYTES) as usize,
+            cores: available_parallelism().map_or(1, NonZero::get),
+            is_shared: AtomicBool::new(false),
+            table: Mutex::new(Table {
+                accounts: HashMap::new(),
+                opened: 0,
+                calls: 0,
+                active: 0,
+                latest: (0, None),
+            }),
+        }
     }
 
-    /// Counts the request with these extensions.
-    pub fn admit(&self, request: &Extensions) -> Result<QuotaPermit, TooManyCalls> {
-        self.0
-            .take(holder_of(request.get()))
-            .ok_or(TooManyCalls(self.0.limit))
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.table.lock().calls as u64 * CALL_BYTES
+    }
+
+    fn enter(&self, holder: Holder, is_guest: bool) -> Result<Arc<Account>, TooManyCalls> {
+        let mut table = self.table.lock();
+        let account = table.account(holder, self.cores);
+        let own = account.calls.load(Relaxed);
+        if own >= self.per_caller {
+            return Err(TooManyCalls::Configured(own));
+        }
+        let reserved = if is_guest { self.limit / 4 } else { 0 };
+        let free = self.limit.saturating_sub(table.calls + reserved);
+        if own >= free * KEPT_PER_FREE as usize {
+            if free == 0 {
+                shortage::note(Resource::Memory);
+            }
+            return Err(TooManyCalls::Memory(own));
+        }
+        account.calls.store(own + 1, Relaxed);
+        table.calls += 1;
+        table.active += usize::from(own == 0);
+        if table.latest.0 != account.number {
+            table.latest = (account.number, (table.latest.0 > 0).then(Instant::now));
+        }
+        table.latest.1.take_if(|at| at.elapsed() >= SHARED_FOR);
+        let is_shared = table.active > 1 || table.latest.1.is_some();
+        self.is_shared.store(is_shared, Relaxed);
+        Ok(account)
+    }
+
+    fn leave(&self, account: &Account) {
+        let mut table = self.table.lock();
+        table.calls -= 1;
+        table.active -= usize::from(account.calls.fetch_sub(1, Relaxed) == 1);
     }
 }
 
-/// The caller behind a connection.
-pub(super) fn holder_of(connection: Option<&Connection>) -> Holder {
+impl Table {
+    fn account(&mut self, holder: Holder, cores: usize) -> Arc<Account> {
+        if let Some(account) = self.accounts.get(&holder) {
+            return Arc::clone(account);
+        }
+        // As rarely as the table grows.
+        if self.accounts.len() == self.accounts.capacity() {
+            let is_needed = |it: &Arc<Account>| Arc::strong_count(it) > 1 || it.rates.is_in_use();
+            self.accounts.retain(|_, account| is_needed(account));
+        }
+        self.opened += 1;
+        let account = Arc::new(Account {
+            number: self.opened,
+            calls: AtomicUsize::new(0),
+            turns: Semaphore::new(cores),
+            rates: Rates::default(),
+        });
+        self.accounts.insert(holder, Arc::clone(&account));
+        account
+    }
+}
+
+impl Limits {
+    /// Counts a request as a call, and gives its [`Connection`] the [`Call`].
+    pub fn admit(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+        extensions: &mut Extensions,
+    ) -> Result<CallPermit, TooManyCalls> {
+        let connection = extensions.get_mut::<Connection>();
+        let is_guest = connection.as_deref().is_none_or(Connection::is_guest);
+        let account = self
+            .callers
+            .enter(holder_of(connection.as_deref()), is_guest)?;
+        let patience = |deadline: Duration| (deadline / 2).max(Duration::from_secs(1));
+        let call = Arc::new(Call {
+            payer: Payer {
+                account: account.number,
+                is_guest,
+            },
+            account,
+            limits: Arc::downgrade(self),
+            unpaced_from: deadline_of(headers).map(|it| Instant::now() + patience(it)),
+            terms: OnceLock::new(),
+            early_bytes: AtomicU64::new(0),
+            early_wait: AtomicU64::new(0),
+            message: Mutex::default(),
+        });
+        if let Some(connection) = connection {
+            connection.call = Some(Arc::clone(&call));
+        }
+        let limits = Arc::clone(self);
+        Ok(CallPermit { limits, call })
+    }
+}
+
+fn holder_of(connection: Option<&Connection>) -> Holder {
     let holder = connection.and_then(|connection| {
         let machine = || Some(Holder::machine(connection.address?.ip()));
         Holder::proven(&connection.identity).or_else(machine)
@@ -47,14 +237,119 @@ pub(super) fn holder_of(connection: Option<&Connection>) -> Holder {
     holder.unwrap_or(Holder::Machine(Ipv4Addr::UNSPECIFIED.into()))
 }
 
-/// The body of an answer, whose call counts until it is sent or dropped.
-pub fn counted<B: Body>(
-    body: B,
-    permit: QuotaPermit,
-) -> impl Body<Data = B::Data, Error = B::Error> {
-    // Unlike `map_frame`, this keeps the length of the body.
-    body.map_err(move |error| {
-        let _held = &permit;
-        error
-    })
+impl CallPermit {
+    pub fn call(&self) -> &Arc<Call> {
+        &self.call
+    }
+
+    /// Waits for the caller's turn to begin a request.
+    pub async fn begin(&self) {
+        if let Some(pause) = self.call.pause(&self.limits, TURN_BYTES) {
+            pause.await;
+        }
+    }
+}
+
+impl Drop for CallPermit {
+    fn drop(&mut self) {
+        self.call.hold_message(None);
+        self.limits.callers.leave(&self.call.account);
+    }
+}
+
+impl Call {
+    /// Applies the limits of the instance that the call names first, and counts it there.
+    pub(crate) fn enter_instance(&self, connection: &Connection, instance: &str) {
+        let Some(limits) = self.limits.upgrade() else {
+            return;
+        };
+        self.terms.get_or_init(|| {
+            let verdict = connection.verdict(instance).ok();
+            let is_allowed = verdict.is_some_and(|it| it.may.is_some());
+            let tally = limits
+                .usage
+                .tally(&connection.identity, is_allowed.then_some(instance));
+            let rates = verdict.and_then(|it| self.account.rates.of_rule(it.rule?, it.limits));
+            let bytes = self.early_bytes.load(Relaxed);
+            tally.add_request();
+            tally.add_bytes(Direction::Received, bytes);
+            tally.add_wait(Duration::from_micros(self.early_wait.load(Relaxed)));
+            if let Some(rates) = &rates {
+                rates.charge(1, bytes);
+            }
+            Terms { tally, rates }
+        });
+    }
+
+    /// Holds the memory of the call's message in the place of the one before.
+    pub fn hold_message(&self, permit: Option<MemoryPermit>) {
+        let before = std::mem::replace(&mut *self.message.lock(), permit);
+        drop(before);
+    }
+
+    pub(super) fn add_wait(&self, time: Duration) {
+        match self.terms.get() {
+            Some(terms) => terms.tally.add_wait(time),
+            None => _ = self.early_wait.fetch_add(time.as_micros() as u64, Relaxed),
+        }
+    }
+
+    pub(super) fn add_bytes(&self, direction: Direction, bytes: u64) {
+        match (self.terms.get(), direction) {
+            (Some(Terms { tally, rates }), _) => {
+                tally.add_bytes(direction, bytes);
+                rates.iter().for_each(|rates| rates.charge(0, bytes));
+            }
+            (None, Direction::Received) => _ = self.early_bytes.fetch_add(bytes, Relaxed),
+            (None, Direction::Sent) => {}
+        }
+    }
+
+    /// The wait before the call may go on with so many bytes, if there is one: for its rate limits,
+    /// and for its turns on the processors.
+    ///
+    /// The runtime is fair to tasks, so it would give a caller as much as it has calls. In a turn, a
+    /// caller instead has one task for each core wait behind all others. That costs nothing while
+    /// processors are idle.
+    pub(super) fn pause(
+        self: &Arc<Self>,
+        limits: &Limits,
+        bytes: u64,
+    ) -> Option<futures::future::BoxFuture<'static, ()>> {
+        let is_heavy = self.account.calls.load(Relaxed) > LIGHT_CALLS;
+        let turns = match is_heavy && limits.callers.is_shared.load(Relaxed) {
+            true => bytes / TURN_BYTES,
+            false => 0,
+        };
+        let delay = self.delay();
+        let call = (turns > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
+        Some(Box::pin(async move {
+            let since = Instant::now();
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            if turns > 0 {
+                let _turn = call.account.turns.acquire().await;
+                for _ in 0..turns {
+                    yield_now().await;
+                }
+            }
+            call.add_wait(since.elapsed());
+        }))
+    }
+
+    fn delay(&self) -> Duration {
+        let Some(rates) = self.terms.get().and_then(|it| it.rates.as_ref()) else {
+            return Duration::ZERO;
+        };
+        let until = rates.paid_at();
+        let until = self.unpaced_from.map_or(until, |latest| until.min(latest));
+        (until - Instant::now()).min(LONGEST_PAUSE)
+    }
+}
+
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.payer.fmt(f)
+    }
 }

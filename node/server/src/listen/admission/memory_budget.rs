@@ -1,72 +1,80 @@
-//! Memory budget that all calls share.
-//!
-//! A permit counts against up to three limits, and its call waits for them in this order, so that
-//! it waits in the way of as few others as can be:
+//! A budget of memory that callers share fairly.
 //!
 //! ```text
-//!   its caller: 7/8 of the next limit ──► all guests: 1/2 ──► the whole budget
+//!   ├─ small ─┼────────────────── bulk ──────────────────┤
+//!       1/8                  ├─── kept: at most half ────┤
 //! ```
 //!
-//! Guests ([`Connection::is_guest`]) may be anybody, with any number of addresses. So the limit of
-//! each caller alone would not keep them from holding everything.
+//! A *working* permit is waited for, in the lane of its size, and the caller who holds least is
+//! next. A *kept* permit is granted at once or not at all, and may be held at a client's pace.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+mod lane;
 
-use futures::future::BoxFuture;
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use super::{
-    calls::holder_of,
-    contention::{Contention, SharedLimit},
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
 };
-use crate::listen::{
-    caller::{Caller, Connection},
-    quota::Holder,
-};
+use weir_core::shortage::{self, Resource};
 
-/// Part of a limit that one caller has to leave to the others: an eighth, by default enough for
-/// two of the largest messages. More would slow a build farm that has one token.
-const LEFT_TO_OTHERS: u32 = 8;
+use self::lane::{Lane, Waiter};
+use super::{OWN_BYTES, calls::Call};
+use crate::listen::caller::Caller;
 
-/// Part of a budget that all guests together may hold: half.
-const GUESTS_PART: u32 = 2;
+/// Largest permit of the lane for small calls.
+pub const SMALL_BYTES: u64 = 256 << 10;
 
-/// Least share of a caller: a smaller budget has too few messages to divide them.
-const MIN_SHARE_BYTES: u32 = 64 << 20;
+/// A caller may keep at most so many times what it leaves free: 7/8 if it is alone, and the same as
+/// each of several.
+pub(super) const KEPT_PER_FREE: u64 = 7;
+
+/// Wait after which a call that holds nothing else shows that the node lacks memory.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// A limited number of bytes, handed out as permits.
-pub struct MemoryBudget {
-    whole: Arc<Semaphore>,
-    guests: Arc<Semaphore>,
-    terms: Terms,
-    contention: Arc<Contention>,
-    /// Limit of each caller, as a guest or not. A blocking mutex: held to find or add an entry.
-    callers: Mutex<HashMap<(Holder, bool), Weak<Semaphore>>>,
-}
+#[derive(Clone)]
+pub struct MemoryBudget(Arc<Budget>);
 
-#[derive(Clone, Copy)]
-struct Terms {
-    /// Size of the whole budget.
-    bytes: u32,
-    /// Bytes of memory for each byte of a message.
-    copies: u64,
+struct Budget {
+    bytes: u64,
+    /// Most that one caller works with while another does.
+    depth: u64,
     patience: Duration,
+    // A blocking mutex: held to change some numbers. No permit is dropped under it.
+    ledger: Mutex<Ledger>,
 }
 
-/// The part of a [`MemoryBudget`] that a caller may take.
+#[derive(Default)]
+struct Ledger {
+    small: Lane,
+    bulk: Lane,
+    kept: u64,
+    kept_by_guests: u64,
+    kept_by: HashMap<Payer, u64>,
+}
+
+/// Who a permit counts against. Guests may be anybody, with any number of addresses, so together
+/// they get no more than half of what others want too.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct Payer {
+    pub(super) account: u64,
+    pub(super) is_guest: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Small,
+    Bulk,
+    Kept,
+}
+
+/// A budget as one caller uses it.
 #[derive(Clone)]
 pub struct Share {
-    /// Of the caller, of guests, and of the whole budget.
-    limits: [Option<Arc<Semaphore>>; 3],
-    /// Size of the narrowest of them.
-    bytes: u32,
-    terms: Terms,
-    pub(super) contention: Arc<Contention>,
+    budget: Arc<Budget>,
+    call: Option<Arc<Call>>,
 }
 
 /// The error of a call that waited too long for memory.
@@ -81,180 +89,283 @@ pub struct Overloaded {
 
 /// A part of a [`MemoryBudget`]; returned when dropped.
 pub struct MemoryPermit {
-    of_limits: [Option<OwnedSemaphorePermit>; 3],
-    copies: u64,
+    budget: Arc<Budget>,
+    payer: Payer,
+    kind: Kind,
+    bytes: u64,
 }
-
-/// The wait for a permit. It fails after the patience of the budget.
-pub type PendingPermit = BoxFuture<'static, Result<MemoryPermit, Overloaded>>;
 
 impl MemoryBudget {
-    /// A budget of at most 4 GiB, since permits are counted in u32.
-    pub(super) fn new(bytes: u64, copies: u64, patience: Duration) -> Self {
-        let terms = Terms {
-            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            copies,
-            patience,
-        };
-        Self {
-            whole: semaphore(terms.bytes),
-            guests: semaphore(terms.guests_bytes()),
-            terms,
-            contention: Contention::new(patience),
-            callers: Mutex::default(),
-        }
-    }
-
-    /// Makes calls that starve here displace the slow clients of `contention`.
-    pub(super) fn contending(self, contention: &Arc<Contention>) -> Self {
-        let contention = Arc::clone(contention);
-        Self { contention, ..self }
-    }
-
-    /// The share of the sender of a call, the same for all its calls.
-    pub fn share_of(&self, caller: &Caller) -> Share {
-        self.share(Some(caller.connection()))
-    }
-
-    /// The same before the call has named its instance.
-    pub(super) fn share(&self, connection: Option<&Connection>) -> Share {
-        let is_guest = connection.is_none_or(Connection::is_guest);
-        let bytes = match is_guest {
-            true => self.terms.of_one_caller(self.terms.guests_bytes()),
-            false => self.terms.of_one_caller(self.terms.bytes),
-        };
-        let own = self.limit_of((holder_of(connection), is_guest), bytes);
-        let guests = is_guest.then(|| self.guests.clone());
-        Share {
-            limits: [Some(own), guests, Some(self.whole.clone())],
+    pub(super) fn new(bytes: u64, depth: u64, patience: Duration) -> Self {
+        Self(Arc::new(Budget {
             bytes,
-            terms: self.terms,
-            contention: self.contention.clone(),
-        }
+            depth,
+            patience,
+            ledger: Mutex::default(),
+        }))
     }
 
-    /// A share of no caller, for memory that the node frees whatever its client does.
+    pub fn share_of(&self, caller: &Caller) -> Share {
+        self.share(caller.connection().call.as_ref())
+    }
+
+    /// A share of no caller, for the node's own work.
     pub fn for_the_node(&self) -> Share {
+        self.share(None)
+    }
+
+    pub fn share(&self, call: Option<&Arc<Call>>) -> Share {
         Share {
-            limits: [None, None, Some(self.whole.clone())],
-            bytes: self.terms.of_one_caller(self.terms.bytes),
-            terms: self.terms,
-            contention: self.contention.clone(),
+            budget: Arc::clone(&self.0),
+            call: call.cloned(),
         }
     }
 
-    fn limit_of(&self, caller: (Holder, bool), bytes: u32) -> Arc<Semaphore> {
-        let mut callers = self.callers.lock();
-        if let Some(limit) = callers.get(&caller).and_then(Weak::upgrade) {
-            return limit;
-        }
-        // As rarely as the table grows.
-        if callers.len() == callers.capacity() {
-            callers.retain(|_, limit| limit.strong_count() > 0);
-        }
-        let limit = semaphore(bytes);
-        callers.insert(caller, Arc::downgrade(&limit));
-        limit
+    pub(super) fn used_bytes(&self) -> u64 {
+        let ledger = self.0.ledger.lock();
+        ledger.small.used() + ledger.bulk.used() + ledger.kept
+    }
+
+    /// `true` if a call has waited for a quarter of its patience.
+    pub fn is_starving(&self) -> bool {
+        let ledger = self.0.ledger.lock();
+        let oldest = [&ledger.small, &ledger.bulk].map(Lane::waiting_since);
+        let is_long = |since: Instant| since.elapsed() >= self.0.patience / 4;
+        oldest.into_iter().flatten().any(is_long)
     }
 }
 
-impl Terms {
-    fn guests_bytes(self) -> u32 {
-        self.at_least_a_share(self.bytes / GUESTS_PART)
+impl Budget {
+    fn small_bytes(&self) -> u64 {
+        self.bytes / 8
     }
 
-    /// The bytes that one caller may take of a limit.
-    fn of_one_caller(self, limit: u32) -> u32 {
-        self.at_least_a_share(limit - limit / LEFT_TO_OTHERS)
+    /// What the bulk lane may use beside the kept permits.
+    fn bulk_bytes(&self, ledger: &Ledger) -> u64 {
+        (self.bytes - self.small_bytes()).saturating_sub(ledger.kept)
     }
 
-    fn at_least_a_share(self, bytes: u32) -> u32 {
-        bytes.max(MIN_SHARE_BYTES).min(self.bytes)
+    /// The lane of a working permit, with its size and the most that one caller may hold of it.
+    fn lane<'a>(&self, ledger: &'a mut Ledger, kind: Kind) -> (&'a mut Lane, u64, u64) {
+        let is_contended = ledger.small.callers().max(ledger.bulk.callers()) > 1;
+        let depth = if is_contended { self.depth } else { u64::MAX };
+        let (bytes, lane) = match kind {
+            Kind::Small => (self.small_bytes(), &mut ledger.small),
+            Kind::Bulk | Kind::Kept => (self.bulk_bytes(ledger), &mut ledger.bulk),
+        };
+        (lane, bytes, depth.min(bytes - bytes / 8))
+    }
+
+    /// Keeps so many bytes more, of which `counted` are in the bulk lane already.
+    fn try_keep(&self, ledger: &mut Ledger, payer: Payer, bytes: u64, counted: u64) -> bool {
+        let Some(free) = (self.bytes / 2).checked_sub(ledger.kept.saturating_add(bytes)) else {
+            return false;
+        };
+        let own = ledger.kept_by.get(&payer).unwrap_or(&0) + bytes;
+        let is_granted = own <= KEPT_PER_FREE * free
+            && (!payer.is_guest || ledger.kept_by_guests + bytes <= self.bytes / 4)
+            && ledger.bulk.used() - counted + bytes <= self.bulk_bytes(ledger);
+        if is_granted {
+            ledger.kept += bytes;
+            ledger.kept_by_guests += if payer.is_guest { bytes } else { 0 };
+            ledger.kept_by.insert(payer, own);
+        }
+        is_granted
+    }
+
+    fn give_back(self: &Arc<Self>, payer: Payer, kind: Kind, bytes: u64) {
+        self.change(|ledger| match kind {
+            Kind::Small => ledger.small.give_back(payer, bytes),
+            Kind::Bulk => ledger.bulk.give_back(payer, bytes),
+            Kind::Kept => {
+                ledger.kept -= bytes;
+                ledger.kept_by_guests -= if payer.is_guest { bytes } else { 0 };
+                match ledger.kept_by.get_mut(&payer) {
+                    Some(own) if *own > bytes => *own -= bytes,
+                    _ => drop(ledger.kept_by.remove(&payer)),
+                }
+            }
+        });
+    }
+
+    /// Changes the ledger, and then admits the waiting calls whose turn it is.
+    fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.ledger.lock();
+        let outcome = change(&mut ledger);
+        let mut admitted = Vec::new();
+        for kind in [Kind::Small, Kind::Bulk] {
+            let (lane, bytes, most) = self.lane(&mut ledger, kind);
+            while let Some((payer, waiter)) = lane.admit_next(bytes, most) {
+                admitted.push((self.permit(payer, kind, waiter.bytes), waiter.grant));
+            }
+        }
+        drop(ledger);
+        for (permit, grant) in admitted {
+            // A call that has just given up returns it.
+            drop(grant.send(permit));
+        }
+        outcome
+    }
+
+    fn permit(self: &Arc<Self>, payer: Payer, kind: Kind, bytes: u64) -> MemoryPermit {
+        MemoryPermit {
+            budget: Arc::clone(self),
+            payer,
+            kind,
+            bytes,
+        }
     }
 }
 
-fn semaphore(bytes: u32) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(bytes as usize))
+fn kind_of(bytes: u64) -> Kind {
+    if bytes <= SMALL_BYTES {
+        Kind::Small
+    } else {
+        Kind::Bulk
+    }
 }
 
 impl Share {
-    /// Waits for a permit for `bytes`.
-    pub async fn acquire(self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        match self.try_acquire(bytes) {
-            Ok(permit) => Ok(permit),
-            Err(wait) => wait.await,
-        }
-    }
-
-    /// A permit for `bytes` if they are free now: for a call that holds another of this budget.
-    pub fn acquire_now(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        let limit_bytes = self.terms.bytes.into();
-        self.try_acquire(bytes)
-            .map_err(|_| Overloaded { limit_bytes })
-    }
-
-    /// A permit for `bytes`, or a future that waits for it. A request for more than the share
-    /// takes all of it, so no two of them run at once.
-    pub fn try_acquire(&self, bytes: u64) -> Result<MemoryPermit, PendingPermit> {
-        let count = bytes.saturating_mul(self.terms.copies);
-        let count = count.min(self.bytes.into()) as u32;
-        let mut permit = self.empty_permit();
-        for (held, limit) in permit.of_limits.iter_mut().zip(&self.limits) {
-            let taken = limit.clone().map(|it| it.try_acquire_many_owned(count));
-            *held = taken.transpose().map_err(|_| self.wait(count))?;
-        }
-        Ok(permit)
-    }
-
-    /// `true` if another call starves for memory that permits of this share hold.
-    pub(super) fn is_wanted(&self) -> bool {
-        let [_, guests, _] = &self.limits;
-        self.contention.is_starving(guests.is_some())
-    }
-
-    fn wait(&self, count: u32) -> PendingPermit {
-        let (limits, terms, mut permit) = (self.limits.clone(), self.terms, self.empty_permit());
-        let contention = self.contention.clone();
-        let wait = async move {
-            let kinds = [None, Some(SharedLimit::Guests), Some(SharedLimit::Whole)];
-            for ((held, limit), kind) in permit.of_limits.iter_mut().zip(limits).zip(kinds) {
-                let Some(limit) = limit else { continue };
-                let taking = limit.acquire_many_owned(count);
-                let taken = match kind {
-                    None => taking.await,
-                    Some(kind) => tokio::select! {
-                        biased;
-                        taken = taking => taken,
-                        never = contention.press(kind) => never,
-                    },
-                };
-                *held = Some(taken.ok()?);
-            }
-            Some(permit)
+    fn payer(&self) -> Payer {
+        const NODE: Payer = Payer {
+            account: 0,
+            is_guest: false,
         };
-        Box::pin(async move {
-            let permit = tokio::time::timeout(terms.patience, wait).await;
-            permit.ok().flatten().ok_or(Overloaded {
-                limit_bytes: terms.bytes.into(),
-            })
-        })
+        self.call.as_ref().map_or(NODE, |call| call.payer)
     }
 
-    fn empty_permit(&self) -> MemoryPermit {
-        MemoryPermit {
-            of_limits: Default::default(),
-            copies: self.terms.copies,
+    /// Waits for a working permit. One that is larger than its lane is granted when that is empty.
+    pub async fn acquire(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+        if let Some(permit) = self.try_acquire(bytes) {
+            return Ok(permit);
         }
+        Box::pin(self.wait(bytes.min(self.budget.bytes))).await
+    }
+
+    /// A working permit if nobody would have to wait longer for it.
+    pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
+        let (budget, payer) = (&self.budget, self.payer());
+        if bytes <= OWN_BYTES {
+            return Some(budget.permit(payer, Kind::Kept, 0));
+        }
+        let bytes = bytes.min(budget.bytes);
+        let (kind, mut ledger) = (kind_of(bytes), budget.ledger.lock());
+        let (lane, lane_bytes, most) = budget.lane(&mut ledger, kind);
+        let is_taken = lane.try_take(payer, bytes, lane_bytes, most);
+        is_taken.then(|| budget.permit(payer, kind, bytes))
+    }
+
+    async fn wait(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+        let (budget, payer, since) = (&self.budget, self.payer(), Instant::now());
+        // Declared first, so that it is dropped after the receiver.
+        let _leaving = Leaving(budget);
+        let (grant, granted) = oneshot::channel();
+        let waiter = Waiter {
+            bytes,
+            since,
+            grant,
+        };
+        let is_first = budget.change(|it| budget.lane(it, kind_of(bytes)).0.enqueue(payer, waiter));
+        let permit = timeout(budget.patience, granted).await;
+        let permit = permit.ok().and_then(Result::ok);
+        let waited = since.elapsed();
+        if permit.is_none() || (is_first && waited >= LONG_WAIT) {
+            shortage::note(Resource::Memory);
+        }
+        if let Some(call) = &self.call {
+            call.add_wait(waited);
+        }
+        permit.ok_or(self.overloaded())
+    }
+
+    /// A permit that may be held at the client's pace; none if there is no memory to spare.
+    pub fn keep(&self, bytes: u64) -> Option<MemoryPermit> {
+        let mut permit = self.keep_nothing();
+        (bytes <= OWN_BYTES || permit.keep_more(bytes)).then_some(permit)
+    }
+
+    /// An empty kept permit, for [`MemoryPermit::keep_more`].
+    pub(super) fn keep_nothing(&self) -> MemoryPermit {
+        self.budget.permit(self.payer(), Kind::Kept, 0)
+    }
+
+    /// As [`Self::keep`], for a call that cannot go on without. It gets at most a quarter of the budget.
+    pub fn keep_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+        let kept = self.keep(bytes.min(self.budget.bytes / 4));
+        kept.ok_or(self.overloaded())
+    }
+
+    fn overloaded(&self) -> Overloaded {
+        let limit_bytes = self.budget.bytes;
+        Overloaded { limit_bytes }
+    }
+}
+
+/// Lets those behind a call go on when it stops waiting.
+struct Leaving<'a>(&'a Arc<Budget>);
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        self.0.change(|_| ());
     }
 }
 
 impl MemoryPermit {
+    /// Turns a working permit into a kept one; `false` if there is no memory to spare.
+    pub fn keep(&mut self) -> bool {
+        let (payer, kind, bytes) = (self.payer, self.kind, self.bytes);
+        if kind == Kind::Kept {
+            return true;
+        }
+        if bytes <= OWN_BYTES {
+            self.shrink_to(0);
+            self.kind = Kind::Kept;
+            return true;
+        }
+        let is_kept = self.budget.change(|ledger| {
+            let counted = if kind == Kind::Bulk { bytes } else { 0 };
+            let is_kept = self.budget.try_keep(ledger, payer, bytes, counted);
+            if is_kept {
+                self.budget.lane(ledger, kind).0.give_back(payer, bytes);
+            }
+            is_kept
+        });
+        self.kind = if is_kept { Kind::Kept } else { kind };
+        is_kept
+    }
+
+    /// Adds to a kept permit; `false` if there is no memory to spare.
+    pub(super) fn keep_more(&mut self, bytes: u64) -> bool {
+        debug_assert!(self.kind == Kind::Kept);
+        let budget = &self.budget;
+        let is_kept = budget.try_keep(&mut budget.ledger.lock(), self.payer, bytes, 0);
+        self.bytes += if is_kept { bytes } else { 0 };
+        is_kept
+    }
+
+    pub fn is_kept(&self) -> bool {
+        self.kind == Kind::Kept
+    }
+
+    pub(super) fn is_small(&self) -> bool {
+        self.bytes <= SMALL_BYTES
+    }
+
     /// Returns the part beyond `bytes`.
     pub fn shrink_to(&mut self, bytes: u64) {
-        let keep = usize::try_from(bytes.saturating_mul(self.copies)).unwrap_or(usize::MAX);
-        for permit in self.of_limits.iter_mut().flatten() {
-            let more = permit.num_permits().saturating_sub(keep);
-            drop(permit.split(more));
+        let more = self.bytes.saturating_sub(bytes);
+        if more > 0 {
+            self.bytes = bytes;
+            self.budget.give_back(self.payer, self.kind, more);
         }
     }
 }
+
+impl Drop for MemoryPermit {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests;

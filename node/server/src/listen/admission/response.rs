@@ -1,19 +1,44 @@
-//! Response bodies that hold their memory permit until their bytes are sent.
+//! The body of a response: it holds its memory until its bytes are sent, at the caller's pace.
 //!
-//! A response may stay in the send queue for as long as the client does not read. So the
-//! permit belongs to the bytes themselves, not to the call that produced them.
+//! A handler puts the permit for a response into its extensions. If that cannot be kept, the client
+//! has a [moment](GRACE) to read, and the rest then waits in a backlog.
 
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
+use futures::{future::BoxFuture, stream};
 use http::Response;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::{BodyExt, StreamBody};
+use tokio::{sync::Mutex, time::sleep};
+use tonic::{Status, body::Body};
+use weir_core::task::spawn;
 
-use super::memory_budget::MemoryPermit;
+use super::{
+    OWN_BYTES, backlog::Backlog, calls::CallPermit, memory_budget::MemoryPermit, usage::Direction,
+};
+
+/// Time for which a working permit may wait for a client. One that reads in this time needs no disk,
+/// and slows down the next calls instead.
+pub(super) const GRACE: Duration = Duration::from_millis(50);
+
+/// Most bytes that are handed to a connection at a time without a permit. It may hold two.
+pub(super) const SLICE_BYTES: usize = OWN_BYTES as usize / 2;
+
+/// The extension of a response that has a permit.
+#[derive(Clone)]
+pub struct ResponsePermit(Arc<MemoryPermit>);
+
+impl From<MemoryPermit> for ResponsePermit {
+    fn from(permit: MemoryPermit) -> Self {
+        Self(Arc::new(permit))
+    }
+}
 
 /// Bytes that return their permit when the last slice of them is dropped.
 struct PermittedBytes {
@@ -35,71 +60,158 @@ pub fn hold_permit(bytes: Bytes, permit: Arc<MemoryPermit>) -> Bytes {
     })
 }
 
-/// Attaches the permit in the extensions of a response to its body. `wrap` gives the
-/// new body the type of the old one.
-pub fn attach_permit<B>(
-    mut response: Response<B>,
-    wrap: impl FnOnce(PermittedBody<B>) -> B,
-) -> Response<B> {
-    match response.extensions_mut().remove::<Arc<MemoryPermit>>() {
-        Some(permit) => response.map(|inner| wrap(PermittedBody { inner, permit })),
-        None => response,
+impl CallPermit {
+    /// Ends the work on a request. The call counts until its response is sent or dropped.
+    pub async fn respond(self, mut response: Response<Body>) -> Response<Body> {
+        self.call.hold_message(None);
+        let permit = response.extensions_mut().remove::<ResponsePermit>();
+        let mut permit = permit.map(|it| it.0);
+        let length = response.body().size_hint().exact();
+        let cannot_keep =
+            |it: &mut Arc<_>| Arc::get_mut(it).is_some_and(|it| !MemoryPermit::keep(it));
+        if let Some(working) = permit.take_if(cannot_keep) {
+            let backlog = (self.limits).backlog_within(&self.limits.responses, Some(&self.call));
+            response = response.map(|body| set_aside(body, working, backlog));
+        }
+        if let Some(pause) = self.call.pause(&self.limits, 0) {
+            pause.await;
+        }
+        response.map(|inner| {
+            Body::new(ResponseBody {
+                inner,
+                length,
+                permit,
+                paused: None,
+                call: self,
+            })
+        })
     }
 }
 
-/// A response body whose bytes hold a permit.
-pub struct PermittedBody<B> {
-    inner: B,
-    permit: Arc<MemoryPermit>,
+struct ResponseBody {
+    inner: Body,
+    /// The bytes that are left, if that is known.
+    length: Option<u64>,
+    permit: Option<Arc<MemoryPermit>>,
+    paused: Option<(BoxFuture<'static, ()>, Bytes)>,
+    call: CallPermit,
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for PermittedBody<B> {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let frame = Pin::new(&mut self.inner).poll_frame(context);
-        frame.map_ok(|frame| frame.map_data(|data| hold_permit(data, self.permit.clone())))
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let data = loop {
+            if let Some((pause, data)) = &mut this.paused {
+                ready!(pause.as_mut().poll(context));
+                let data = std::mem::take(data);
+                this.paused = None;
+                break data;
+            }
+            let data = match ready!(Pin::new(&mut this.inner).poll_frame(context)) {
+                Some(Ok(frame)) if frame.is_data() => frame.into_data().unwrap_or_default(),
+                other => return Poll::Ready(other),
+            };
+            let (CallPermit { limits, call }, bytes) = (&this.call, data.len() as u64);
+            call.add_bytes(Direction::Sent, bytes);
+            match call.pause(limits, bytes) {
+                Some(pause) => this.paused = Some((pause, data)),
+                None => break data,
+            }
+        };
+        this.length = this.length.map(|it| it.saturating_sub(data.len() as u64));
+        Poll::Ready(Some(Ok(Frame::data(match &this.permit {
+            Some(permit) => hold_permit(data, Arc::clone(permit)),
+            None => data,
+        }))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.paused.is_none() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        self.length.map(SizeHint::with_exact).unwrap_or_default()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
+/// A response whose memory cannot be kept.
+struct Aside {
+    /// What comes first.
+    backlog: Backlog,
+    /// The rest of the frame that was taken from the body last.
+    frame: Bytes,
+    /// None after its end.
+    body: Option<Body>,
+    /// Its trailers, or its error.
+    end: Option<Result<Frame<Bytes>, Status>>,
+    permit: Option<Arc<MemoryPermit>>,
+}
 
-    use axum::body::Body;
-    use http_body_util::BodyExt;
+/// Sends a body in copied slices, so that the connection holds none of its memory.
+fn set_aside(body: Body, permit: Arc<MemoryPermit>, backlog: Backlog) -> Body {
+    let grace = if permit.is_small() {
+        Duration::ZERO
+    } else {
+        GRACE
+    };
+    // An async mutex: held while the body or the backlog is waited for.
+    let aside = Arc::new(Mutex::new(Aside {
+        backlog,
+        frame: Bytes::new(),
+        body: Some(body),
+        end: None,
+        permit: Some(permit),
+    }));
+    let unread = Arc::downgrade(&aside);
+    spawn(async move {
+        sleep(grace).await;
+        while let Some(aside) = unread.upgrade()
+            && aside.lock().await.move_frame().await
+        {}
+    });
+    Body::new(StreamBody::new(stream::unfold(aside, async |aside| {
+        let next = aside.lock().await.next().await;
+        Some((next?, aside))
+    })))
+}
 
-    use super::*;
-    use crate::listen::admission::memory_budget::{MemoryBudget, Overloaded};
+impl Aside {
+    async fn next(&mut self) -> Option<Result<Frame<Bytes>, Status>> {
+        let slice = match self.backlog.pop(SLICE_BYTES).await {
+            Err(error) => return Some(Err(Status::internal(error.to_string()))),
+            Ok(Some(slice)) => slice,
+            Ok(None) if self.fill().await => self.frame.split_to(SLICE_BYTES.min(self.frame.len())),
+            Ok(None) => return self.end.take(),
+        };
+        Some(Ok(Frame::data(Bytes::copy_from_slice(&slice))))
+    }
 
-    #[tokio::test(start_paused = true)]
-    async fn room_is_given_back_when_the_last_byte_is_gone() {
-        let budget = MemoryBudget::new(100, 1, Duration::from_secs(1));
-        let acquire = || budget.for_the_node().acquire(60);
-        let bytes = Bytes::from_static(b"some bytes");
-        let mut response = Response::new(Body::new(http_body_util::Full::new(bytes)));
-        let permit = Arc::new(acquire().await.unwrap());
-        response.extensions_mut().insert(permit);
-        let mut body = attach_permit(response, Body::new).into_body();
-        let bytes = body.frame().await.unwrap().unwrap().into_data().unwrap();
-        drop(body);
-        let slice = bytes.slice(3..5);
-        drop(bytes);
-        assert_eq!(acquire().await.err(), Some(Overloaded { limit_bytes: 100 }));
-        assert_eq!(&slice[..], b"e ");
-        drop(slice);
-        assert!(acquire().await.is_ok());
+    /// Moves a frame to the backlog; `false` at the end, or if that is full.
+    async fn move_frame(&mut self) -> bool {
+        self.fill().await && self.backlog.try_push(std::mem::take(&mut self.frame)).await
+    }
+
+    /// Sees that there is a frame; `false` at the end, from which on no memory is needed.
+    async fn fill(&mut self) -> bool {
+        while self.frame.is_empty() {
+            let Some(body) = &mut self.body else {
+                return false;
+            };
+            match body.frame().await {
+                Some(Ok(frame)) if frame.is_data() => {
+                    self.frame = frame.into_data().unwrap_or_default()
+                }
+                end => {
+                    (self.frame, self.body, self.end, self.permit) = (Bytes::new(), None, end, None)
+                }
+            }
+        }
+        true
     }
 }

@@ -6,14 +6,11 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::LazyLock,
 };
 
-/// The limit in bytes, read once; none if there is none or it cannot be read.
-pub(crate) fn memory_limit() -> Option<u64> {
-    static LIMIT: LazyLock<Option<u64>> =
-        LazyLock::new(|| lowest_limit(|path| fs::read_to_string(path).ok()));
-    *LIMIT
+/// The limit in bytes; none if there is none or it cannot be read.
+pub(super) fn memory_limit() -> Option<u64> {
+    lowest_limit(|path| fs::read_to_string(path).ok())
 }
 
 fn lowest_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {

@@ -14,28 +14,43 @@ use std::{
 };
 
 use bytes::Bytes;
-use weir_core::task::spawn_blocking;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+};
+use weir_core::{
+    disk::open_files::OpenFiles,
+    shortage::{self, Resource},
+    task::spawn_blocking,
+};
 
 /// Limit of all temporary files of a node together.
-pub(crate) const SPOOL_BYTES: u64 = 8 << 30;
+pub const SPOOL_BYTES: u64 = 8 << 30;
 
-/// Free space that temporary files leave on the volume.
+/// Free space that temporary files leave on the volume, or a twentieth of a smaller one.
 const RESERVE_BYTES: u64 = 512 << 20;
+
+/// Inodes that the files of clients leave: more than the store does.
+const RESERVE_INODES: u64 = 64;
 
 /// Creates temporary files in one directory. Clones share the limit.
 #[derive(Clone)]
 pub struct Spool {
     directory: Arc<Path>,
     used: Arc<AtomicU64>,
+    /// One permit for each file of a client.
+    client_files: Arc<Semaphore>,
 }
 
 /// A temporary file, which one task appends to and any number read.
 pub struct SpoolFile {
-    file: Arc<File>,
+    /// Replaced only when it is dropped.
+    file: Option<Arc<File>>,
     len: AtomicU64,
     /// Bytes that count against the limit even before they are appended.
     reserved: u64,
     used: Arc<AtomicU64>,
+    _descriptor: Option<OwnedSemaphorePermit>,
 }
 
 /// In the system's directory for temporary files.
@@ -50,6 +65,7 @@ impl Spool {
         Self {
             directory: directory.into(),
             used: Arc::default(),
+            client_files: Arc::new(Semaphore::new(OpenFiles::of_process().temporary())),
         }
     }
 
@@ -57,20 +73,38 @@ impl Spool {
         self.create_reserved(0).await
     }
 
+    /// Creates a file for a slow client, of which there may be thousands.
+    pub(crate) async fn create_for_client(&self) -> io::Result<SpoolFile> {
+        let Ok(descriptor) = Arc::clone(&self.client_files).try_acquire_owned() else {
+            shortage::note(Resource::OpenFiles);
+            return Err(io::Error::other("too many temporary files are open"));
+        };
+        let directory = Arc::clone(&self.directory);
+        let volume = spawn_blocking(move || rustix::fs::statvfs(&*directory)).await??;
+        if volume.f_files > 0 && volume.f_favail < RESERVE_INODES {
+            return Err(no_space());
+        }
+        let mut file = self.create().await?;
+        file._descriptor = Some(descriptor);
+        Ok(file)
+    }
+
     /// Creates a file whose final size is known. Fails at once with
     /// [`io::ErrorKind::StorageFull`] if it would not fit.
-    pub(crate) async fn create_reserved(&self, len: u64) -> io::Result<SpoolFile> {
+    pub async fn create_reserved(&self, len: u64) -> io::Result<SpoolFile> {
         let (directory, used) = (Arc::clone(&self.directory), Arc::clone(&self.used));
         let create = move || {
+            let created = Arc::new(tempfile::tempfile_in(directory)?);
             let file = SpoolFile {
-                file: Arc::new(tempfile::tempfile_in(directory)?),
+                file: Some(Arc::clone(&created)),
+                _descriptor: None,
                 len: AtomicU64::new(0),
                 reserved: len.min(SPOOL_BYTES + 1),
                 used,
             };
             let used = file.used.fetch_add(file.reserved, Relaxed) + file.reserved;
             if len > 0 {
-                check_space(&file.file, used, len)?;
+                check_space(&created, used, len)?;
             }
             Ok(file)
         };
@@ -79,6 +113,17 @@ impl Spool {
 }
 
 impl SpoolFile {
+    /// The offset of the next bytes that are appended.
+    pub(crate) fn end(&self) -> u64 {
+        self.len.load(Relaxed)
+    }
+
+    fn file(&self) -> io::Result<Arc<File>> {
+        self.file
+            .clone()
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
     /// Appends bytes. Fails with [`io::ErrorKind::StorageFull`] at a limit; after any error, the
     /// file is useless.
     pub async fn append(&self, bytes: Bytes) -> io::Result<()> {
@@ -88,7 +133,7 @@ impl SpoolFile {
         let used = self.used.fetch_add(growth, Relaxed) + growth;
         // Reserved bytes were within the limit when the file was created.
         let used = if growth > 0 { used } else { 0 };
-        let file = Arc::clone(&self.file);
+        let file = self.file()?;
         let write = move || {
             check_space(&file, used, len)?;
             file.write_all_at(&bytes, offset)
@@ -98,7 +143,7 @@ impl SpoolFile {
 
     /// Reads bytes that were appended before.
     pub async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let file = Arc::clone(&self.file);
+        let file = self.file()?;
         let read = move || {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset)?;
@@ -112,6 +157,10 @@ impl Drop for SpoolFile {
     fn drop(&mut self) {
         let counted = self.reserved.max(*self.len.get_mut());
         self.used.fetch_sub(counted, Relaxed);
+        // Closing it frees its blocks, which takes a while.
+        if let Some(file) = self.file.take().filter(|_| Handle::try_current().is_ok()) {
+            spawn_blocking(move || drop(file));
+        }
     }
 }
 
@@ -119,9 +168,17 @@ impl Drop for SpoolFile {
 fn check_space(file: &File, used: u64, len: u64) -> io::Result<()> {
     let volume = rustix::fs::fstatvfs(file)?;
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);
-    if used > SPOOL_BYTES || free.saturating_sub(len) < RESERVE_BYTES {
-        let problem = "no space is left for temporary files";
-        return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
+    let reserve = RESERVE_BYTES.min(volume.f_blocks.saturating_mul(volume.f_frsize) / 20);
+    match used > SPOOL_BYTES || free.saturating_sub(len) < reserve {
+        true => Err(no_space()),
+        false => Ok(()),
     }
-    Ok(())
+}
+
+fn no_space() -> io::Error {
+    shortage::note(Resource::TemporaryFiles);
+    io::Error::new(
+        io::ErrorKind::StorageFull,
+        "no space is left for temporary files",
+    )
 }

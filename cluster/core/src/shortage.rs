@@ -1,0 +1,91 @@
+//! Resources that the process has lacked for a while, for its status.
+//!
+//! Whoever rejects or delays work for lack of one calls [`note`]. A limit that the operator has
+//! configured, or a caller that exceeds its fair share, is no shortage.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Time after which a shortage is reported.
+const LASTING: Duration = Duration::from_secs(60);
+
+/// Time without a note after which a shortage has ended.
+const GAP: Duration = Duration::from_secs(20);
+
+// A blocking mutex: held to read or change some times.
+static NOTED: Mutex<Shortages> = Mutex::new(Shortages([None; Resource::ALL.len()]));
+
+/// A finite resource other than those of the store, which reports its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resource {
+    Memory,
+    OpenFiles,
+    TemporaryFiles,
+}
+
+impl Resource {
+    const ALL: [Self; 3] = [Self::Memory, Self::OpenFiles, Self::TemporaryFiles];
+
+    /// Its name, with the remedy.
+    fn description(self) -> &'static str {
+        match self {
+            Self::Memory => "memory for clients (raise its memory limit, or add a node)",
+            Self::OpenFiles => "file descriptors (raise LimitNOFILE, or ulimit -Hn)",
+            Self::TemporaryFiles => {
+                "space for temporary files (free some on its volume, or lower store.capacity)"
+            }
+        }
+    }
+}
+
+/// Notes that work was just rejected or delayed for lack of a resource.
+pub fn note(resource: Resource) {
+    NOTED.lock().note(resource, Instant::now());
+}
+
+/// The resources that have been lacking for a minute, each with its remedy; empty for none.
+#[must_use]
+pub fn lasting() -> String {
+    let lasting = NOTED.lock().lasting(Instant::now());
+    let descriptions: Vec<_> = lasting.into_iter().map(Resource::description).collect();
+    descriptions.join(" and ")
+}
+
+/// The first and the last note of each resource.
+struct Shortages([Option<(Instant, Instant)>; Resource::ALL.len()]);
+
+impl Shortages {
+    fn began(&self, resource: Resource, now: Instant) -> Option<Instant> {
+        let (first, last) = self.0[resource as usize]?;
+        (now <= last + GAP).then_some(first)
+    }
+
+    fn note(&mut self, resource: Resource, now: Instant) {
+        self.0[resource as usize] = Some((self.began(resource, now).unwrap_or(now), now));
+    }
+
+    fn lasting(&self, now: Instant) -> Vec<Resource> {
+        let lasts = |it: &Resource| self.began(*it, now).is_some_and(|at| now >= at + LASTING);
+        Resource::ALL.into_iter().filter(lasts).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shortage_is_reported_after_a_minute_and_until_it_has_ended() {
+        let (mut shortages, start) = (Shortages(Default::default()), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        shortages.note(Resource::Memory, at(0));
+        for seconds in [0, 15, 30, 45] {
+            shortages.note(Resource::OpenFiles, at(seconds));
+        }
+        shortages.note(Resource::Memory, at(59));
+        assert_eq!(shortages.lasting(at(59)), []);
+        assert_eq!(shortages.lasting(at(60)), [Resource::OpenFiles]);
+        assert_eq!(shortages.lasting(at(66)), []);
+    }
+}

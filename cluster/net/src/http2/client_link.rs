@@ -1,0 +1,97 @@
+//! What a node allows the connection of a client: the size of its buffers, and how long it may
+//! take nothing of a response.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tokio::time::{Sleep, sleep};
+
+use super::WindowBudget;
+
+/// Size of each buffer of a lean connection: one TLS record, and the shortest frame of HTTP/2.
+const LEAN_BYTES: usize = 16 << 10;
+
+/// The terms of one connection, and the progress of its socket. Clones share that.
+#[derive(Clone, Debug, Default)]
+pub struct ClientLink {
+    /// Time after which a write that makes no progress fails; none for never.
+    pub stall: Option<Duration>,
+    /// `true` for small buffers, which cost throughput.
+    pub is_lean: bool,
+    /// Memory for bytes that were received and that no request has taken yet; none for no limit.
+    pub unread: Option<WindowBudget>,
+    pub socket: Arc<SocketProgress>,
+}
+
+/// Whether writes to a socket wait for its other end.
+#[derive(Debug, Default)]
+pub struct SocketProgress {
+    is_blocked: AtomicBool,
+    /// Times that it took bytes again after it was blocked.
+    resumptions: AtomicU64,
+}
+
+impl ClientLink {
+    /// The size of a buffer that has `full` bytes on a connection that is not lean.
+    #[must_use]
+    pub fn buffer_bytes(&self, full: usize) -> usize {
+        if self.is_lean { LEAN_BYTES } else { full }
+    }
+}
+
+impl SocketProgress {
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Relaxed)
+    }
+
+    pub(super) fn resumptions(&self) -> u64 {
+        self.resumptions.load(Relaxed)
+    }
+}
+
+/// Records the progress of a socket, and fails a write that is blocked for too long.
+pub(super) struct WriteWatch {
+    pub(super) link: ClientLink,
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl WriteWatch {
+    pub(super) fn new(link: ClientLink) -> Self {
+        Self {
+            link,
+            deadline: None,
+        }
+    }
+
+    pub(super) fn watch(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let socket = &self.link.socket;
+        if written.is_ready() {
+            if socket.is_blocked() {
+                socket.is_blocked.store(false, Relaxed);
+                socket.resumptions.fetch_add(1, Relaxed);
+                self.deadline = None;
+            }
+            return written;
+        }
+        socket.is_blocked.store(true, Relaxed);
+        let Some(stall) = self.link.stall else {
+            return Poll::Pending;
+        };
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(stall)));
+        ready!(deadline.as_mut().poll(context));
+        let why = "the client has stopped reading (api.stall_seconds)";
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)))
+    }
+}

@@ -1,0 +1,168 @@
+//! An upload within the memory budget.
+//!
+//! It streams to the owners if it can keep the memory for that. Otherwise its bytes wait in a backlog,
+//! until it can or until they are all there. The owners know nothing of it meanwhile.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, Lease, Put, REPLAY_BYTES, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, Upload},
+};
+use weir_server::listen::{
+    admission::{
+        COPIES, Limits,
+        backlog::Backlog,
+        memory_budget::{MemoryPermit, Overloaded, Share},
+    },
+    caller::Caller,
+};
+
+use super::compression::{Decompressing, decoder_bytes};
+
+/// What an upload is for, and how its bytes come.
+pub(super) struct Target {
+    pub(super) store: Arc<dyn BlobStore>,
+    pub(super) digest: Digest,
+    pub(super) is_compressed: bool,
+}
+
+pub(super) struct AdmittedUpload {
+    target: Target,
+    share: Share,
+    state: State,
+}
+
+enum State {
+    Waiting(Box<Backlog>),
+    Streaming {
+        upload: Box<dyn Upload>,
+        permit: MemoryPermit,
+    },
+    /// Somebody else has stored the blob meanwhile.
+    Present,
+}
+
+impl Target {
+    /// Memory of its stream: the bytes that the owners buffer, or that are kept to be sent again.
+    fn memory_bytes(&self) -> u64 {
+        let size = self.digest.size;
+        let decoder = if self.is_compressed {
+            decoder_bytes(size)
+        } else {
+            0
+        };
+        size.saturating_mul(COPIES).min(REPLAY_BYTES as u64) + decoder
+    }
+
+    async fn open(&self, permit: MemoryPermit) -> Result<State, Error> {
+        let Put::Upload(mut upload) = self.store.put(self.digest).await? else {
+            return Ok(State::Present);
+        };
+        if self.is_compressed {
+            upload = Box::new(Decompressing::new(self.digest, upload)?);
+        }
+        Ok(State::Streaming { upload, permit })
+    }
+}
+
+impl AdmittedUpload {
+    /// Begins an upload; none if the blob is present.
+    pub(super) async fn begin(
+        target: Target,
+        lease: Lease,
+        caller: &Caller,
+        limits: &Limits,
+    ) -> Result<Option<Self>, Error> {
+        let share = limits.requests.share_of(caller);
+        let state = match share.keep(target.memory_bytes()) {
+            Some(permit) => target.open(permit).await?,
+            None if target
+                .store
+                .find_missing(&[target.digest], lease)
+                .await?
+                .is_empty() =>
+            {
+                State::Present
+            }
+            None => State::Waiting(Box::new(limits.backlog(caller.connection().call.as_ref()))),
+        };
+        Ok((!matches!(state, State::Present)).then(|| Self {
+            target,
+            share,
+            state,
+        }))
+    }
+
+    pub(super) fn is_streaming(&self) -> bool {
+        matches!(self.state, State::Streaming { .. })
+    }
+
+    /// Replaces the stream of an upload that has not begun to write.
+    pub(super) fn replace(&mut self, other: Box<dyn Upload>) {
+        if let State::Streaming { upload, .. } = &mut self.state {
+            *upload = other;
+        }
+    }
+
+    /// Begins to stream, with the bytes that have waited.
+    async fn catch_up(&mut self, permit: MemoryPermit) -> Result<(), Error> {
+        let opened = self.target.open(permit).await?;
+        let before = std::mem::replace(&mut self.state, opened);
+        if let (State::Waiting(mut backlog), State::Streaming { upload, .. }) =
+            (before, &mut self.state)
+        {
+            while let Some(data) = backlog.pop(STREAM_BUFFER_BYTES).await? {
+                upload.write(data).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn exhausted(error: Overloaded) -> Error {
+    Error::Exhausted(error.to_string())
+}
+
+#[async_trait]
+impl Upload for AdmittedUpload {
+    async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
+        let backlog = match &mut self.state {
+            State::Streaming { upload, .. } => return upload.write(buffer).await,
+            State::Present => return Ok(()),
+            State::Waiting(backlog) => backlog,
+        };
+        let bytes = self.target.memory_bytes();
+        backlog.push(buffer, bytes).await.map_err(exhausted)?;
+        match backlog.take_permit().or_else(|| self.share.keep(bytes)) {
+            Some(permit) => Box::pin(self.catch_up(permit)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn commit(mut self: Box<Self>) -> Result<(), Error> {
+        if let State::Waiting(backlog) = &mut self.state {
+            let permit = backlog.admit(self.target.memory_bytes()).await;
+            Box::pin(self.catch_up(permit.map_err(exhausted)?)).await?;
+        }
+        let State::Streaming { upload, permit } = self.state else {
+            return Ok(());
+        };
+        // A small blob reaches the disks only now, so this is when it has to wait for its turn.
+        let size = self.target.digest.size;
+        let _turn = match permit.is_kept() && size <= SMALL_BLOB_BYTES {
+            true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),
+            false => None,
+        };
+        upload.commit().await
+    }
+
+    fn record_progress(&mut self, name: &str) -> bool {
+        match &mut self.state {
+            State::Streaming { upload, .. } => upload.record_progress(name),
+            State::Waiting(_) | State::Present => false,
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Headroom in what a store needs beside disk space: memory for its index, and inodes.
+//!
+//! Like space, each has a high-water mark above which blobs are evicted, and a limit at which
+//! uploads wait for that.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use crate::{index::Index, volume::Volume};
+
+/// Memory of a blob in the index: its entry, the free places around it, and its copy while its
+/// segment is evicted.
+pub const INDEX_BYTES_PER_BLOB: u64 = 100;
+
+/// Inodes that uploads leave to Raft, checkpoints and the blobs that survive an eviction. Eviction
+/// begins at twice as many.
+const RESERVED_INODES: u64 = 12;
+
+/// Inodes that an upload may take: a file or segment, and a directory.
+const UPLOAD_INODES: u64 = 2;
+
+/// Part of the index that one segment may take, and that is free below the limit.
+const STEP: u64 = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Resource {
+    Index,
+    Inodes,
+}
+
+impl Resource {
+    pub(crate) const ALL: [Self; 2] = [Self::Index, Self::Inodes];
+}
+
+/// See the [module](self).
+pub(crate) struct Headroom {
+    volume: Arc<Volume>,
+    index: Arc<Index>,
+    blob_limit: AtomicU64,
+    blob_high_water: AtomicU64,
+}
+
+impl Headroom {
+    pub(crate) fn new(volume: Arc<Volume>, index: Arc<Index>) -> Self {
+        Self {
+            volume,
+            index,
+            blob_limit: AtomicU64::new(u64::MAX),
+            blob_high_water: AtomicU64::new(u64::MAX),
+        }
+    }
+
+    /// Limits the index. One that is larger already keeps its size, and does not grow.
+    pub(crate) fn limit_index(&self, bytes: u64) {
+        let (blobs, fitting) = (self.blobs(), bytes / INDEX_BYTES_PER_BLOB);
+        let (limit, high_water) = match blobs > fitting {
+            true => (blobs, blobs),
+            false => (fitting, fitting - fitting / STEP),
+        };
+        if blobs > fitting {
+            tracing::warn!(
+                blobs,
+                fitting,
+                "the index exceeds its share of the memory limit; it is kept, and new blobs replace \
+                 old ones. Raise the memory limit, or add a node"
+            );
+        }
+        self.blob_limit.store(limit, Relaxed);
+        self.blob_high_water.store(high_water, Relaxed);
+    }
+
+    pub(crate) fn blob_limit(&self) -> u64 {
+        self.blob_limit.load(Relaxed)
+    }
+
+    /// Most blobs of a segment. The active one cannot be evicted, and tiny blobs could fill the
+    /// index before they fill it.
+    pub(crate) fn blobs_per_segment(&self) -> u64 {
+        (self.blob_limit() / STEP).max(1)
+    }
+
+    /// `true` if an upload of so many blobs stays within the limit.
+    pub(crate) fn fits(&self, resource: Resource, blobs: u64) -> bool {
+        match resource {
+            Resource::Index => self.blobs() + blobs <= self.blob_limit(),
+            Resource::Inodes => self.volume.free_inodes() >= RESERVED_INODES + UPLOAD_INODES,
+        }
+    }
+
+    pub(crate) fn is_above_high_water(&self, resource: Resource) -> bool {
+        match resource {
+            Resource::Index => self.blobs() > self.blob_high_water.load(Relaxed),
+            Resource::Inodes => self.volume.free_inodes() < 2 * RESERVED_INODES,
+        }
+    }
+
+    /// `true` if a resource is so near its high-water mark that an old replica would soon be evicted.
+    pub(crate) fn is_low(&self) -> bool {
+        self.blobs() > self.blob_high_water.load(Relaxed) / 8 * 7
+            || self.volume.free_inodes() < 3 * RESERVED_INODES
+    }
+
+    /// Counts the file of an upload before it exists.
+    pub(crate) fn take_inodes(&self) {
+        self.volume.take_inodes(UPLOAD_INODES);
+    }
+
+    fn blobs(&self) -> u64 {
+        self.index.counts().totals().0
+    }
+}

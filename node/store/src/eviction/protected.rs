@@ -1,0 +1,64 @@
+//! Leased and kept bytes by namespace, which decide whether an instance may exceed its share.
+//!
+//! Leases end without an event, so only a scan of the index can count these. Between two scans,
+//! whatever is added counts as protected.
+
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
+
+use weir_core::throttle::DutyCycle;
+
+use crate::{index::Index, lease_state::Moment};
+
+/// Of scans of the whole index.
+pub(super) const SCANS: DutyCycle =
+    DutyCycle::new(19.0, Duration::from_secs(600)).at_least(Duration::from_secs(1));
+
+/// The last scan.
+#[derive(Default)]
+pub(super) struct ProtectedBytes {
+    scanned: HashMap<u32, u64>,
+    /// The bytes that had been added when it began.
+    added: HashMap<u32, u64>,
+    again_at: Option<Instant>,
+}
+
+impl ProtectedBytes {
+    pub(super) fn scan(index: &Index, moment: Moment) -> Self {
+        let (begun, added) = (Instant::now(), index.counts().added_bytes());
+        let mut scanned = HashMap::<u32, u64>::new();
+        index.each_shard(|shard| {
+            let small = shard.small.iter();
+            let small = small.map(|it| (it.key.namespace, it.extent.stored_len(), &it.lease_state));
+            let large = shard.large.iter().map(|it| {
+                let namespace = it.digest.space.namespace;
+                (namespace, it.extent.stored_len(), &it.lease_state)
+            });
+            for (namespace, bytes, lease_state) in small.chain(large) {
+                if lease_state.load().is_protected(moment) {
+                    *scanned.entry(namespace).or_default() += bytes;
+                }
+            }
+        });
+        Self {
+            scanned,
+            added,
+            again_at: Some(Instant::now() + SCANS.pause(begun.elapsed())),
+        }
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.again_at.is_some_and(|at| Instant::now() < at)
+    }
+
+    pub(super) fn estimate(&self, index: &Index) -> HashMap<u32, u64> {
+        let mut bytes = index.counts().added_bytes();
+        for (namespace, bytes) in &mut bytes {
+            let of = |all: &HashMap<u32, u64>| all.get(namespace).copied().unwrap_or(0);
+            *bytes = *bytes - of(&self.added) + of(&self.scanned);
+        }
+        bytes
+    }
+}

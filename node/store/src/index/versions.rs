@@ -1,0 +1,61 @@
+//! Versions of action results and values: only the newest few of a key stay in the index.
+//!
+//! All versions of a key share one place in the table, so each would slow down its lookups. Nothing
+//! else refers to a record, and readers want only the newest.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use weir_core::{
+    Digest,
+    types::key::{ActionKey, BlobKind},
+};
+
+use super::{Index, Shard, SmallEntry, shard_of};
+
+/// More than one, so that the acknowledged version outlives the damage of a newer one that reached
+/// this node alone.
+const KEPT_VERSIONS: usize = 4;
+
+impl Index {
+    /// `true` for a record that the index would drop at once.
+    pub(crate) fn is_superseded(&self, digest: &Digest) -> bool {
+        let shard = self.read(shard_of(&digest.hash));
+        let newer = self
+            .versions(&shard, digest)
+            .filter(|it| it.key.hash > digest.hash);
+        newer.count() >= KEPT_VERSIONS
+    }
+
+    /// Takes the segments that have lost records since the last call.
+    pub(crate) fn take_superseded(&self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.superseded.lock())
+    }
+
+    /// Drops the old versions of a record that was just added.
+    pub(super) fn drop_superseded(&self, shard: &mut Shard, added: &Digest) {
+        let describe = |it: &SmallEntry| (it.digest(), it.extent.location.segment, it.footprint());
+        let mut versions: Vec<_> = self.versions(shard, added).map(describe).collect();
+        versions.sort_unstable_by_key(|(digest, ..)| Reverse(digest.hash));
+        for (digest, segment, footprint) in versions.into_iter().skip(KEPT_VERSIONS) {
+            let key_of = |entry: &SmallEntry| self.key(&entry.key.hash);
+            shard.small.remove(self.key(&digest.hash), &digest, key_of);
+            self.counts.removed(&digest, footprint);
+            self.counts.removed_from(segment, footprint);
+            self.superseded.lock().insert(segment);
+        }
+    }
+
+    /// The records of the same key; none for another kind of blob.
+    fn versions<'a>(
+        &self,
+        shard: &'a Shard,
+        of: &'a Digest,
+    ) -> impl Iterator<Item = &'a SmallEntry> + use<'a> {
+        let is_record = of.space.kind == BlobKind::ActionResult;
+        let entries = is_record.then(|| shard.small.iter_key(self.key(&of.hash)));
+        entries.into_iter().flatten().filter(|entry| {
+            let digest = entry.digest();
+            digest.space == of.space && ActionKey::of_record(&digest) == ActionKey::of_record(of)
+        })
+    }
+}
