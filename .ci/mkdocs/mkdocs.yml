@@ -115,3 +115,4 @@ nav:
     - adr/0034-deletion-needs-proof.md
     - adr/0035-requests-through-proxies.md
     - adr/0036-crates-are-the-layers.md
+    - adr/0037-slow-clients-hold-no-working-memory.md

@@ -1,0 +1,80 @@
+//! Clients in the background of a measurement. They end when their crowd is dropped.
+
+use std::{ops::Range, time::Duration};
+
+use anyhow::{Error, Result};
+use tokio::{
+    sync::oneshot,
+    task::JoinSet,
+    time::{interval, timeout},
+};
+use weir_chaos_tests::workloads::load::content::Digest;
+
+use super::{
+    client::{Client, Protocol},
+    node::Node,
+};
+
+/// Slow uploads of each caller, and as many stalled downloads.
+pub(super) const TRANSFERS: usize = 50;
+
+/// Of a call that is measured, and of the start of a transfer.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Crowd {
+    tasks: JoinSet<Result<()>>,
+    failures: Vec<Error>,
+}
+
+impl Crowd {
+    pub(super) fn spawn(&mut self, client: impl Future<Output = Result<()>> + Send + 'static) {
+        self.tasks.spawn(client);
+    }
+
+    /// Adds callers with slow uploads and stalled downloads of `blob`, and waits for each to begin.
+    pub(super) async fn add_slow(&mut self, node: &Node, protocol: Protocol, callers: Range<usize>, blob: Digest) -> Result<()> {
+        // Spreads the uploads over the second in which each sends once.
+        let mut pace = interval(Duration::from_millis(1));
+        for route in callers.map(|number| node.caller(number)) {
+            let first = match Client::connect(&route, protocol).await {
+                Ok(first) => first,
+                Err(error) => {
+                    self.failures.push(error);
+                    continue;
+                }
+            };
+            for is_upload in [true, false].repeat(TRANSFERS) {
+                pace.tick().await;
+                let (client, (begun, has_begun)) = (first.another(&route).await, oneshot::channel());
+                let begun = || _ = begun.send(());
+                self.spawn(async move {
+                    match is_upload {
+                        true => client?.trickle(begun).await,
+                        false => client?.stall(blob, begun).await,
+                    }
+                });
+                // If it fails instead, its task says why.
+                let _ = timeout(CALL_TIMEOUT, has_begun).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The clients that are still at work.
+    pub(super) fn active(&mut self) -> usize {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.failures.extend(ended.unwrap_or_else(|panic| Err(panic.into())).err());
+        }
+        self.tasks.len()
+    }
+
+    /// Ends all clients; fails if one has failed.
+    pub(super) async fn end(mut self) -> Result<()> {
+        self.active();
+        self.tasks.shutdown().await;
+        let count = self.failures.len();
+        let first = self.failures.into_iter().next();
+        first.map_or(Ok(()), |it| Err(it.context(format!("{count} clients failed"))))
+    }
+}

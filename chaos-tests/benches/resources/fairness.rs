@@ -1,0 +1,149 @@
+//! A modest caller beside slow ones, and beside a greedy one.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures::future::try_join_all;
+use tokio::{
+    runtime::Runtime,
+    time::{sleep, timeout},
+};
+use weir_chaos_tests::{Trial, harness::runtime::single_threaded, workloads::load::content::Digest};
+
+use super::{
+    KIB, MIB,
+    client::{Blob, Client, Protocol},
+    crowd::{CALL_TIMEOUT, Crowd, TRANSFERS},
+    node::Node,
+    table::{Table, number},
+    wire::Route,
+};
+
+/// Between two calls whose latency is measured.
+const PACE: Duration = Duration::from_millis(2);
+
+/// What a caller does again and again.
+#[derive(Clone, Copy)]
+enum Work {
+    Lookup(Digest),
+    Upload(usize),
+    Download(Digest),
+}
+
+impl Work {
+    /// Returns the time of the call.
+    async fn once(self, client: &mut Client) -> Result<Duration> {
+        let mut start = Instant::now();
+        let call = async {
+            match self {
+                Self::Lookup(digest) => client.look_up(digest).await,
+                Self::Download(digest) => client.download(digest).await,
+                Self::Upload(length) => {
+                    let blob = Blob::new(length);
+                    start = Instant::now();
+                    client.upload(&blob).await
+                }
+            }
+        };
+        timeout(CALL_TIMEOUT, call).await??;
+        Ok(start.elapsed())
+    }
+}
+
+pub(super) async fn stored(route: &Route, protocol: Protocol, length: usize) -> Result<Digest> {
+    let blob = Blob::new(length);
+    Client::connect(route, protocol).await?.upload(&blob).await?;
+    Ok(blob.digest)
+}
+
+/// The modest caller has a runtime of its own, so that it does not wait behind the crowd's tasks.
+pub(super) fn beside_slow(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
+    let (own, mut rows) = (single_threaded()?, Vec::new());
+    for protocol in Protocol::ALL {
+        let node = Node::start(trial)?;
+        let route = node.caller(0);
+        let small = own.block_on(stored(&route, protocol, KIB))?;
+        let large = own.block_on(stored(&route, protocol, 32 * MIB))?;
+        let works = [("lookup", Work::Lookup(small)), ("upload", Work::Upload(KIB))];
+        let measure = || works.map(|(_, work)| own.block_on(p99(&route, protocol, work, time)));
+        let idle = measure();
+        let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
+        runtime.block_on(crowd.add_slow(&node, protocol, callers, large))?;
+        let beside = measure();
+        runtime.block_on(crowd.end())?;
+        for (((name, _), idle), beside) in works.iter().zip(idle).zip(beside) {
+            let (idle, beside) = (idle?, beside?);
+            let cells = [idle, beside, beside / idle].map(number);
+            rows.push((format!("{} {name}", protocol.name()), cells.into()));
+        }
+    }
+    let columns = vec!["p99 idle, ms", "beside slow clients", "ratio (target: 3)"];
+    Ok(Table { columns, rows })
+}
+
+/// In milliseconds. Fails if a call does.
+async fn p99(route: &Route, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
+    let (mut client, end) = (Client::connect(route, protocol).await?, Instant::now() + time);
+    let mut times = Vec::new();
+    while Instant::now() < end {
+        times.push(work.once(&mut client).await?);
+        sleep(PACE).await;
+    }
+    times.sort();
+    Ok(times[times.len() * 99 / 100].as_secs_f64() * 1e3)
+}
+
+pub(super) fn beside_greedy(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
+    let (own, node, mut rows) = (single_threaded()?, Node::start(trial)?, Vec::new());
+    let (modest, greedy) = (node.caller(0), node.caller(1));
+    let small = own.block_on(stored(&modest, Protocol::Grpc, KIB))?;
+    let large = own.block_on(stored(&modest, Protocol::Grpc, MIB))?;
+    for (name, work) in [
+        ("Lookups", Work::Lookup(small)),
+        ("Uploads of 16 KiB", Work::Upload(16 * KIB)),
+        ("Uploads of 1 MiB", Work::Upload(MIB)),
+        ("Downloads of 1 MiB", Work::Download(large)),
+    ] {
+        let alone = own.block_on(rate(&modest, work, time))?;
+        let crowd = runtime.block_on(flood(&greedy, work))?;
+        // Not measured: the greedy caller fills the node.
+        own.block_on(rate(&modest, work, time / 4))?;
+        let beside = own.block_on(rate(&modest, work, time))?;
+        runtime.block_on(crowd.end())?;
+        rows.push((name.into(), [alone, beside, beside / alone].map(number).into()));
+    }
+    let columns = vec!["4 calls alone, per second", "beside 1,000", "ratio (target: 0.4)"];
+    Ok(Table { columns, rows })
+}
+
+/// Calls per second of a caller with four in flight.
+async fn rate(route: &Route, work: Work, time: Duration) -> Result<f64> {
+    let (first, start) = (Client::connect(route, Protocol::Grpc).await?, Instant::now());
+    let calls = (0..4).map(async |_| {
+        let (mut client, mut calls) = (first.another(route).await?, 0);
+        while start.elapsed() < time {
+            work.once(&mut client).await?;
+            calls += 1;
+        }
+        anyhow::Ok(f64::from(calls))
+    });
+    let calls: f64 = try_join_all(calls).await?.into_iter().sum();
+    Ok(calls / start.elapsed().as_secs_f64())
+}
+
+/// A caller with 1,000 calls in flight, on ten connections.
+async fn flood(route: &Route, work: Work) -> Result<Crowd> {
+    let mut crowd = Crowd::default();
+    for _ in 0..10 {
+        let first = Client::connect(route, Protocol::Grpc).await?;
+        for _ in 0..100 {
+            let mut client = first.another(route).await?;
+            crowd.spawn(async move {
+                loop {
+                    work.once(&mut client).await?;
+                }
+            });
+        }
+    }
+    Ok(crowd)
+}

@@ -1,0 +1,78 @@
+//! What slow and greedy clients cost the others, and the memory that they take on a node.
+//!
+//! docs/performance.md has the command and the results.
+
+#![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
+
+mod cgroup;
+mod client;
+mod crowd;
+mod fairness;
+mod growth;
+mod node;
+mod peak;
+#[allow(dead_code, reason = "only the cluster benchmark edits a page")]
+#[path = "../common/table.rs"]
+mod table;
+mod wire;
+
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::Runtime;
+use weir_chaos_tests::Trial;
+
+/// A last resort: each call has its own timeout.
+const TIMEOUT: Duration = Duration::from_secs(3_600);
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// Measure one node beside slow and greedy clients. WEIR_PROGRAM selects the weir
+#[derive(Parser)]
+struct Arguments {
+    /// Parts to measure; all by default
+    parts: Vec<Part>,
+    /// Duration of each measurement
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Cargo passes it.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Small calls beside slow uploads and stalled downloads
+    Slow,
+    /// A caller with few calls beside one with many
+    Greedy,
+    /// Peak memory under a limit, with all of these, a mirror and an archive
+    Peak,
+    /// Ten times the connections, blobs and overwrites
+    Growth,
+}
+
+fn main() {
+    let arguments = Arguments::parse();
+    Trial::run("bench-resources", TIMEOUT, move |trial| {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let current = maximum;
+        setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+        let (runtime, time) = (Runtime::new()?, Duration::from_secs(arguments.seconds));
+        for &part in Part::value_variants() {
+            if !arguments.parts.is_empty() && !arguments.parts.contains(&part) {
+                continue;
+            }
+            let table = match part {
+                Part::Slow => fairness::beside_slow(trial, &runtime, time),
+                Part::Greedy => fairness::beside_greedy(trial, &runtime, time),
+                Part::Peak => peak::measure(trial, &runtime, 4 * time),
+                Part::Growth => growth::measure(trial, &runtime),
+            }?;
+            println!("{table}");
+        }
+        Ok(())
+    });
+}

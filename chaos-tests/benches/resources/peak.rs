@@ -1,0 +1,156 @@
+//! Peak memory of a node with a memory limit, under all kinds of clients at once.
+//!
+//! A small node cannot serve them all, so the table says how many it took.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use tokio::{runtime::Runtime, time::sleep};
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::ObjectStorage,
+        support::{ask, one_node},
+    },
+    workloads::{client::BlockingClient, load::content::Digest},
+};
+use weir_proto::asset::{FetchBlobRequest, FetchBlobResponse};
+
+use super::{
+    KIB, MIB,
+    client::{Blob, Client, Protocol, upload_batch},
+    crowd::{CALL_TIMEOUT, Crowd},
+    fairness::stored,
+    node::Node,
+    table::{Table, number},
+    wire::{Grpc, framed},
+};
+
+/// The artifacts of the upstream.
+const ARTIFACTS: usize = 16;
+const ARTIFACT_BYTES: usize = 24 * MIB;
+
+/// Callers with slow transfers, on each protocol.
+const SLOW_CALLERS: usize = 7;
+
+const ROWS: [&str; 6] = [
+    "Peak resident memory, MiB",
+    "Limit enforced by a cgroup",
+    "Slow and stalled transfers held, of 2,100",
+    "Calls of greedy callers completed",
+    "Artifacts mirrored, MiB",
+    "Archived, MiB",
+];
+
+pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
+    let storage = ObjectStorage::start(trial)?;
+    let upstream = Fleet::on_loopback(trial, Options { folder: "upstream", ..one_node(false) })?;
+    let (client, mut artifacts) = (BlockingClient::of(upstream.node(0))?, Vec::new());
+    for number in 0..ARTIFACTS {
+        let digest = client.write(Blob::new(ARTIFACT_BYTES).data)?;
+        client.push(&uri(number), digest)?;
+        artifacts.push(digest);
+    }
+    let mut rows = Vec::from(ROWS.map(|name| (name.to_owned(), Vec::new())));
+    for limit in [256 * MIB, 1_024 * MIB] {
+        let (node, bucket) = (Node::within(trial, limit)?, storage.with_new_prefix());
+        let fleet = &node.fleet;
+        ask(fleet, 0, &["upstream", "add", "up", &upstream.node(0).client])?;
+        let set = [vec!["archive".into(), "set".into(), bucket.url()], bucket.args()].concat();
+        ask(fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
+
+        let (completed, mirrored) = (Arc::default(), Arc::default());
+        let (mut greedy, mut slow) = (Crowd::default(), Crowd::default());
+        runtime.block_on(async {
+            let large = stored(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
+            let value = stored(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
+            let grpc = Grpc::connect(&node.caller(0)).await?;
+            add_greedy(&mut greedy, &node, large, &completed).await?;
+            for (index, protocol) in Protocol::ALL.into_iter().enumerate() {
+                let first = 10 + index * SLOW_CALLERS;
+                let blob = if protocol == Protocol::Kv { value } else { large };
+                slow.add_slow(&node, protocol, first..first + SLOW_CALLERS, blob).await?;
+            }
+            for (number, digest) in artifacts.iter().enumerate() {
+                greedy.spawn(mirror(grpc.clone(), number, *digest, Arc::clone(&mirrored)));
+            }
+            anyhow::Ok(())
+        })?;
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            thread::sleep(time / 8);
+            if !fleet.refs(0)?.is_empty() {
+                ask(fleet, 0, &["ref", "pin", "*"])?;
+                let sync = ["archive", "sync", "--node", &fleet.node(0).admin];
+                fleet.weir(0, &sync, 5 * CALL_TIMEOUT)?;
+            }
+        }
+        let archived: u64 = bucket.list("packs/")?.iter().map(|(_, size)| size).sum();
+        ensure!(archived > 0, "nothing was archived");
+        let cells = [
+            number(fleet.usage(0)?.rss_peak_bytes as f64 / MIB as f64),
+            if node.cgroup.is_some() { "yes" } else { "no" }.into(),
+            number(slow.active() as f64),
+            number(completed.load(Relaxed) as f64),
+            number((mirrored.load(Relaxed) / MIB) as f64),
+            number(archived as f64 / MIB as f64),
+        ];
+        rows.iter_mut().zip(cells).for_each(|(row, cell)| row.1.push(cell));
+    }
+    Ok(Table { columns: vec!["limit of 256 MiB", "1 GiB"], rows })
+}
+
+fn uri(number: usize) -> String {
+    format!("urn:artifact:{number}")
+}
+
+/// Pulls an artifact that only the upstream has. Like a build, it tries again after a rejection.
+async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsize>) -> Result<()> {
+    let request = framed(&FetchBlobRequest { uris: vec![uri(number)], ..Default::default() });
+    let pull = async || {
+        let path = "/build.bazel.remote.asset.v1.Fetch/FetchBlob";
+        let fetched: FetchBlobResponse = grpc.call(path, request.clone()).await?;
+        ensure!(fetched.blob_digest == Some(digest.to_wire()), "{fetched:?}");
+        Client::Grpc(grpc.clone()).download(digest).await
+    };
+    while pull().await.is_err() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    bytes.fetch_add(digest.size as usize, Relaxed);
+    Ok(())
+}
+
+/// Four callers, each with many calls of one kind in flight.
+async fn add_greedy(crowd: &mut Crowd, node: &Node, large: Digest, completed: &Arc<AtomicUsize>) -> Result<()> {
+    for (caller, calls) in [(1, 100), (2, 100), (3, 8), (4, 50)] {
+        let route = node.caller(caller);
+        let grpc = Grpc::connect(&route).await?;
+        for _ in 0..calls {
+            let (grpc, completed) = (grpc.clone(), Arc::clone(completed));
+            crowd.spawn(async move {
+                let mut client = Client::Grpc(grpc.clone());
+                loop {
+                    let outcome = match caller {
+                        1 => upload_batch(&grpc, 256, 8 * KIB).await,
+                        2 => client.upload(&Blob::new(2 * MIB)).await,
+                        3 => client.upload(&Blob::new(24 * MIB)).await,
+                        _ => client.download(large).await,
+                    };
+                    match outcome {
+                        Ok(()) => _ = completed.fetch_add(1, Relaxed),
+                        Err(_) => sleep(Duration::from_secs(1)).await,
+                    }
+                }
+            });
+        }
+    }
+    Ok(())
+}
