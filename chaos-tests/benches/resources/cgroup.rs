@@ -18,7 +18,10 @@ impl Cgroup {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let path_after = |mark| groups.lines().find_map(|it| Some(it.split_once(mark)?.1));
         let (parent, file) = match (path_after(":memory:"), path_after("0::")) {
-            (Some(path), _) => (format!("/sys/fs/cgroup/memory{path}"), "memory.limit_in_bytes"),
+            (Some(path), _) => (
+                format!("/sys/fs/cgroup/memory{path}"),
+                "memory.limit_in_bytes",
+            ),
             (None, Some(path)) => (format!("/sys/fs/cgroup{path}"), "memory.max"),
             (None, None) => return Err(io::ErrorKind::Unsupported.into()),
         };

@@ -68,7 +68,10 @@ impl Blob {
     pub(super) fn new(length: usize) -> Self {
         static SEED: AtomicU64 = AtomicU64::new(0);
         let data = Bytes::from(random::bytes(SEED.fetch_add(1, Relaxed), length));
-        Self { digest: Digest::of(&data), data }
+        Self {
+            digest: Digest::of(&data),
+            data,
+        }
     }
 }
 
@@ -99,7 +102,10 @@ impl Client {
             return self.download(digest).await;
         };
         let blob_digests = vec![digest.to_wire()];
-        let request = FindMissingBlobsRequest { blob_digests, ..Default::default() };
+        let request = FindMissingBlobsRequest {
+            blob_digests,
+            ..Default::default()
+        };
         let found: FindMissingBlobsResponse = grpc.call(FIND, framed(&request)).await?;
         ensure!(found.missing_blob_digests.is_empty(), "a blob is missing");
         Ok(())
@@ -107,11 +113,14 @@ impl Client {
 
     pub(super) async fn upload(&mut self, Blob { digest, data }: &Blob) -> Result<()> {
         match self {
-            Self::Http(protocol, http) => http.exchange("PUT", &protocol.path(*digest), data).await.map(drop),
+            Self::Http(protocol, http) => http
+                .exchange("PUT", &protocol.path(*digest), data)
+                .await
+                .map(drop),
             Self::Grpc(grpc) => {
-                let messages = (0..data.len()).step_by(MIB).map(|at| {
-                    write_request(*digest, at, data.slice(at..data.len().min(at + MIB)))
-                });
+                let messages = (0..data.len())
+                    .step_by(MIB)
+                    .map(|at| write_request(*digest, at, data.slice(at..data.len().min(at + MIB))));
                 let request = Vec::from_iter(messages).concat().into();
                 let written: WriteResponse = grpc.call(WRITE, request).await?;
                 ensure!(written.committed_size == data.len() as i64, "{written:?}");
@@ -123,20 +132,32 @@ impl Client {
     pub(super) async fn download(&mut self, digest: Digest) -> Result<()> {
         let mut length = 0;
         match self {
-            Self::Http(protocol, http) => length = http.exchange("GET", &protocol.path(digest), &[]).await?,
-            Self::Grpc(grpc) => grpc.exchange(READ, read_request(digest), |data| length += data.len()).await?,
+            Self::Http(protocol, http) => {
+                length = http.exchange("GET", &protocol.path(digest), &[]).await?
+            }
+            Self::Grpc(grpc) => {
+                grpc.exchange(READ, read_request(digest), |data| length += data.len())
+                    .await?
+            }
         }
-        ensure!(length as u64 >= digest.size, "a download ended after {length} bytes");
+        ensure!(
+            length as u64 >= digest.size,
+            "a download ended after {length} bytes"
+        );
         Ok(())
     }
 
     /// Uploads slowly until it is dropped; calls `begun` once the first bytes are sent.
     pub(super) async fn trickle(self, begun: impl FnOnce()) -> Result<()> {
-        let digest = Digest { size: SLOW_BYTES as u64, ..Blob::new(32).digest };
+        let digest = Digest {
+            size: SLOW_BYTES as u64,
+            ..Blob::new(32).digest
+        };
         let second = Duration::from_secs(1);
         match self {
             Self::Http(protocol, mut http) => {
-                http.begin("PUT", &protocol.path(digest), SLOW_BYTES, &[]).await?;
+                http.begin("PUT", &protocol.path(digest), SLOW_BYTES, &[])
+                    .await?;
                 begun();
                 for _ in (SLOW_RATE..SLOW_BYTES).step_by(SLOW_RATE) {
                     http.send(&ZEROS[..SLOW_RATE]).await?;
@@ -175,7 +196,10 @@ impl Client {
                 let (response, mut stream) = grpc.begin(READ).await?;
                 stream.send_data(read_request(digest), true)?;
                 let response = response.await?;
-                ensure!(!response.headers().contains_key("grpc-status"), "{response:?}");
+                ensure!(
+                    !response.headers().contains_key("grpc-status"),
+                    "{response:?}"
+                );
                 begun();
                 pending().await
             }
@@ -187,10 +211,17 @@ impl Client {
 pub(super) async fn upload_batch(grpc: &Grpc, blobs: usize, length: usize) -> Result<()> {
     let blob = |_| {
         let Blob { digest, data } = Blob::new(length);
-        batch_update_blobs_request::Request { digest: Some(digest.to_wire()), data, ..Default::default() }
+        batch_update_blobs_request::Request {
+            digest: Some(digest.to_wire()),
+            data,
+            ..Default::default()
+        }
     };
     let requests = (0..blobs).map(blob).collect();
-    let request = framed(&BatchUpdateBlobsRequest { requests, ..Default::default() });
+    let request = framed(&BatchUpdateBlobsRequest {
+        requests,
+        ..Default::default()
+    });
     let updated: BatchUpdateBlobsResponse = grpc.call(UPDATE, request).await?;
     let mut statuses = updated.responses.into_iter().filter_map(|it| it.status);
     let failure = statuses.find(|it| it.code != 0);
@@ -203,7 +234,10 @@ fn resource_name(digest: Digest) -> String {
 }
 
 fn read_request(digest: Digest) -> Bytes {
-    framed(&ReadRequest { resource_name: resource_name(digest), ..Default::default() })
+    framed(&ReadRequest {
+        resource_name: resource_name(digest),
+        ..Default::default()
+    })
 }
 
 fn write_request(digest: Digest, offset: usize, data: Bytes) -> Bytes {

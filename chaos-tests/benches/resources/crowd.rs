@@ -33,7 +33,13 @@ impl Crowd {
     }
 
     /// Adds callers with slow uploads and stalled downloads of `blob`, and waits for each to begin.
-    pub(super) async fn add_slow(&mut self, node: &Node, protocol: Protocol, callers: Range<usize>, blob: Digest) -> Result<()> {
+    pub(super) async fn add_slow(
+        &mut self,
+        node: &Node,
+        protocol: Protocol,
+        callers: Range<usize>,
+        blob: Digest,
+    ) -> Result<()> {
         // Spreads the uploads over the second in which each sends once.
         let mut pace = interval(Duration::from_millis(1));
         for route in callers.map(|number| node.caller(number)) {
@@ -46,7 +52,8 @@ impl Crowd {
             };
             for is_upload in [true, false].repeat(TRANSFERS) {
                 pace.tick().await;
-                let (client, (begun, has_begun)) = (first.another(&route).await, oneshot::channel());
+                let (client, (begun, has_begun)) =
+                    (first.another(&route).await, oneshot::channel());
                 let begun = || _ = begun.send(());
                 self.spawn(async move {
                     match is_upload {
@@ -64,7 +71,8 @@ impl Crowd {
     /// The clients that are still at work.
     pub(super) fn active(&mut self) -> usize {
         while let Some(ended) = self.tasks.try_join_next() {
-            self.failures.extend(ended.unwrap_or_else(|panic| Err(panic.into())).err());
+            self.failures
+                .extend(ended.unwrap_or_else(|panic| Err(panic.into())).err());
         }
         self.tasks.len()
     }
@@ -75,6 +83,8 @@ impl Crowd {
         self.tasks.shutdown().await;
         let count = self.failures.len();
         let first = self.failures.into_iter().next();
-        first.map_or(Ok(()), |it| Err(it.context(format!("{count} clients failed"))))
+        first.map_or(Ok(()), |it| {
+            Err(it.context(format!("{count} clients failed")))
+        })
     }
 }

@@ -8,7 +8,9 @@ use tokio::{
     runtime::Runtime,
     time::{sleep, timeout},
 };
-use weir_chaos_tests::{Trial, harness::runtime::single_threaded, workloads::load::content::Digest};
+use weir_chaos_tests::{
+    Trial, harness::runtime::single_threaded, workloads::load::content::Digest,
+};
 
 use super::{
     KIB, MIB,
@@ -52,7 +54,10 @@ impl Work {
 
 pub(super) async fn stored(route: &Route, protocol: Protocol, length: usize) -> Result<Digest> {
     let blob = Blob::new(length);
-    Client::connect(route, protocol).await?.upload(&blob).await?;
+    Client::connect(route, protocol)
+        .await?
+        .upload(&blob)
+        .await?;
     Ok(blob.digest)
 }
 
@@ -64,7 +69,10 @@ pub(super) fn beside_slow(trial: &Trial, runtime: &Runtime, time: Duration) -> R
         let route = node.caller(0);
         let small = own.block_on(stored(&route, protocol, KIB))?;
         let large = own.block_on(stored(&route, protocol, 32 * MIB))?;
-        let works = [("lookup", Work::Lookup(small)), ("upload", Work::Upload(KIB))];
+        let works = [
+            ("lookup", Work::Lookup(small)),
+            ("upload", Work::Upload(KIB)),
+        ];
         let measure = || works.map(|(_, work)| own.block_on(p99(&route, protocol, work, time)));
         let idle = measure();
         let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
@@ -83,7 +91,10 @@ pub(super) fn beside_slow(trial: &Trial, runtime: &Runtime, time: Duration) -> R
 
 /// In milliseconds. Fails if a call does.
 async fn p99(route: &Route, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
-    let (mut client, end) = (Client::connect(route, protocol).await?, Instant::now() + time);
+    let (mut client, end) = (
+        Client::connect(route, protocol).await?,
+        Instant::now() + time,
+    );
     let mut times = Vec::new();
     while Instant::now() < end {
         times.push(work.once(&mut client).await?);
@@ -110,15 +121,25 @@ pub(super) fn beside_greedy(trial: &Trial, runtime: &Runtime, time: Duration) ->
         own.block_on(rate(&modest, work, time / 4))?;
         let beside = own.block_on(rate(&modest, work, time))?;
         runtime.block_on(crowd.end())?;
-        rows.push((name.into(), [alone, beside, beside / alone].map(number).into()));
+        rows.push((
+            name.into(),
+            [alone, beside, beside / alone].map(number).into(),
+        ));
     }
-    let columns = vec!["4 calls alone, per second", "beside 1,000", "ratio (target: 0.4)"];
+    let columns = vec![
+        "4 calls alone, per second",
+        "beside 1,000",
+        "ratio (target: 0.4)",
+    ];
     Ok(Table { columns, rows })
 }
 
 /// Calls per second of a caller with four in flight.
 async fn rate(route: &Route, work: Work, time: Duration) -> Result<f64> {
-    let (first, start) = (Client::connect(route, Protocol::Grpc).await?, Instant::now());
+    let (first, start) = (
+        Client::connect(route, Protocol::Grpc).await?,
+        Instant::now(),
+    );
     let calls = (0..4).map(async |_| {
         let (mut client, mut calls) = (first.another(route).await?, 0);
         while start.elapsed() < time {

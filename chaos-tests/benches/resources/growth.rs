@@ -34,11 +34,26 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime) -> Result<Table> {
     };
     for protocol in [Protocol::Grpc, Protocol::Cas] {
         let figures = runtime.block_on(connections(&Node::start(trial)?, protocol, 400))?;
-        add(&format!("idle connections, {}", protocol.name()), 400, figures);
+        add(
+            &format!("idle connections, {}", protocol.name()),
+            400,
+            figures,
+        );
     }
-    add("blobs", 200_000, runtime.block_on(blobs(&Node::start(trial)?, 200_000))?);
-    add("overwrites of a key", 10_000, runtime.block_on(overwrites(&Node::start(trial)?, 10_000))?);
-    Ok(Table { columns: vec!["µs per request", "bytes of memory each"], rows })
+    add(
+        "blobs",
+        200_000,
+        runtime.block_on(blobs(&Node::start(trial)?, 200_000))?,
+    );
+    add(
+        "overwrites of a key",
+        10_000,
+        runtime.block_on(overwrites(&Node::start(trial)?, 10_000))?,
+    );
+    Ok(Table {
+        columns: vec!["µs per request", "bytes of memory each"],
+        rows,
+    })
 }
 
 /// Each has made an upload and a download that fill its buffers.

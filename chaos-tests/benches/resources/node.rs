@@ -5,7 +5,10 @@ use std::{fs, net::Ipv4Addr};
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    harness::{fleet::{Fleet, Options}, support::one_node},
+    harness::{
+        fleet::{Fleet, Options},
+        support::one_node,
+    },
 };
 
 use super::{cgroup::Cgroup, wire::Route};
@@ -36,14 +39,25 @@ impl Node {
             Self::new(Fleet::on_loopback(trial, options)?, None)?
         };
         let known = node.fleet.metric(0, "weir_memory_limit_bytes", "")?;
-        ensure!(known == limit as f64, "the node has a limit of {known} bytes");
+        ensure!(
+            known == limit as f64,
+            "the node has a limit of {known} bytes"
+        );
         Ok(node)
     }
 
     fn new(fleet: Fleet, cgroup: Option<Cgroup>) -> Result<Self> {
-        let socket = fleet.node(0).client.trim_start_matches("https://").parse()?;
+        let socket = fleet
+            .node(0)
+            .client
+            .trim_start_matches("https://")
+            .parse()?;
         let route = Route::new(socket, &fleet.certificate("ca.pem"))?;
-        Ok(Self { fleet, cgroup, route })
+        Ok(Self {
+            fleet,
+            cgroup,
+            route,
+        })
     }
 
     /// Each number is another caller, with an address of its own.
@@ -59,7 +73,10 @@ impl Node {
 }
 
 fn options() -> Options {
-    Options { folder: DIRECTORY, ..one_node(true) }
+    Options {
+        folder: DIRECTORY,
+        ..one_node(true)
+    }
 }
 
 impl Drop for Node {

@@ -52,7 +52,13 @@ const ROWS: [&str; 6] = [
 
 pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
     let storage = ObjectStorage::start(trial)?;
-    let upstream = Fleet::on_loopback(trial, Options { folder: "upstream", ..one_node(false) })?;
+    let upstream = Fleet::on_loopback(
+        trial,
+        Options {
+            folder: "upstream",
+            ..one_node(false)
+        },
+    )?;
     let (client, mut artifacts) = (BlockingClient::of(upstream.node(0))?, Vec::new());
     for number in 0..ARTIFACTS {
         let digest = client.write(Blob::new(ARTIFACT_BYTES).data)?;
@@ -63,8 +69,16 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
     for limit in [256 * MIB, 1_024 * MIB] {
         let (node, bucket) = (Node::within(trial, limit)?, storage.with_new_prefix());
         let fleet = &node.fleet;
-        ask(fleet, 0, &["upstream", "add", "up", &upstream.node(0).client])?;
-        let set = [vec!["archive".into(), "set".into(), bucket.url()], bucket.args()].concat();
+        ask(
+            fleet,
+            0,
+            &["upstream", "add", "up", &upstream.node(0).client],
+        )?;
+        let set = [
+            vec!["archive".into(), "set".into(), bucket.url()],
+            bucket.args(),
+        ]
+        .concat();
         ask(fleet, 0, &Vec::from_iter(set.iter().map(String::as_str)))?;
 
         let (completed, mirrored) = (Arc::default(), Arc::default());
@@ -76,8 +90,13 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             add_greedy(&mut greedy, &node, large, &completed).await?;
             for (index, protocol) in Protocol::ALL.into_iter().enumerate() {
                 let first = 10 + index * SLOW_CALLERS;
-                let blob = if protocol == Protocol::Kv { value } else { large };
-                slow.add_slow(&node, protocol, first..first + SLOW_CALLERS, blob).await?;
+                let blob = if protocol == Protocol::Kv {
+                    value
+                } else {
+                    large
+                };
+                slow.add_slow(&node, protocol, first..first + SLOW_CALLERS, blob)
+                    .await?;
             }
             for (number, digest) in artifacts.iter().enumerate() {
                 greedy.spawn(mirror(grpc.clone(), number, *digest, Arc::clone(&mirrored)));
@@ -103,9 +122,14 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
             number((mirrored.load(Relaxed) / MIB) as f64),
             number(archived as f64 / MIB as f64),
         ];
-        rows.iter_mut().zip(cells).for_each(|(row, cell)| row.1.push(cell));
+        rows.iter_mut()
+            .zip(cells)
+            .for_each(|(row, cell)| row.1.push(cell));
     }
-    Ok(Table { columns: vec!["limit of 256 MiB", "1 GiB"], rows })
+    Ok(Table {
+        columns: vec!["limit of 256 MiB", "1 GiB"],
+        rows,
+    })
 }
 
 fn uri(number: usize) -> String {
@@ -114,7 +138,10 @@ fn uri(number: usize) -> String {
 
 /// Pulls an artifact that only the upstream has. Like a build, it tries again after a rejection.
 async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsize>) -> Result<()> {
-    let request = framed(&FetchBlobRequest { uris: vec![uri(number)], ..Default::default() });
+    let request = framed(&FetchBlobRequest {
+        uris: vec![uri(number)],
+        ..Default::default()
+    });
     let pull = async || {
         let path = "/build.bazel.remote.asset.v1.Fetch/FetchBlob";
         let fetched: FetchBlobResponse = grpc.call(path, request.clone()).await?;
@@ -129,7 +156,12 @@ async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsiz
 }
 
 /// Four callers, each with many calls of one kind in flight.
-async fn add_greedy(crowd: &mut Crowd, node: &Node, large: Digest, completed: &Arc<AtomicUsize>) -> Result<()> {
+async fn add_greedy(
+    crowd: &mut Crowd,
+    node: &Node,
+    large: Digest,
+    completed: &Arc<AtomicUsize>,
+) -> Result<()> {
     for (caller, calls) in [(1, 100), (2, 100), (3, 8), (4, 50)] {
         let route = node.caller(caller);
         let grpc = Grpc::connect(&route).await?;

@@ -51,11 +51,18 @@ impl Route {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { from: Ipv4Addr::LOCALHOST, to, tls })
+        Ok(Self {
+            from: Ipv4Addr::LOCALHOST,
+            to,
+            tls,
+        })
     }
 
     pub(super) fn from(&self, from: Ipv4Addr) -> Self {
-        Self { from, ..self.clone() }
+        Self {
+            from,
+            ..self.clone()
+        }
     }
 
     async fn connect(&self, protocol: &str) -> Result<TlsStream<TcpStream>> {
@@ -104,7 +111,12 @@ impl Grpc {
     }
 
     /// Sends [framed] messages, and passes on the data of the response.
-    pub(super) async fn exchange(&self, path: &str, request: Bytes, mut receive: impl FnMut(Bytes)) -> Result<()> {
+    pub(super) async fn exchange(
+        &self,
+        path: &str,
+        request: Bytes,
+        mut receive: impl FnMut(Bytes),
+    ) -> Result<()> {
         let (response, mut stream) = self.begin(path).await?;
         stream.send_data(request, true)?;
         let (head, mut body) = response.await?.into_parts();
@@ -123,7 +135,8 @@ impl Grpc {
     /// For a response of one message.
     pub(super) async fn call<R: Message + Default>(&self, path: &str, request: Bytes) -> Result<R> {
         let mut body = Vec::new();
-        self.exchange(path, request, |data| body.extend(data.chunk())).await?;
+        self.exchange(path, request, |data| body.extend(data.chunk()))
+            .await?;
         Ok(R::decode(body.get(PREFIX..).context("no message")?)?)
     }
 }
@@ -137,8 +150,16 @@ impl Http {
     }
 
     /// Sends the head of a request that announces `length` bytes, and the first of them.
-    pub(super) async fn begin(&mut self, method: &str, path: &str, length: usize, first: &[u8]) -> Result<()> {
-        let head = format!("{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: {length}\r\n\r\n");
+    pub(super) async fn begin(
+        &mut self,
+        method: &str,
+        path: &str,
+        length: usize,
+        first: &[u8],
+    ) -> Result<()> {
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: {length}\r\n\r\n"
+        );
         self.0.write_all(head.as_bytes()).await?;
         self.send(first).await
     }
@@ -152,15 +173,25 @@ impl Http {
     pub(super) async fn head(&mut self) -> Result<usize> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            ensure!(self.0.read_line(&mut head).await? > 0, "the connection is closed");
+            ensure!(
+                self.0.read_line(&mut head).await? > 0,
+                "the connection is closed"
+            );
         }
         ensure!(head.starts_with("HTTP/1.1 2"), "the request failed: {head}");
-        let length = head.lines().find_map(|it| it.strip_prefix("content-length: "));
+        let length = head
+            .lines()
+            .find_map(|it| it.strip_prefix("content-length: "));
         Ok(length.map_or(Ok(0), str::parse)?)
     }
 
     /// Returns the length of the response's body.
-    pub(super) async fn exchange(&mut self, method: &str, path: &str, body: &[u8]) -> Result<usize> {
+    pub(super) async fn exchange(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<usize> {
         self.begin(method, path, body.len(), body).await?;
         let length = self.head().await?;
         let mut body = (&mut self.0).take(length as u64);

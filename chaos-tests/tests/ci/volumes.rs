@@ -146,6 +146,10 @@ fn a_volume_without_inodes_refuses_files_and_takes_them_again() {
         stored.push(first);
         client.read_all(&stored)?;
         fleet.insist_running(0)?;
+        ensure!(fleet.status(0)?.to_string().contains("no inodes"));
+        fleet.kill(0);
+        fleet.start_all(&[0])?;
+        in_the_end("a read after the restart", || client.read_all(&stored))?;
 
         fleet.relieve(0)?;
         stored.push(uploads_again(&client, 500, 2 << 20)?);

@@ -11,9 +11,10 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         program,
+        support::one_node,
         support::sample,
     },
-    workloads::client::BlockingClient,
+    workloads::{client::BlockingClient, load::content::Digest},
 };
 
 /// A bound for a hang.
@@ -58,6 +59,38 @@ fn read(file: &str) -> Result<String> {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn metrics_count_failed_blobs_and_the_bytes_that_moved() {
+        Trial::run("observability-truth", LIMIT, |trial| {
+            let mut options = one_node(false);
+            options.settings = ["store.capacity=16MiB", "store.segment_bytes=1MiB"]
+                .map(String::from)
+                .into();
+            let fleet = Fleet::on_loopback(trial, options)?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            let stored =
+                (0..1_000).take_while(|seed| client.upload(sample(*seed, 500_000)).is_ok());
+            let sent = (stored.count() + 1) as f64 * 500_000.0;
+            let absent = Digest::of(&sample(1, 3 << 20));
+            ensure!(client.download(absent).is_err());
+
+            let metric = |name, label| fleet.metric(0, name, label);
+            let full = "code=\"RESOURCE_EXHAUSTED\"";
+            ensure!(metric("weir_failed_blobs_total", full)? == 1.0);
+            ensure!(metric("weir_requests_seconds_count", full)? == 1.0);
+            ensure!(metric("weir_blob_size_bytes_sum", "read")? == 0.0);
+            let received = metric(
+                "weir_caller_bytes_total",
+                "identity=\"anonymous\",direction=\"received\"",
+            )?;
+            ensure!(
+                (sent..sent * 1.01).contains(&received),
+                "{received} of {sent}"
+            );
+            Ok(())
+        });
+    }
 
     #[test]
     fn nodes_export_what_alerts_and_panels_ask_for_on_a_short_page() {

@@ -107,6 +107,62 @@ mod slow {
     }
 
     #[test]
+    fn a_client_pins_distinct_bytes_up_to_the_limit_of_its_rule() {
+        Trial::run("pins-quota", LIMIT, |trial| {
+            let fleet = Fleet::on_loopback(trial, one_node(false))?;
+            let client = BlockingClient::of(fleet.node(0))?;
+            for (uri, seed) in [("urn:a", 1), ("urn:same-as-a", 1), ("urn:b", 2)] {
+                client.push(uri, client.upload(sample(seed, 600_000))?)?;
+            }
+            let secret = Digest::of(&sample(1, 32)).hex();
+            let (token, hash) = (
+                write_file(trial, "token", &secret)?,
+                Digest::of(secret.as_bytes()).hex(),
+            );
+            let rules = format!(
+                "token = [{{ name = 'ci', sha256 = '{hash}' }}]\n\
+                 rule = [{{ who = 'token:ci', may = 'push', pinned_bytes = '1MB' }}]\n"
+            );
+            ask(
+                &fleet,
+                0,
+                &["access", "set", &write_file(trial, "rules", &rules)?],
+            )?;
+            let as_ci = |verb, uri, name| {
+                let node = &fleet.node(0).client;
+                [
+                    "ref",
+                    verb,
+                    uri,
+                    "--name",
+                    name,
+                    "--node",
+                    node,
+                    "--token-file",
+                    &token,
+                ]
+            };
+            fleet.weir(0, &as_ci("pin", "urn:a", "1.0"), STEP_LIMIT)?;
+            fleet.weir(0, &as_ci("pin", "urn:same-as-a", "1.0"), STEP_LIMIT)?;
+            fleet.weir_refused(
+                0,
+                &as_ci("pin", "urn:b", "2.0"),
+                "(pinned_bytes)",
+                STEP_LIMIT,
+            )?;
+            ask(
+                &fleet,
+                0,
+                &["ref", "pin", "urn:b", "--name", "of-operators"],
+            )?;
+            fleet.weir(0, &as_ci("unpin", "*", "1.0"), STEP_LIMIT)?;
+            fleet
+                .weir(0, &as_ci("pin", "urn:b", "2.0"), STEP_LIMIT)
+                .map(drop)
+        });
+    }
+
+    #[test]
     fn a_pin_without_a_name_shortens_none() {
         Trial::run("pins-unnamed", LIMIT, |trial| {
             let fleet = with_refs(trial, &["urn:base"])?;

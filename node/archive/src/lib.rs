@@ -50,7 +50,7 @@ mod writer;
 
 use std::sync::Arc;
 
-use weir_core::{NodeId, background, blob::ClusterBlobs};
+use weir_core::{NodeId, background, blob::ClusterBlobs, memory::MemoryShares};
 use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
 pub use self::queries::Snapshot;
@@ -69,9 +69,15 @@ pub struct ArchiveParts {
     pub consensus: Arc<dyn Consensus>,
     pub blobs: Arc<dyn ClusterBlobs>,
     pub spool: Spool,
-    /// `api.memory_bytes`. The pack that is being written takes a quarter at most, and tables a
-    /// sixteenth.
+    /// `api.memory_bytes`, which the archive's share of memory follows.
     pub memory_bytes: u64,
+}
+
+impl ArchiveParts {
+    /// The pack that is being written takes four fifths at most, and tables the rest.
+    fn memory_share(&self) -> u64 {
+        MemoryShares::of_process(self.memory_bytes).archive
+    }
 }
 
 /// A node's part in the archive. It does nothing until the cluster has one.
@@ -117,7 +123,7 @@ impl Archive {
     }
 
     fn pack_bytes(&self) -> u64 {
-        PACK_BYTES.min(self.parts.memory_bytes / 4)
+        PACK_BYTES.min(self.parts.memory_share() / 5 * 4)
     }
 }
 

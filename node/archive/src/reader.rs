@@ -85,7 +85,7 @@ fn version(state: &ClusterState) -> Option<(BucketConfig, u64, u64)> {
 
 impl ArchiveReader {
     pub(super) fn new(parts: &ArchiveParts) -> Self {
-        let tables = Tables::new(Arc::clone(&parts.blobs), parts.memory_bytes / 16);
+        let tables = Tables::new(Arc::clone(&parts.blobs), parts.memory_share() / 5);
         Self {
             state: parts.consensus.state(),
             tables: Arc::new(tables),

@@ -201,3 +201,23 @@ fn an_override_of_trusted_proxies_is_checked_like_the_file() {
         assert!(error.contains(cause), "{error}");
     }
 }
+
+#[test]
+fn the_memory_limit_sets_the_budget_for_requests_unless_that_is_given() {
+    let parse = |text: &str, overrides: &[String]| Config::parse("x", text, overrides).unwrap();
+    let limit = "node.memory_limit = '256 MiB'\n";
+    let derived = parse(limit, &[]);
+    assert_eq!(
+        (derived.api.memory_bytes, derived.warnings.len()),
+        (12 << 20, 0)
+    );
+    for given in [
+        parse(&format!("{limit}api.memory_bytes = '512MiB'"), &[]),
+        parse(limit, &["api.memory_bytes=512MiB".into()]),
+    ] {
+        assert_eq!(given.api.memory_bytes, 512 << 20);
+        assert_eq!(given.warnings[0].key, "api.memory_bytes");
+    }
+    let too_low = faults("node.memory_limit = 512", &[]);
+    assert_eq!(too_low[0].0, "weir.toml node.memory_limit");
+}

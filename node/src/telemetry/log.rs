@@ -29,7 +29,7 @@ use super::{
     BoxedLayer,
     log_queue::LogQueue,
     log_targets::with_moved_targets,
-    repeats::{self, Repeats},
+    repeats::{self, Repeats, WithoutRepeats},
 };
 use crate::config::{LogConfig, LogFormat, log_filter};
 
@@ -104,12 +104,19 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
         .and_then(|text| parse(&log_filter(&text).0))
         .or_else(|| parse(&config.filter))
         .unwrap_or_else(|| EnvFilter::new("info"))
-        .and(but_the_end_of_raft(&RAFT_ENDS))
-        .and(&*REPEATS);
+        .and(but_the_end_of_raft(&RAFT_ENDS));
     let layer = fmt::layer().with_writer(|| &QUEUE);
     match config.format {
-        LogFormat::Text => layer.with_ansi(false).with_filter(filter).boxed(),
-        LogFormat::Json => layer.json().with_filter(filter).boxed(),
+        LogFormat::Text => layer
+            .with_ansi(false)
+            .map_event_format(|format| WithoutRepeats(&REPEATS, format))
+            .with_filter(filter)
+            .boxed(),
+        LogFormat::Json => layer
+            .json()
+            .map_event_format(|format| WithoutRepeats(&REPEATS, format))
+            .with_filter(filter)
+            .boxed(),
     }
 }
 

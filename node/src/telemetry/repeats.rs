@@ -7,13 +7,14 @@ use std::{collections::HashMap, fmt, time::Duration};
 
 use parking_lot::Mutex;
 use tracing::{
-    Event, Level, Metadata,
+    Event, Level, Subscriber,
     callsite::Identifier,
     field::{Field, Visit},
-    level_filters::LevelFilter,
-    subscriber::Interest,
 };
-use tracing_subscriber::layer::{Context, Filter};
+use tracing_subscriber::{
+    fmt::{FmtContext, FormatEvent, FormatFields, format::Writer},
+    registry::LookupSpan,
+};
 
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
@@ -44,22 +45,9 @@ impl Repeats {
             }
         }
     }
-}
 
-impl<S> Filter<S> for &'static Repeats {
-    fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
-        true
-    }
-
-    fn callsite_enabled(&self, _: &'static Metadata<'static>) -> Interest {
-        Interest::always()
-    }
-
-    fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::TRACE)
-    }
-
-    fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
+    /// Returns `true` if the event is to be logged.
+    fn count(&self, event: &Event<'_>) -> bool {
         let metadata = event.metadata();
         if *metadata.level() > Level::WARN || metadata.target() == module_path!() {
             return true;
@@ -75,6 +63,29 @@ impl<S> Filter<S> for &'static Repeats {
     }
 }
 
+/// A format that leaves repeated lines out. A filter cannot do that: one that rejects an event by its
+/// fields may also drop the next.
+pub(super) struct WithoutRepeats<F>(pub(super) &'static Repeats, pub(super) F);
+
+impl<S, N, F> FormatEvent<S, N> for WithoutRepeats<F>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+    F: FormatEvent<S, N>,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        match self.0.count(event) {
+            true => self.1.format_event(context, writer, event),
+            false => Ok(()),
+        }
+    }
+}
+
 impl Visit for Repeat {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
@@ -87,7 +98,7 @@ impl Visit for Repeat {
 mod tests {
     use std::sync::Arc;
 
-    use tracing_subscriber::{Layer, fmt::layer, layer::SubscriberExt};
+    use tracing_subscriber::{fmt::layer, layer::SubscriberExt};
 
     use super::*;
 
@@ -96,7 +107,8 @@ mod tests {
         let repeats: &'static Repeats = Box::leak(Box::default());
         let file = tempfile::NamedTempFile::new().unwrap();
         let output = layer().with_writer(Arc::new(file.reopen().unwrap()));
-        let log = tracing_subscriber::registry().with(output.with_filter(repeats));
+        let log = tracing_subscriber::registry()
+            .with(output.map_event_format(|it| WithoutRepeats(repeats, it)));
         tracing::subscriber::with_default(log, || {
             for period in 0..2 {
                 (0..1_000 * period + 15).for_each(|it| tracing::warn!("flood {it}"));

@@ -1,7 +1,15 @@
-//! Protects: responses count against the memory budget, and clients that do not read them
-//! cannot keep that memory from others.
+//! Protects: clients that do not read their responses or do not finish their uploads cannot keep
+//! memory from others.
 
-use tonic::{Code, Request};
+use std::time::Duration;
+
+use http::Request;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
+use tonic::Code;
 use weir_cluster::{Digest, state::Settings};
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
@@ -21,7 +29,7 @@ fn update(result: ActionResult) -> UpdateActionResultRequest {
 }
 
 #[tokio::test]
-async fn an_action_result_is_read_only_within_the_budget() {
+async fn unread_responses_leave_the_budget_to_others_and_still_arrive() {
     let config = ApiConfig {
         memory_bytes: 16 << 20,
         overload_patience_seconds: 1,
@@ -38,21 +46,70 @@ async fn an_action_result_is_read_only_within_the_budget() {
         action_digest: Some(wire(Digest::of(b"action"))),
         ..Default::default()
     };
-    // An unread tree holds the whole budget.
+    // Each needs the whole budget.
     let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
     let tree = GetTreeRequest {
         root_digest: Some(wire(root)),
         ..Default::default()
     };
-    let mut idle = CasClient::new(server.narrow_channel().await);
-    let unread = idle.get_tree(tree).await.unwrap();
-    assert_eq!(
-        code(results.get_action_result(get.clone()).await),
-        Code::NotFound
-    );
-    drop(unread);
+    let (mut idle, mut unread) = (CasClient::new(server.narrow_channel().await), Vec::new());
+    for _ in 0..4 {
+        unread.push(idle.get_tree(tree.clone()).await.unwrap().into_inner());
+    }
     let found = results.get_action_result(get).await.unwrap().into_inner();
     assert_eq!(found.stdout_raw.len(), 2 << 20);
+    for mut pages in unread {
+        assert_eq!(pages.message().await.unwrap().unwrap().directories.len(), 1);
+    }
+}
+
+/// Sends the head of an upload of 8 MiB; returns the status line of the first response.
+async fn announce(server: &Server, path: &str) -> (TcpStream, String) {
+    let host = server.endpoint.uri().authority().unwrap();
+    let mut stream = TcpStream::connect(host.as_str()).await.unwrap();
+    let head = format!(
+        "PUT {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: 8388608\r\nexpect: 100-continue\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await.unwrap();
+    (stream, String::from_utf8_lossy(&status).into())
+}
+
+fn upload_paths(number: u64) -> [String; 2] {
+    let hash = Digest::of(&number.to_le_bytes()).hash_hex();
+    ["cas", "kv/space"].map(|prefix| format!("/{prefix}/{hash}"))
+}
+
+#[tokio::test]
+async fn unfinished_uploads_leave_the_budget_to_others() {
+    let config = ApiConfig {
+        memory_bytes: 4 << 20,
+        ..ApiConfig::default()
+    };
+    let (server, mut unfinished) = (Server::with(config, Settings::default()).await, Vec::new());
+    for path in (0..20).flat_map(upload_paths) {
+        let (mut stream, status) = announce(&server, &path).await;
+        assert_eq!(status, "HTTP/1.1 100");
+        stream.write_all(&sample(1, 300_000)).await.unwrap();
+        unfinished.push(stream);
+    }
+    let value = sample(2, 6 << 20);
+    let put = server.http(Request::put("/kv/space/other"), value.clone());
+    // Well before the others time out.
+    let put = timeout(Duration::from_secs(30), put).await.unwrap();
+    assert!(put.status().is_success());
+    let read = server.http(Request::get("/kv/space/other"), "").await;
+    assert!(*read.body() == value);
+}
+
+#[tokio::test]
+async fn a_client_that_waits_to_continue_is_rejected_before_it_sends_the_body() {
+    let server = Server::start().await;
+    server.store.lose_quorum(true);
+    for path in upload_paths(0) {
+        assert_eq!(announce(&server, &path).await.1, "HTTP/1.1 503", "{path}");
+    }
 }
 
 #[tokio::test]
@@ -65,38 +122,4 @@ async fn a_result_of_empty_entries_is_rejected_before_it_is_decoded() {
     let mut results = ActionCacheClient::new(server.channel.clone());
     let stored = results.update_action_result(update(result)).await;
     assert_eq!(code(stored.map(drop)), Code::InvalidArgument);
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn unread_responses_lose_their_memory_when_others_need_it() {
-        // Enough for four trees.
-        let config = ApiConfig {
-            memory_bytes: 64 << 20,
-            overload_patience_seconds: 4,
-            ..ApiConfig::default()
-        };
-        let hash = Digest::of(b"other").hash_hex();
-        let token = format!("[[token]]\nname = 'other'\nsha256 = '{hash}'\n");
-        let rules = token + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
-        let server = Server::with_rules(config, Settings::default(), &rules).await;
-        let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
-        let request = GetTreeRequest {
-            root_digest: Some(wire(root)),
-            ..Default::default()
-        };
-        let mut idle = CasClient::new(server.narrow_channel().await);
-        let mut unread = Vec::new();
-        for _ in 0..4 {
-            unread.push(idle.get_tree(request.clone()).await.unwrap());
-        }
-        let mut request = Request::new(request);
-        let token = "Bearer other".parse().unwrap();
-        request.metadata_mut().insert("authorization", token);
-        let mut other = CasClient::new(server.channel.clone());
-        let mut pages = other.get_tree(request).await.unwrap().into_inner();
-        assert_eq!(pages.message().await.unwrap().unwrap().directories.len(), 1);
-    }
 }

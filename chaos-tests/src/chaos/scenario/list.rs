@@ -69,13 +69,15 @@ const SMALL: Shape = Shape {
     ..FIVE
 };
 
-/// Stores that a long run fills within minutes, beside the builds that it keeps, and a snapshot every few minutes.
+/// Stores and caches that a long run fills within minutes, beside the builds that it keeps, and a
+/// snapshot every few minutes.
 const LASTING: Shape = Shape {
     volume_bytes: 1 << 30,
     settings: &[
         "store.capacity=268435456",
         "raft.snapshot_entries=3000",
         "api.chunk_above_bytes=1572864",
+        "node.memory_limit=268435456",
     ],
     ..SMALL
 };

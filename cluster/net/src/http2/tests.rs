@@ -235,3 +235,49 @@ async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
     let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
     assert_eq!(first.len(), server::RESPONSE_FRAME_BYTES);
 }
+
+async fn connect_as_client(link: ClientLink) -> Client {
+    let ((client, server), settings) = (self::link(), settings(None));
+    let client = Client::start(client, &settings).await.unwrap();
+    let respond = |it| respond(it).boxed();
+    tokio::spawn(async move { serve_client(server, &settings, link, respond, pending()).await });
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_that_is_not_read_ends_without_its_connection_and_a_slow_one_goes_on() {
+    let stall = Duration::from_secs(10);
+    let client = connect_as_client(ClientLink {
+        stall: Some(stall),
+        ..ClientLink::default()
+    })
+    .await;
+    let stalled = call(&client, "/download", 0).await.unwrap().into_body();
+    let mut slow = call(&client, "/download", 0).await.unwrap().into_body();
+    let mut bytes = 0;
+    for _ in 0..8 {
+        sleep(stall / 2).await;
+        bytes += read(&mut slow, MIB).await;
+    }
+    assert!(stalled.collect().await.is_err());
+    assert_eq!(bytes + read(&mut slow, usize::MAX).await, 64 * MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_that_no_request_takes_stay_within_their_budget_and_arrive_in_the_end() {
+    const BUDGET: u64 = 2 * MIB as u64;
+    let budget = WindowBudget::new(BUDGET);
+    let client = connect_as_client(ClientLink {
+        unread: Some(budget.clone()),
+        ..ClientLink::default()
+    })
+    .await;
+    // Their windows would allow 16 MiB.
+    let uploads = join_all((0..64).map(|_| upload(&client, "/wait", 1)));
+    let held = async {
+        sleep(Duration::from_secs(30)).await;
+        BUDGET - budget.replace(0, 0)
+    };
+    let (_, held) = tokio::join!(uploads, held);
+    assert!((BUDGET / 4..BUDGET).contains(&held), "{held}");
+}

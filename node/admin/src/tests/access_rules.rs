@@ -43,4 +43,11 @@ async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
     raised.await.unwrap();
     set(write).await.unwrap();
     assert_eq!(cluster.state().access.text, write);
+
+    let limited = "rule = [{ who = 'anyone', may = 'push', bytes_per_second = '5 MB/s' }]";
+    refused(set(limited).await, NOT_NOW, "need `weir finalize`");
+    let version = ClusterVersion::CALLER_LIMITS;
+    let raised = cluster.consensus.propose(Command::RaiseVersion { version });
+    raised.await.unwrap();
+    set(limited).await.unwrap();
 }

@@ -5,9 +5,13 @@ use std::{collections::BTreeSet, convert::Infallible};
 
 use tower::{Layer, ServiceExt, service_fn};
 use weir_core::report::{CertificateReport, StoreUsage};
-use weir_server::telemetry::{
-    metrics::{Cache, Lookup},
-    requests::{Callers, RequestLayer},
+use weir_server::{
+    config::ApiConfig,
+    listen::admission::Limits,
+    telemetry::{
+        metrics::{Cache, Lookup},
+        requests::{Callers, RequestLayer},
+    },
 };
 use weir_state::{
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
@@ -116,6 +120,13 @@ async fn with_sources() -> Cluster {
     cluster
 }
 
+/// With the metrics of the client port's memory and callers.
+fn with_load(cluster: Cluster) -> Cluster {
+    let (config, load) = (ApiConfig::default(), &cluster.admin.monitor.metrics.load);
+    load.watch(config.memory_shares(), Limits::new(&config), Box::new(|| 0));
+    cluster
+}
+
 #[tokio::test]
 async fn every_metric_is_documented() {
     let own = Report {
@@ -127,7 +138,7 @@ async fn every_metric_is_documented() {
         certificate: Some(CertificateReport::default()),
         ..Report::default()
     };
-    let page = page(&with_sources().await, &own).await;
+    let page = page(&with_load(with_sources().await), &own).await;
     let values = page.lines().filter(|line| !line.starts_with('#'));
     let exported: BTreeSet<_> = values
         .filter_map(|line| line.split(['{', ' ']).next())
@@ -155,8 +166,8 @@ async fn a_page_of_metrics_leaves_room_for_the_codes_of_a_busy_node() {
 }
 
 #[tokio::test]
-async fn no_requests_make_a_page_of_a_thousand_lines() {
-    let cluster = Cluster::of(3, 3, 2);
+async fn no_requests_make_a_page_longer_than_its_documented_limit() {
+    let cluster = with_load(Cluster::of(3, 3, 2));
     let layer = RequestLayer::new(&cluster.admin.monitor.metrics, Callers::Clients);
     for path in ["/", "/cas/0", "/ac/0", "/kv/a/b"] {
         for method in ["GET", "HEAD", "PUT", "POST", "DELETE"] {
@@ -173,7 +184,7 @@ async fn no_requests_make_a_page_of_a_thousand_lines() {
     let page = page(&cluster, &Report::default()).await;
     // Of 64 retention rules and the pins, and of four metrics that this node lacks.
     let lines = page.lines().count() + 65 * 2 + 4 * 3;
-    assert!(lines < 1_000, "{lines} lines");
+    assert!(lines < 1_100, "{lines} lines");
     let counts = page.lines().filter_map(|line| {
         let series = line.strip_prefix("weir_requests_seconds_count")?;
         series.rsplit_once(' ')?.1.parse::<u64>().ok()

@@ -105,11 +105,11 @@ async fn serve_while_busy(
     builder.header_read_timeout(None);
     builder.max_buf_size(2 * link.buffer_bytes(HALF_BUFFER_BYTES));
     let mut serving = builder.serve_connection(TokioIo::new(stream), service);
-    let is_idle = loop {
+    loop {
         tokio::select! {
             biased;
             served = poll_fn(|context| serving.poll_without_shutdown(context)) => return Ok(served.map(|()| None)?),
-            () = stop.cancelled() => break false,
+            () = stop.cancelled() => break,
             () = sleep(IDLE_AFTER) => {}
         }
         let is_busy = unfinished.load(Relaxed) > 0 || link.socket.is_blocked();
@@ -118,12 +118,12 @@ async fn serve_while_busy(
         } else if Instant::now() >= *deadline {
             return Err("no request was received in time".into());
         } else {
-            break true;
+            return Ok(Some(serving.into_parts().read_buf));
         }
-    };
+    }
     Pin::new(&mut serving).graceful_shutdown();
     poll_fn(|context| serving.poll_without_shutdown(context)).await?;
-    Ok(is_idle.then(|| serving.into_parts().read_buf))
+    Ok(None)
 }
 
 /// Counts a request or a response until it is dropped.

@@ -28,7 +28,7 @@ use crate::listen::ConnectionCounts;
 const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
 
 /// Most series of requests beside the 34 that begin at zero and the four of [`overflow`]. Each is
-/// ten lines, and the rest of the page has up to 365.
+/// ten lines, and the rest of the page has up to 465.
 const FURTHER_SERIES: usize = 25;
 
 /// Everything that this node counts. Clones share it.

@@ -26,6 +26,7 @@ mod model;
 mod open_files;
 mod purge;
 mod ranges;
+mod resources;
 mod results;
 mod retention;
 mod scrub;
