@@ -19,11 +19,11 @@ use crate::{
     compressor_control::CompressorControl,
     eviction::{
         candidates::CandidateList,
-        headroom::{Headroom, Resource},
         horizon::{FillLevel, Horizon},
         permit::EvictionPermit,
         shares::Shares,
     },
+    headroom::{Headroom, Resource},
     index::Index,
     layout::upload_len,
     lease_state::Source,

@@ -50,6 +50,7 @@ mod error;
 mod eviction;
 mod files;
 pub mod fsck;
+mod headroom;
 mod index;
 mod layout;
 mod lease_state;
@@ -76,7 +77,7 @@ pub use self::{
     capacity::Capacity,
     config::{Durability, StoreConfig},
     error::{OpenError, UnknownFormat},
-    eviction::headroom::INDEX_BYTES_PER_BLOB,
+    headroom::INDEX_BYTES_PER_BLOB,
     local_store::{CompressionStats, LocalStore},
     reset_marks::reset_retention_marks,
 };

@@ -6,7 +6,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 use weir_core::Error;
 
-use crate::{error::closed, eviction::headroom::Resource};
+use crate::{error::closed, headroom::Resource};
 
 /// Interval between two checks of an idle store: a volume that vanished, or has
 /// space again, goes unnoticed for no longer.

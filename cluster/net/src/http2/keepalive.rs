@@ -53,13 +53,14 @@ impl Keepalive {
             if !std::mem::take(&mut self.is_due) && self.timer.as_mut().poll(context).is_pending() {
                 return Ok(());
             }
-            // The response may be queued behind data, which prove as much.
+            // The response may be queued behind data, which prove as much, or which this end is not
+            // reading at the moment.
             let is_heard = receiving.is_heard.swap(false, Relaxed);
             if self.sent.is_none() {
                 // It fails only on a connection that has ended.
                 let _ = self.pings.send_ping(Ping::opaque());
                 self.sent = Some(Instant::now());
-            } else if !is_heard {
+            } else if !is_heard && receiving.may_read.load(Relaxed) > 0 {
                 return Err(Silent(self.timeout));
             }
             self.timer.as_mut().reset(Instant::now() + self.timeout);

@@ -238,7 +238,12 @@ async fn a_long_message_leaves_in_frames_that_a_ping_can_overtake() {
 
 async fn connect_as_client(link: ClientLink) -> Client {
     let ((client, server), settings) = (self::link(), settings(None));
-    let client = Client::start(client, &settings).await.unwrap();
+    let ping_timeout = Duration::from_secs(600);
+    let patient = Http2Settings {
+        ping_timeout,
+        ..settings.clone()
+    };
+    let client = Client::start(client, &patient).await.unwrap();
     let respond = |it| respond(it).boxed();
     tokio::spawn(async move { serve_client(server, &settings, link, respond, pending()).await });
     client

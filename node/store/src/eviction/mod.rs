@@ -1,7 +1,6 @@
 //! Eviction: frees space. [`policy`] chooses the segments and files, [`removal`] deletes them.
 
 pub(crate) mod candidates;
-pub(crate) mod headroom;
 pub(crate) mod horizon;
 pub(crate) mod permit;
 pub(crate) mod policy;

@@ -13,10 +13,10 @@ use weir_core::{
 };
 use weir_state::action_records::{ResultEvent, ResultEvents};
 
-use super::headroom::{Headroom, Resource};
 use crate::{
     clock::Clock,
     files::{self, FileNames},
+    headroom::{Headroom, Resource},
     index::{Index, LargeEntry},
     layout::{
         Body, Encoding, Extent,

@@ -20,10 +20,11 @@ use crate::{
     config::StoreConfig,
     error::OpenError,
     eviction::{
-        Eviction, candidates::CandidateList, headroom::Headroom, horizon::Horizon,
-        permit::EvictionPermit, removal::Remover, shares::Shares,
+        Eviction, candidates::CandidateList, horizon::Horizon, permit::EvictionPermit,
+        removal::Remover, shares::Shares,
     },
     files::OpenFileLimit,
+    headroom::Headroom,
     maintenance::{Evictor, Maintenance},
     maintenance_queue::MaintenanceQueue,
     purge::Eraser,

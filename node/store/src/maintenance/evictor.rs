@@ -8,7 +8,8 @@ use weir_core::Error;
 use crate::{
     admission::Admission,
     clock::Clock,
-    eviction::{Eviction, headroom::Resource, policy::Demand},
+    eviction::{Eviction, policy::Demand},
+    headroom::Resource,
     volume::Volume,
 };
 

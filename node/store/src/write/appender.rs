@@ -18,7 +18,8 @@ use super::committer::{ActiveSegment, Committer, Group, Pipeline, Written, Writt
 use crate::{
     clock::Clock,
     config::Durability,
-    eviction::{candidates::CandidateList, headroom::Headroom},
+    eviction::candidates::CandidateList,
+    headroom::Headroom,
     index::{Index, Touch},
     layout::{Location, contents::Contents, record::NewRecord, segment::SEGMENT_HEADER},
     lease_state::{Renewal, Source},
