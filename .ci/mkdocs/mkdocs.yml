@@ -116,3 +116,4 @@ nav:
     - adr/0035-requests-through-proxies.md
     - adr/0036-crates-are-the-layers.md
     - adr/0037-slow-clients-hold-no-working-memory.md
+    - adr/0038-the-allocator-is-told-to-return-memory.md

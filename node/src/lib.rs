@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod allocator;
 pub mod assemble;
 mod background;
 pub mod cli;

@@ -53,7 +53,8 @@ impl Protocol {
     }
 
     fn path(self, digest: Digest) -> String {
-        format!("{}/{}", self.name(), digest.hex())
+        let space = if self == Self::Kv { "/bench" } else { "" };
+        format!("{}{space}/{}", self.name(), digest.hex())
     }
 }
 

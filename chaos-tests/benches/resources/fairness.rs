@@ -4,10 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures::future::try_join_all;
-use tokio::{
-    runtime::Runtime,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use weir_chaos_tests::{
     Trial, harness::runtime::single_threaded, workloads::load::content::Digest,
 };
@@ -15,6 +12,7 @@ use weir_chaos_tests::{
 use super::{
     KIB, MIB,
     client::{Blob, Client, Protocol},
+    cores::Cores,
     crowd::{CALL_TIMEOUT, Crowd, TRANSFERS},
     node::Node,
     table::{Table, number},
@@ -61,11 +59,12 @@ pub(super) async fn stored(route: &Route, protocol: Protocol, length: usize) -> 
     Ok(blob.digest)
 }
 
-/// The modest caller has a runtime of its own, so that it does not wait behind the crowd's tasks.
-pub(super) fn beside_slow(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
+pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
+    let cores = Cores::split()?;
+    let runtime = cores.background()?;
     let (own, mut rows) = (single_threaded()?, Vec::new());
     for protocol in Protocol::ALL {
-        let node = Node::start(trial)?;
+        let node = cores.starting(|| Node::start(trial))?;
         let route = node.caller(0);
         let small = own.block_on(stored(&route, protocol, KIB))?;
         let large = own.block_on(stored(&route, protocol, 32 * MIB))?;
@@ -104,8 +103,14 @@ async fn p99(route: &Route, protocol: Protocol, work: Work, time: Duration) -> R
     Ok(times[times.len() * 99 / 100].as_secs_f64() * 1e3)
 }
 
-pub(super) fn beside_greedy(trial: &Trial, runtime: &Runtime, time: Duration) -> Result<Table> {
-    let (own, node, mut rows) = (single_threaded()?, Node::start(trial)?, Vec::new());
+pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
+    let cores = Cores::split()?;
+    let runtime = cores.background()?;
+    let (own, node, mut rows) = (
+        single_threaded()?,
+        cores.starting(|| Node::start(trial))?,
+        Vec::new(),
+    );
     let (modest, greedy) = (node.caller(0), node.caller(1));
     let small = own.block_on(stored(&modest, Protocol::Grpc, KIB))?;
     let large = own.block_on(stored(&modest, Protocol::Grpc, MIB))?;

@@ -98,7 +98,7 @@ async fn blobs(node: &Node, count: usize) -> Result<Vec<Figures>> {
 
 /// The request is a read of the key.
 async fn overwrites(node: &Node, count: usize) -> Result<Vec<Figures>> {
-    const KEY: &str = "/kv/overwritten";
+    const KEY: &str = "/kv/bench/overwritten";
     let mut http = Http::connect(&node.caller(0)).await?;
     let (before, mut figures) = (settled_memory(node).await?, Vec::new());
     for more in [count, 9 * count] {

@@ -6,6 +6,7 @@
 
 mod cgroup;
 mod client;
+mod cores;
 mod crowd;
 mod fairness;
 mod growth;
@@ -66,8 +67,8 @@ fn main() {
                 continue;
             }
             let table = match part {
-                Part::Slow => fairness::beside_slow(trial, &runtime, time),
-                Part::Greedy => fairness::beside_greedy(trial, &runtime, time),
+                Part::Slow => fairness::beside_slow(trial, time),
+                Part::Greedy => fairness::beside_greedy(trial, time),
                 Part::Peak => peak::measure(trial, &runtime, 4 * time),
                 Part::Growth => growth::measure(trial, &runtime),
             }?;

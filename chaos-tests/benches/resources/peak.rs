@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use tokio::{runtime::Runtime, time::sleep};
 use weir_chaos_tests::{
     Trial,
@@ -40,6 +41,9 @@ const ARTIFACT_BYTES: usize = 24 * MIB;
 
 /// Callers with slow transfers, on each protocol.
 const SLOW_CALLERS: usize = 7;
+
+/// Calls in flight of the greedy callers: batches, uploads, chunked uploads and downloads.
+const GREEDY_CALLS: [usize; 4] = [100, 100, 8, 50];
 
 const ROWS: [&str; 6] = [
     "Peak resident memory, MiB",
@@ -86,8 +90,9 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
         runtime.block_on(async {
             let large = stored(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
             let value = stored(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
-            let grpc = Grpc::connect(&node.caller(0)).await?;
-            add_greedy(&mut greedy, &node, large, &completed).await?;
+            // Before the slow ones take all connections.
+            let connect = async |number| Grpc::connect(&node.caller(number)).await;
+            let callers = try_join_all((0..=GREEDY_CALLS.len()).map(connect)).await?;
             for (index, protocol) in Protocol::ALL.into_iter().enumerate() {
                 let first = 10 + index * SLOW_CALLERS;
                 let blob = if protocol == Protocol::Kv {
@@ -98,26 +103,33 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
                 slow.add_slow(&node, protocol, first..first + SLOW_CALLERS, blob)
                     .await?;
             }
+            add_greedy(&mut greedy, &callers[1..], large, &completed);
             for (number, digest) in artifacts.iter().enumerate() {
-                greedy.spawn(mirror(grpc.clone(), number, *digest, Arc::clone(&mirrored)));
+                greedy.spawn(mirror(
+                    callers[0].clone(),
+                    number,
+                    *digest,
+                    Arc::clone(&mirrored),
+                ));
             }
             anyhow::Ok(())
         })?;
         let end = Instant::now() + time;
-        while Instant::now() < end {
+        let (held, mut archived) = (slow.active(), 0);
+        while Instant::now() < end || archived == 0 {
+            ensure!(Instant::now() < end + CALL_TIMEOUT, "nothing was archived");
             thread::sleep(time / 8);
             if !fleet.refs(0)?.is_empty() {
                 ask(fleet, 0, &["ref", "pin", "*"])?;
                 let sync = ["archive", "sync", "--node", &fleet.node(0).admin];
                 fleet.weir(0, &sync, 5 * CALL_TIMEOUT)?;
             }
+            archived = bucket.list("packs/")?.iter().map(|(_, size)| size).sum();
         }
-        let archived: u64 = bucket.list("packs/")?.iter().map(|(_, size)| size).sum();
-        ensure!(archived > 0, "nothing was archived");
         let cells = [
             number(fleet.usage(0)?.rss_peak_bytes as f64 / MIB as f64),
             if node.cgroup.is_some() { "yes" } else { "no" }.into(),
-            number(slow.active() as f64),
+            number(held as f64),
             number(completed.load(Relaxed) as f64),
             number((mirrored.load(Relaxed) / MIB) as f64),
             number(archived as f64 / MIB as f64),
@@ -155,25 +167,17 @@ async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsiz
     Ok(())
 }
 
-/// Four callers, each with many calls of one kind in flight.
-async fn add_greedy(
-    crowd: &mut Crowd,
-    node: &Node,
-    large: Digest,
-    completed: &Arc<AtomicUsize>,
-) -> Result<()> {
-    for (caller, calls) in [(1, 100), (2, 100), (3, 8), (4, 50)] {
-        let route = node.caller(caller);
-        let grpc = Grpc::connect(&route).await?;
+fn add_greedy(crowd: &mut Crowd, callers: &[Grpc], large: Digest, completed: &Arc<AtomicUsize>) {
+    for (caller, (grpc, calls)) in callers.iter().zip(GREEDY_CALLS).enumerate() {
         for _ in 0..calls {
             let (grpc, completed) = (grpc.clone(), Arc::clone(completed));
             crowd.spawn(async move {
                 let mut client = Client::Grpc(grpc.clone());
                 loop {
                     let outcome = match caller {
-                        1 => upload_batch(&grpc, 256, 8 * KIB).await,
-                        2 => client.upload(&Blob::new(2 * MIB)).await,
-                        3 => client.upload(&Blob::new(24 * MIB)).await,
+                        0 => upload_batch(&grpc, 256, 8 * KIB).await,
+                        1 => client.upload(&Blob::new(2 * MIB)).await,
+                        2 => client.upload(&Blob::new(24 * MIB)).await,
                         _ => client.download(large).await,
                     };
                     match outcome {
@@ -184,5 +188,4 @@ async fn add_greedy(
             });
         }
     }
-    Ok(())
 }

@@ -35,7 +35,8 @@ use crate::listen::{caller::Connection, deadline::deadline_of, quota::Holder};
 /// Memory of a call: its task and headers, and what it may hold without a permit.
 const CALL_BYTES: u64 = OWN_BYTES + (8 << 10);
 
-/// Calls that a caller may have in progress without taking turns.
+/// Calls that a caller may have in progress, or begin in a row, without taking turns. Short calls
+/// end before the next begins, however many wait in the run queue.
 const LIGHT_CALLS: usize = 8;
 
 /// Bytes that count as much as a request, for turns.
@@ -51,7 +52,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct Callers {
     per_caller: usize,
     limit: usize,
-    cores: usize,
+    pub(super) cores: usize,
     /// `true` while several callers use the node.
     is_shared: AtomicBool,
     // A blocking mutex: held to count a call.
@@ -66,12 +67,15 @@ struct Table {
     active: usize,
     /// The account of the last call, and when that last changed.
     latest: (u64, Option<Instant>),
+    /// Its calls since then.
+    in_a_row: usize,
 }
 
 struct Account {
     number: u64,
     /// Changed under the lock of the table.
     calls: AtomicUsize,
+    is_heavy: AtomicBool,
     turns: Semaphore,
     rates: Rates,
 }
@@ -131,6 +135,7 @@ impl Callers {
                 calls: 0,
                 active: 0,
                 latest: (0, None),
+                in_a_row: 0,
             }),
         }
     }
@@ -159,7 +164,12 @@ impl Callers {
         table.active += usize::from(own == 0);
         if table.latest.0 != account.number {
             table.latest = (account.number, (table.latest.0 > 0).then(Instant::now));
+            table.in_a_row = 0;
         }
+        table.in_a_row += 1;
+        account
+            .is_heavy
+            .store(table.in_a_row.max(own + 1) > LIGHT_CALLS, Relaxed);
         table.latest.1.take_if(|at| at.elapsed() >= SHARED_FOR);
         let is_shared = table.active > 1 || table.latest.1.is_some();
         self.is_shared.store(is_shared, Relaxed);
@@ -187,6 +197,7 @@ impl Table {
         let account = Arc::new(Account {
             number: self.opened,
             calls: AtomicUsize::new(0),
+            is_heavy: AtomicBool::new(false),
             turns: Semaphore::new(cores),
             rates: Rates::default(),
         });
@@ -316,7 +327,7 @@ impl Call {
         limits: &Limits,
         bytes: u64,
     ) -> Option<futures::future::BoxFuture<'static, ()>> {
-        let is_heavy = self.account.calls.load(Relaxed) > LIGHT_CALLS;
+        let is_heavy = self.account.is_heavy.load(Relaxed);
         let turns = match is_heavy && limits.callers.is_shared.load(Relaxed) {
             true => bytes / TURN_BYTES,
             false => 0,

@@ -33,6 +33,9 @@ pub(super) const KEPT_PER_FREE: u64 = 7;
 /// Wait after which a call that holds nothing else shows that the node lacks memory.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
+/// Time after its work in which a caller still counts as contending: its next request is on its way.
+const RETURNS_WITHIN: Duration = Duration::from_millis(20);
+
 /// A limited number of bytes, handed out as permits.
 #[derive(Clone)]
 pub struct MemoryBudget(Arc<Budget>);
@@ -53,6 +56,8 @@ struct Ledger {
     kept: u64,
     kept_by_guests: u64,
     kept_by: HashMap<Payer, u64>,
+    /// When several callers last had working permits.
+    contended_at: Option<Instant>,
 }
 
 /// Who a permit counts against. Guests may be anybody, with any number of addresses, so together
@@ -147,8 +152,13 @@ impl Budget {
 
     /// The lane of a working permit, with its size and the most that one caller may hold of it.
     fn lane<'a>(&self, ledger: &'a mut Ledger, kind: Kind) -> (&'a mut Lane, u64, u64) {
-        let is_contended = ledger.small.callers().max(ledger.bulk.callers()) > 1;
-        let depth = if is_contended { self.depth } else { u64::MAX };
+        ledger
+            .contended_at
+            .take_if(|at| at.elapsed() >= RETURNS_WITHIN);
+        if ledger.small.callers().max(ledger.bulk.callers()) > 1 {
+            ledger.contended_at = Some(Instant::now());
+        }
+        let depth = ledger.contended_at.map_or(u64::MAX, |_| self.depth);
         let (bytes, lane) = match kind {
             Kind::Small => (self.small_bytes(), &mut ledger.small),
             Kind::Bulk | Kind::Kept => (self.bulk_bytes(ledger), &mut ledger.bulk),

@@ -45,9 +45,9 @@ pub const LIST_WEIGHT: u64 = 8;
 /// Memory that each call has without asking a budget. It is part of the share of calls.
 pub const OWN_BYTES: u64 = 16 << 10;
 
-/// Memory of one caller's requests while others have some too: enough to keep disks and links busy,
-/// and so little that the others' writes do not queue long behind it.
-const CONTENDED_BYTES: u64 = 32 << 20;
+/// Memory of one caller's requests for each core, while others have some too: enough to keep disks
+/// and links busy, and so little that the others' writes do not queue long behind it.
+const CONTENDED_BYTES: u64 = 4 << 20;
 
 /// The budgets and callers of a port, shared by all its services.
 pub struct Limits {
@@ -91,14 +91,15 @@ impl Limits {
 
     fn within(shares: MemoryShares, config: &ApiConfig, spool: Spool) -> Arc<Self> {
         let budget = |bytes, depth| MemoryBudget::new(bytes, depth, config.overload_patience());
+        let callers = Callers::new(config.calls_per_caller, shares.calls);
         Arc::new(Self {
-            requests: budget(shares.requests, CONTENDED_BYTES),
+            requests: budget(shares.requests, CONTENDED_BYTES * callers.cores as u64),
             responses: budget(shares.responses, u64::MAX),
             splices: budget(shares.splices, u64::MAX),
             transfers: budget(shares.transfers, u64::MAX),
             spooled: budget(SPOOL_BYTES, u64::MAX),
             spool,
-            callers: Callers::new(config.calls_per_caller, shares.calls),
+            callers,
             usage: Usage::default(),
             compressors: Compressors::default(),
             max_result_bytes: config.max_result_bytes,

@@ -82,8 +82,12 @@ async fn beside_another_caller_one_works_with_a_limited_depth() {
     let budget = MemoryBudget::new(512 * MIB, 32 * MIB, Duration::from_secs(60));
     let [greedy, polite] = shares(&budget, [1, 2]);
     assert_eq!(take_all(&greedy, MIB).len(), 392);
-    let _own = polite.try_acquire(MIB);
+    let own = polite.try_acquire(MIB);
     assert_eq!(take_all(&greedy, MIB).len(), 32);
+    drop(own);
+    assert_eq!(take_all(&greedy, MIB).len(), 32, "between two requests");
+    tokio::time::advance(RETURNS_WITHIN).await;
+    assert_eq!(take_all(&greedy, MIB).len(), 392);
 }
 
 #[tokio::test(start_paused = true)]

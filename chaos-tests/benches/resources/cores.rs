@@ -1,0 +1,53 @@
+//! Half of the cores for the node and half for its clients, as if they were on two machines.
+//!
+//! On shared cores, the kernel's scheduler would decide how long a modest client waits, not the node.
+
+use anyhow::{Result, ensure};
+use rustix::{
+    process::setpriority_process,
+    thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity},
+};
+use tokio::runtime::{Builder, Runtime};
+
+/// The calling thread has all cores again when this is dropped.
+pub(super) struct Cores {
+    all: CpuSet,
+    node: CpuSet,
+    clients: CpuSet,
+}
+
+impl Cores {
+    /// Moves the calling thread to the cores of the clients.
+    pub(super) fn split() -> Result<Self> {
+        let (all, mut node, mut clients) = (sched_getaffinity(None)?, CpuSet::new(), CpuSet::new());
+        let cores = Vec::from_iter((0..CpuSet::MAX_CPU).filter(|core| all.is_set(*core)));
+        ensure!(cores.len() > 1, "this part needs two cores");
+        let (first, second) = cores.split_at(cores.len() / 2);
+        first.iter().for_each(|core| node.set(*core));
+        second.iter().for_each(|core| clients.set(*core));
+        sched_setaffinity(None, &clients)?;
+        Ok(Self { all, node, clients })
+    }
+
+    /// The processes that `start` creates run on the cores of the node.
+    pub(super) fn starting<T>(&self, start: impl FnOnce() -> Result<T>) -> Result<T> {
+        sched_setaffinity(None, &self.node)?;
+        let started = start();
+        sched_setaffinity(None, &self.clients)?;
+        started
+    }
+
+    /// A runtime for other clients, which yield their cores to the calling thread.
+    pub(super) fn background(&self) -> Result<Runtime> {
+        let lower = || setpriority_process(Some(gettid()), 19).expect("anybody may yield");
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(self.clients.count() as usize);
+        Ok(builder.enable_all().on_thread_start(lower).build()?)
+    }
+}
+
+impl Drop for Cores {
+    fn drop(&mut self) {
+        sched_setaffinity(None, &self.all).expect("it had them before");
+    }
+}
