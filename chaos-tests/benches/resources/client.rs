@@ -90,10 +90,16 @@ impl Client {
     }
 
     /// A client for another call at the same time: on the same connection, if that can carry it.
-    pub(super) async fn another(&self, route: &Route) -> Result<Self> {
-        match self {
-            Self::Grpc(grpc) => Ok(Self::Grpc(grpc.clone())),
-            Self::Http(protocol, _) => Self::connect(route, *protocol).await,
+    pub(super) fn another(&self, route: &Route) -> impl Future<Output = Result<Self>> + use<> {
+        let (route, shared) = match self {
+            Self::Grpc(grpc) => (route.clone(), Ok(grpc.clone())),
+            Self::Http(protocol, _) => (route.clone(), Err(*protocol)),
+        };
+        async move {
+            match shared {
+                Ok(grpc) => Ok(Self::Grpc(grpc)),
+                Err(protocol) => Self::connect(&route, protocol).await,
+            }
         }
     }
 

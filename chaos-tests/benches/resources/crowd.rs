@@ -3,6 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use anyhow::{Error, Result};
+use futures::future::join_all;
 use tokio::{
     sync::oneshot,
     task::JoinSet,
@@ -41,7 +42,7 @@ impl Crowd {
         blob: Digest,
     ) -> Result<()> {
         // Spreads the uploads over the second in which each sends once.
-        let mut pace = interval(Duration::from_millis(1));
+        let (mut pace, mut beginning) = (interval(Duration::from_millis(2)), Vec::new());
         for route in callers.map(|number| node.caller(number)) {
             let first = match Client::connect(&route, protocol).await {
                 Ok(first) => first,
@@ -52,19 +53,19 @@ impl Crowd {
             };
             for is_upload in [true, false].repeat(TRANSFERS) {
                 pace.tick().await;
-                let (client, (begun, has_begun)) =
-                    (first.another(&route).await, oneshot::channel());
+                let (client, (begun, has_begun)) = (first.another(&route), oneshot::channel());
                 let begun = || _ = begun.send(());
                 self.spawn(async move {
                     match is_upload {
-                        true => client?.trickle(begun).await,
-                        false => client?.stall(blob, begun).await,
+                        true => client.await?.trickle(begun).await,
+                        false => client.await?.stall(blob, begun).await,
                     }
                 });
-                // If it fails instead, its task says why.
-                let _ = timeout(CALL_TIMEOUT, has_begun).await?;
+                beginning.push(has_begun);
             }
         }
+        // If one fails instead, its task says why.
+        timeout(CALL_TIMEOUT, join_all(beginning)).await?;
         Ok(())
     }
 

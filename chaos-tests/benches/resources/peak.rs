@@ -90,9 +90,13 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
         runtime.block_on(async {
             let large = stored(&node.caller(0), Protocol::Grpc, 32 * MIB).await?;
             let value = stored(&node.caller(0), Protocol::Kv, 32 * MIB).await?;
-            // Before the slow ones take all connections.
             let connect = async |number| Grpc::connect(&node.caller(number)).await;
             let callers = try_join_all((0..=GREEDY_CALLS.len()).map(connect)).await?;
+            add_greedy(&mut greedy, &callers[1..], large, &completed);
+            for (number, digest) in artifacts.iter().enumerate() {
+                let bytes = Arc::clone(&mirrored);
+                greedy.spawn(mirror(callers[0].clone(), number, *digest, bytes));
+            }
             for (index, protocol) in Protocol::ALL.into_iter().enumerate() {
                 let first = 10 + index * SLOW_CALLERS;
                 let blob = if protocol == Protocol::Kv {
@@ -102,15 +106,6 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
                 };
                 slow.add_slow(&node, protocol, first..first + SLOW_CALLERS, blob)
                     .await?;
-            }
-            add_greedy(&mut greedy, &callers[1..], large, &completed);
-            for (number, digest) in artifacts.iter().enumerate() {
-                greedy.spawn(mirror(
-                    callers[0].clone(),
-                    number,
-                    *digest,
-                    Arc::clone(&mirrored),
-                ));
             }
             anyhow::Ok(())
         })?;
@@ -160,6 +155,8 @@ async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsiz
         ensure!(fetched.blob_digest == Some(digest.to_wire()), "{fetched:?}");
         Client::Grpc(grpc.clone()).download(digest).await
     };
+    // Spreads the pulls over the measurement.
+    sleep(Duration::from_secs(2 * number as u64)).await;
     while pull().await.is_err() {
         sleep(Duration::from_secs(1)).await;
     }

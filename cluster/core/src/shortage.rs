@@ -3,9 +3,10 @@
 //! Whoever rejects or delays work for lack of one calls [`note`]. A limit that the operator has
 //! configured, or a caller that exceeds its fair share, is no shortage.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Time after which a shortage is reported.
 const LASTING: Duration = Duration::from_secs(60);

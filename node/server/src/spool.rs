@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::FutureExt;
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -21,7 +22,7 @@ use tokio::{
 use weir_core::{
     disk::open_files::OpenFiles,
     shortage::{self, Resource},
-    task::spawn_blocking,
+    task::{spawn, spawn_blocking},
 };
 
 /// Limit of all temporary files of a node together.
@@ -32,6 +33,10 @@ const RESERVE_BYTES: u64 = 512 << 20;
 
 /// Inodes that the files of clients leave: more than the store does.
 const RESERVE_INODES: u64 = 64;
+
+/// Threads for the I/O of all temporary files. Each costs about a megabyte in the allocator, and a
+/// thousand slow clients would take all that the node has.
+static THREADS: Semaphore = Semaphore::const_new(8);
 
 /// Creates temporary files in one directory. Clones share the limit.
 #[derive(Clone)]
@@ -80,7 +85,7 @@ impl Spool {
             return Err(io::Error::other("too many temporary files are open"));
         };
         let directory = Arc::clone(&self.directory);
-        let volume = spawn_blocking(move || rustix::fs::statvfs(&*directory)).await??;
+        let volume = on_disk(move || rustix::fs::statvfs(&*directory)).await??;
         if volume.f_files > 0 && volume.f_favail < RESERVE_INODES {
             return Err(no_space());
         }
@@ -108,7 +113,7 @@ impl Spool {
             }
             Ok(file)
         };
-        spawn_blocking(create).await?
+        on_disk(create).await?
     }
 }
 
@@ -138,7 +143,7 @@ impl SpoolFile {
             check_space(&file, used, len)?;
             file.write_all_at(&bytes, offset)
         };
-        spawn_blocking(write).await?
+        on_disk(write).await?
     }
 
     /// Reads bytes that were appended before.
@@ -149,7 +154,7 @@ impl SpoolFile {
             file.read_exact_at(&mut bytes, offset)?;
             Ok(bytes.into())
         };
-        spawn_blocking(read).await?
+        on_disk(read).await?
     }
 }
 
@@ -159,9 +164,19 @@ impl Drop for SpoolFile {
         self.used.fetch_sub(counted, Relaxed);
         // Closing it frees its blocks, which takes a while.
         if let Some(file) = self.file.take().filter(|_| Handle::try_current().is_ok()) {
-            spawn_blocking(move || drop(file));
+            spawn(on_disk(move || drop(file)).map(drop));
         }
     }
+}
+
+/// Runs file I/O on a blocking thread, within the limit of [`THREADS`].
+async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let permit = THREADS.acquire().await;
+    let work = move || {
+        let _permit = permit;
+        work()
+    };
+    Ok(spawn_blocking(work).await?)
 }
 
 /// Checks that all files together may have `used` bytes, and that the volume can take `len` more.

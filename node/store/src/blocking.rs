@@ -4,13 +4,19 @@ use std::sync::Arc;
 
 use futures::TryFutureExt;
 use tokio::sync::Semaphore;
-use weir_core::{Error, task::spawn_blocking};
+use weir_core::{Error, memory, task::spawn_blocking};
 
 use crate::{error::closed, volume::Volume};
 
 /// Most reads that wait for the disk concurrently. Together with the limit on writes, this leaves
 /// 64 of Tokio's 512 blocking threads to the rest of the node, however long the disk hangs.
 const CONCURRENT_READS: usize = 192;
+
+/// So many of the threads of a large node as the memory limit allows: each costs about a megabyte in
+/// the allocator.
+pub(crate) fn threads(full: usize) -> usize {
+    memory::scaled(full).max(8)
+}
 
 /// Limits the threads that disk reads occupy. Clones share the limit.
 #[derive(Clone)]
@@ -21,7 +27,7 @@ pub(crate) struct ReadPool {
 
 impl ReadPool {
     pub(crate) fn new(volume: Arc<Volume>) -> Self {
-        let permits = Arc::new(Semaphore::new(CONCURRENT_READS));
+        let permits = Arc::new(Semaphore::new(threads(CONCURRENT_READS)));
         Self { volume, permits }
     }
 

@@ -1,7 +1,7 @@
 //! Limit of the open connections of a port, which callers share evenly.
 //!
 //! A connection takes memory and a file before anybody knows whose it is. So an address or certificate
-//! gets another only while it has fewer than are free: half if it is alone, a third beside one like it.
+//! gets another only while it has fewer than are free: about half if it is alone, a third beside one like it.
 //! A trusted HTTP proxy may have all of them, since they are those of many clients.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -26,6 +26,10 @@ use super::{
 /// Memory of a connection with lean buffers, and what full ones take at most.
 const LEAN_BYTES: u64 = 48 << 10;
 const FULL_BYTES: u64 = 768 << 10;
+
+/// The last sixteenth of the connections is for callers that have fewer than two.
+const RESERVED_PART: usize = 16;
+const FEW: usize = 2;
 
 /// Interval in which an idle connection looks whether its place is needed.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
@@ -194,7 +198,9 @@ impl Place {
     fn held_by(mut self, holder: Holder) -> Option<Self> {
         // This one counts as free.
         let free = self.connections.all.available_permits() + 1;
-        let Some(permit) = self.connections.each.take(holder, free) else {
+        let reserved = self.connections.limits.open / RESERVED_PART;
+        let limit = free.saturating_sub(reserved).max(free.min(FEW));
+        let Some(permit) = self.connections.each.take(holder, limit) else {
             self.connections.refused.inc();
             return None;
         };

@@ -13,7 +13,7 @@ use weir_state::action_records::ResultEvents;
 use super::LocalStore;
 use crate::{
     admission::Admission,
-    blocking::ReadPool,
+    blocking::{ReadPool, threads},
     checkpoint::Checkpointer,
     compressor::Compressor,
     compressor_control::CompressorControl,
@@ -229,7 +229,7 @@ impl LocalStore {
             publisher,
             reads,
             open_files,
-            writes: Arc::new(Semaphore::new(CONCURRENT_WRITES)),
+            writes: Arc::new(Semaphore::new(threads(CONCURRENT_WRITES))),
         });
 
         Self {

@@ -51,7 +51,7 @@ pub(crate) struct LargeWriter {
     pub(crate) publisher: Arc<FilePublisher>,
     pub(crate) reads: ReadPool,
     pub(crate) open_files: OpenFileLimit,
-    /// Has [`CONCURRENT_WRITES`] permits.
+    /// Has at most [`CONCURRENT_WRITES`] permits.
     pub(crate) writes: Arc<Semaphore>,
 }
 

@@ -151,7 +151,9 @@ impl Callers {
         if own >= self.per_caller {
             return Err(TooManyCalls::Configured(own));
         }
-        let reserved = if is_guest { self.limit / 4 } else { 0 };
+        // Many callers together must not lock out those who have credentials, or few calls.
+        let reserved = usize::from(is_guest) * (self.limit / 4)
+            + usize::from(own >= LIGHT_CALLS) * (self.limit / 8);
         let free = self.limit.saturating_sub(table.calls + reserved);
         if own >= free * KEPT_PER_FREE as usize {
             if free == 0 {

@@ -42,7 +42,7 @@ pub struct MemoryBudget(Arc<Budget>);
 
 struct Budget {
     bytes: u64,
-    /// Most that one caller works with while another does.
+    /// Most that one caller works with while another does; an eighth of it in small permits.
     depth: u64,
     patience: Duration,
     // A blocking mutex: held to change some numbers. No permit is dropped under it.
@@ -159,9 +159,9 @@ impl Budget {
             ledger.contended_at = Some(Instant::now());
         }
         let depth = ledger.contended_at.map_or(u64::MAX, |_| self.depth);
-        let (bytes, lane) = match kind {
-            Kind::Small => (self.small_bytes(), &mut ledger.small),
-            Kind::Bulk | Kind::Kept => (self.bulk_bytes(ledger), &mut ledger.bulk),
+        let (bytes, depth, lane) = match kind {
+            Kind::Small => (self.small_bytes(), depth / 8, &mut ledger.small),
+            Kind::Bulk | Kind::Kept => (self.bulk_bytes(ledger), depth, &mut ledger.bulk),
         };
         (lane, bytes, depth.min(bytes - bytes / 8))
     }

@@ -242,7 +242,7 @@ async fn calls_have_a_limit_of_memory_that_no_caller_can_use_up() {
     let open =
         |host| std::iter::from_fn(|| try_call(&limits, host, "", &HeaderMap::new()).ok()).collect();
     let calls: [Vec<_>; 3] = [100, 1, 2].map(open);
-    assert_eq!(calls.each_ref().map(Vec::len), [66, 30, 4]);
+    assert_eq!(calls.each_ref().map(Vec::len), [56, 28, 8]);
     drop(calls);
     assert_eq!(limits.memory_in_use()[0], ("calls", 0));
 }
