@@ -39,7 +39,6 @@ use weir_server::{
 };
 
 use crate::{
-    allocator,
     assemble::Node,
     config::Config,
     data_dir::{self, DataDir},
@@ -60,7 +59,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let _hangup = signal(SignalKind::hangup())?;
     open_files::raise_limit();
     memory::install(config.memory_limit());
-    allocator::stay_below(memory::limit())?;
     Outbound::of_node(&config.outbound)?.install();
     tokio::select! {
         // First, so that a node with nothing to migrate starts and stops as usual.

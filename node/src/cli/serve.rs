@@ -7,7 +7,7 @@ use weir_core::types::printable::printable;
 
 use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
 use crate::{
-    serve,
+    allocator, serve,
     telemetry::{self, Telemetry},
 };
 
@@ -53,6 +53,7 @@ impl Serve {
             let signal = Some(rustix::process::Signal::INT);
             rustix::process::set_parent_process_death_signal(signal)?;
         }
+        allocator::stay_below(config.memory_limit())?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .event_interval(TASKS_BETWEEN_POLLS)
