@@ -50,7 +50,7 @@ const ROWS: [&str; 6] = [
     "Limit enforced by a cgroup",
     "Slow and stalled transfers held, of 2,100",
     "Calls of greedy callers completed",
-    "Artifacts mirrored, MiB",
+    "Pulls through the mirror completed, MiB",
     "Archived, MiB",
 ];
 
