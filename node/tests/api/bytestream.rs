@@ -272,13 +272,11 @@ mod slow {
         let other = server.another_channel().await;
         let mut client = ByteStreamClient::new(other);
         let mut stream = client.read(request).await.unwrap().into_inner();
-        let refused = loop {
-            match stream.message().await {
-                Ok(message) => assert!(message.is_some(), "memory for all"),
-                Err(refused) => break refused,
-            }
-        };
-        assert_eq!(refused.code(), Code::ResourceExhausted);
+        let mut bytes = 0;
+        while let Some(message) = stream.message().await.unwrap() {
+            bytes += message.data.len();
+        }
+        assert_eq!(bytes, 3 << 20);
         drop(unread);
         assert_eq!(read(&server, &name, 0, 0).await.unwrap().len(), 3 << 20);
     }

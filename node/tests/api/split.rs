@@ -419,16 +419,23 @@ mod slow {
         let long = splice_request(Digest { size, ..chunk }, &vec![chunk; 8_192]);
         let mut cas = gateway.cas();
         let long = tokio::spawn(async move { cas.splice_blob(long).await });
-        until("the long splice has all memory", || async {
+        // As large, but it fails as soon as it has its memory.
+        let absent = Digest {
+            size: chunk.size,
+            ..Digest::of(b"absent")
+        };
+        let other = splice_request(Digest { size, ..absent }, &vec![absent; 8_192]);
+        let other_gets = async |expected: Code| {
+            let outcome = gateway.cas().splice_blob(other.clone()).await;
+            outcome.is_err_and(|status| status.code() == expected)
+        };
+        until("the long splice has all memory", || {
             assert!(!long.is_finished());
-            let outcome = gateway.splice(short.clone()).await;
-            outcome.is_err_and(|status| status.code() == Code::ResourceExhausted)
+            other_gets(Code::ResourceExhausted)
         })
         .await;
+        assert!(gateway.splice(short).await.is_ok(), "it is small");
         long.abort();
-        until("its memory is free", || async {
-            gateway.splice(short.clone()).await.is_ok()
-        })
-        .await;
+        until("its memory is free", || other_gets(Code::NotFound)).await;
     }
 }
