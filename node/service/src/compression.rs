@@ -9,7 +9,7 @@
 //!
 //! - a digest names the uncompressed bytes, which are verified like all others;
 //! - no more than the size in the digest is ever decompressed, whatever was sent;
-//! - memory is bounded, and comes from the budget of all calls ([`decoder_bytes`]);
+//! - memory is bounded, and comes from the budget of all calls (`decoder_bytes`);
 //! - no other call waits longer than some 100 µs for it.
 
 use std::io;

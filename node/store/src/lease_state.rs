@@ -2,7 +2,7 @@
 //! decide when it may be evicted.
 //!
 //! A pass goes through all refs of the cluster and marks the blobs of those that a rule or a
-//! pin keeps ([`weir_replication::retention`]). A mark counts until a later pass has reached
+//! pin keeps (`weir_replication::retention`). A mark counts until a later pass has reached
 //! this node whole.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};

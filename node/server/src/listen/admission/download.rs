@@ -1,7 +1,7 @@
 //! Downloads within the memory budget.
 //!
 //! One that can keep memory streams its blob without copying it. Any other reads in *turns*: it opens
-//! the blob at its offset, hands out what the client takes in a [moment](GRACE), and drops the rest.
+//! the blob at its offset, hands out what the client takes in a moment, and drops the rest.
 //! So a client that has stopped reading holds neither memory nor a file.
 
 use std::{ops::Range, sync::Arc};

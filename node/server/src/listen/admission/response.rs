@@ -1,7 +1,7 @@
 //! The body of a response: it holds its memory until its bytes are sent, at the caller's pace.
 //!
 //! A handler puts the permit for a response into its extensions. If that cannot be kept, the client
-//! has a [moment](GRACE) to read, and the rest then waits in a backlog.
+//! has a moment to read, and the rest then waits in a backlog.
 
 use std::{
     pin::Pin,
