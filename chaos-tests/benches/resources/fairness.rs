@@ -22,6 +22,9 @@ use super::{
 /// Between two calls whose latency is measured.
 const PACE: Duration = Duration::from_millis(2);
 
+/// In which 1,000 downloads fill their sockets.
+const STALL_TIME: Duration = Duration::from_secs(3);
+
 /// What a caller does again and again.
 #[derive(Clone, Copy)]
 enum Work {
@@ -76,6 +79,8 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
         let idle = measure();
         let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
         runtime.block_on(crowd.add_slow(&node, protocol, callers, large))?;
+        // Not measured: until their sockets are full, the downloads are fast and take the whole core.
+        std::thread::sleep(STALL_TIME);
         let beside = measure();
         runtime.block_on(crowd.end())?;
         for (((name, _), idle), beside) in works.iter().zip(idle).zip(beside) {
