@@ -24,6 +24,7 @@ use weir_auth::{
     access::{Access, AccessSource},
     tls::Tls,
 };
+use weir_core::types::hasher::Backend;
 use weir_core::{
     background,
     disk::open_files::{self, OpenFiles},
@@ -100,6 +101,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         node = %data.identity().node,
         name = config.node.name,
         memory_limit = bytes_text(memory::limit()),
+        sha256 = %Backend::selected(),
         client = %config.listen.client,
         peer = %config.listen.peer,
         admin = %config.listen.admin,

@@ -186,9 +186,8 @@ impl PackWriter {
                 Err(error) => gaps.note(error),
             }
         }
-        let check = |(blob, bytes)| Verified::check(blob, bytes);
-        let checked = blocking(move || found.into_iter().map(check).collect::<Result<_, _>>());
-        Ok(checked.await??)
+        let checked = blocking(move || Verified::check_all(found.into_iter().map(Ok).collect()));
+        Ok(checked.await?.into_iter().collect::<Result<_, _>>()?)
     }
 
     async fn append(&mut self, blobs: Vec<Verified>) -> anyhow::Result<()> {
@@ -255,7 +254,7 @@ impl LargeBlob {
         catalog: &Catalog,
     ) -> Result<Option<Vec<Verified>>, SourceError> {
         let failed = |error: Error| SourceError::Failed(error.to_string());
-        let Some(mut stage) = self.stage.take() else {
+        let Some(stage) = self.stage.take() else {
             return Ok(None);
         };
         let blob = self.blob;
@@ -280,14 +279,15 @@ impl LargeBlob {
         }
         let cut = move || {
             let mut rest = window.freeze();
-            stage.update(&rest[known..])?;
-            let stage = match is_end {
-                true => stage.finish().map(|_| None)?,
-                false => Some(stage),
+            let (new, lengths) = (rest.slice(known..), chunk_lengths(&rest, is_end));
+            let chunks = lengths.into_iter().map(|len| rest.split_to(len)).collect();
+            let mut next = None;
+            let pieces = stage.update_with_chunks(&new, chunks, |stage| next = Some(stage));
+            let stage = match next.transpose()? {
+                Some(stage) if is_end => stage.finish().map(|_| None)?,
+                stage => stage,
             };
-            let lengths = chunk_lengths(&rest, is_end).into_iter();
-            let pieces = lengths.map(|len| Verified::of_within(rest.split_to(len), blob.space));
-            Ok((pieces.collect(), rest, stage))
+            Ok((pieces, rest, stage))
         };
         let pieces;
         (pieces, self.rest, self.stage) = blocking(cut).await?.map_err(failed)?;

@@ -149,7 +149,6 @@ fn hash_elsewhere(piece: Vec<(Digest, Content)>) -> tokio::task::JoinHandle<Chec
 }
 
 fn check_all(blobs: Vec<(Digest, Content)>) -> Checked {
-    let check =
-        |(digest, content): (_, Content)| Verified::check(digest, content.into_plain(digest)?);
-    blobs.into_iter().map(check).collect()
+    let plain = |(digest, content): (_, Content)| Ok((digest, content.into_plain(digest)?));
+    Verified::check_all(blobs.into_iter().map(plain).collect())
 }

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use weir_core::types::printable::printable;
+use weir_core::types::{hasher::Backend, printable::printable};
 
 use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
 use crate::{
@@ -53,6 +53,7 @@ impl Serve {
             let signal = Some(rustix::process::Signal::INT);
             rustix::process::set_parent_process_death_signal(signal)?;
         }
+        Backend::from_environment()?;
         allocator::stay_below(config.memory_limit())?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()

@@ -3,6 +3,7 @@
 use std::env;
 
 use clap::{Command, CommandFactory};
+use weir_core::types::hasher::DISABLE_VARIABLE;
 use weir_net::outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE};
 
 use super::Cli;
@@ -30,9 +31,14 @@ fn known() -> Vec<String> {
             collect(subcommand, names);
         }
     }
-    let mut names = ["WEIR_LOG", PROXY_VARIABLE, NO_PROXY_VARIABLE]
-        .map(str::to_owned)
-        .to_vec();
+    let mut names = [
+        "WEIR_LOG",
+        DISABLE_VARIABLE,
+        PROXY_VARIABLE,
+        NO_PROXY_VARIABLE,
+    ]
+    .map(str::to_owned)
+    .to_vec();
     collect(&Cli::command(), &mut names);
     names.extend(Config::keys().iter().map(|key| Config::variable(key)));
     names

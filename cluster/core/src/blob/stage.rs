@@ -4,6 +4,7 @@
 //! for one before it commits, so verification can be neither forgotten nor done at the wrong place.
 
 use bytes::Bytes;
+use weir_hash::Batch;
 
 use super::Gathered;
 use crate::{
@@ -62,6 +63,29 @@ impl Stage {
     /// Takes the next bytes; rejects those beyond the size of the digest
     /// before anything is done with them.
     pub fn update(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.count(bytes)?;
+        self.hasher.update(bytes);
+        Ok(())
+    }
+
+    /// As [`Self::update`], and computes the digests of chunks of the blob in the same pass.
+    /// `hand_on` gets the stage as soon as it is free for the next bytes.
+    #[doc(hidden)]
+    pub fn update_with_chunks(
+        mut self,
+        bytes: &[u8],
+        chunks: Vec<Bytes>,
+        hand_on: impl FnOnce(Result<Self, Error>),
+    ) -> Vec<Verified> {
+        Verified::of_all_after(chunks, self.digest.space, |batch| {
+            hand_on(self.count(bytes).map(|()| {
+                self.hasher.update_beside(bytes, batch);
+                self
+            }));
+        })
+    }
+
+    fn count(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let received = self.received + bytes.len() as u64;
         if received > self.digest.size {
             return Err(self.mismatch(Mismatch::TooLong));
@@ -69,7 +93,6 @@ impl Stage {
         let place = self.head.len().min(self.received as usize);
         let head = self.head[place..].iter_mut().zip(bytes);
         head.for_each(|(byte, received)| *byte = *received);
-        self.hasher.update(bytes);
         self.received = received;
         Ok(())
     }
@@ -148,6 +171,42 @@ impl Verified {
         Ok(Self { digest, bytes })
     }
 
+    /// As [`Self::check`] for each blob, and faster. Errors keep their place.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn check_all(blobs: Vec<Result<(Digest, Bytes), Error>>) -> Vec<Result<Self, Error>> {
+        let messages = blobs.iter().flatten();
+        let messages = messages.map(|(digest, bytes)| (&bytes[..], digest.space));
+        let mut actual = Digest::of_all(&Vec::from_iter(messages)).into_iter();
+        let mut check = |(digest, bytes)| match actual.next() == Some(digest) {
+            true => Ok(Self { digest, bytes }),
+            // This names the mismatch.
+            false => Self::check(digest, bytes),
+        };
+        blobs.into_iter().map(|blob| check(blob?)).collect()
+    }
+
+    /// As [`Self::of_within`] for each blob, and faster.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn of_all(blobs: Vec<Bytes>, space: Keyspace) -> Vec<Self> {
+        Self::of_all_after(blobs, space, |_| ())
+    }
+
+    fn of_all_after(
+        blobs: Vec<Bytes>,
+        space: Keyspace,
+        first: impl FnOnce(&mut Batch<'_>),
+    ) -> Vec<Self> {
+        let messages = Vec::from_iter(blobs.iter().map(|bytes| (&bytes[..], space)));
+        let blobs = Digest::of_all_after(&messages, first)
+            .into_iter()
+            .zip(blobs);
+        blobs
+            .map(|(digest, bytes)| Self { digest, bytes })
+            .collect()
+    }
+
     /// Computes the digest of bytes.
     #[must_use]
     pub fn of(bytes: Bytes) -> Self {
@@ -201,6 +260,7 @@ impl From<Verified> for VerifiedPieces {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{DigestFunction, testing::sample};
 
     #[test]
     fn buffered_pieces_are_proven_as_a_whole() {
@@ -216,6 +276,30 @@ mod tests {
         for pieces in [&["we", "i"][..], &["weir", "s"], &["wi", "re"]] {
             assert!(buffer(pieces).is_err(), "{pieces:?}");
         }
+    }
+
+    #[test]
+    fn a_batch_gives_each_blob_the_result_that_it_gets_alone() {
+        let blake3 = Keyspace {
+            function: DigestFunction::Blake3,
+            ..Keyspace::SHARED
+        };
+        let spaces = [Keyspace::SHARED, blake3, Keyspace::SHARED.chunk_lists()];
+        let blob = |number: usize| {
+            let bytes = sample(number as u64, 100 + 70 * number);
+            let digest = Digest::of_within(&bytes, spaces[number % 3]);
+            match number % 5 {
+                0 => Err(Error::NotFound(digest)),
+                1 => Ok((digest, bytes.slice(1..))),
+                2 => Ok((digest, sample(99, bytes.len()))),
+                _ => Ok((digest, bytes)),
+            }
+        };
+        let text = |it: Result<Verified, _>| format!("{:?}", it.map(|blob| blob.digest()));
+        let together = Verified::check_all((0..30).map(blob).collect());
+        assert_eq!(together.iter().flatten().count(), 12);
+        let alone = (0..30).map(|it| blob(it).and_then(|(id, bytes)| Verified::check(id, bytes)));
+        assert!(together.into_iter().map(text).eq(alone.map(text)));
     }
 
     #[test]

@@ -4,8 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
+use weir_hash::Batch;
 
 use super::{
+    hasher::hash_all,
     ids::Slot,
     key::{HEAD_BYTES, KEYSPACE_BYTES, Keyspace, UnknownKeyspace},
 };
@@ -110,11 +112,34 @@ impl Digest {
     /// Computes the digest of bytes in a keyspace.
     #[must_use]
     pub fn of_within(bytes: &[u8], space: Keyspace) -> Self {
+        Self::with_hash(bytes, space, space.function.hash(bytes))
+    }
+
+    /// As [`Self::of_within`] for each blob, and faster.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn of_all(blobs: &[(&[u8], Keyspace)]) -> Vec<Self> {
+        Self::of_all_after(blobs, |_| ())
+    }
+
+    /// As [`Self::of_all`]; `first` is that of [`hash_all`].
+    pub(crate) fn of_all_after(
+        blobs: &[(&[u8], Keyspace)],
+        first: impl FnOnce(&mut Batch<'_>),
+    ) -> Vec<Self> {
+        let messages = blobs.iter().map(|(bytes, space)| (space.function, *bytes));
+        let hashes = hash_all(&Vec::from_iter(messages), first);
+        let digest =
+            |((bytes, space), hash): (&(&[u8], _), _)| Self::with_hash(bytes, *space, hash);
+        blobs.iter().zip(hashes).map(digest).collect()
+    }
+
+    fn with_hash(bytes: &[u8], space: Keyspace, hash: [u8; 32]) -> Self {
         let mut head = [0; HEAD_BYTES];
         let len = head.len().min(bytes.len());
         head[..len].copy_from_slice(&bytes[..len]);
         Self {
-            hash: space.hash_of(&head, space.function.hash(bytes)),
+            hash: space.hash_of(&head, hash),
             size: bytes.len() as u64,
             space,
         }

@@ -1,6 +1,7 @@
-//! Hash functions of digests, for bytes that come in pieces.
+//! Hash functions of digests: for bytes that come in pieces, and for many blobs at once.
 
-use sha2::{Digest as _, Sha256};
+pub use weir_hash::{Backend, DISABLE_VARIABLE};
+use weir_hash::{Batch, Sha256, sha256};
 
 use super::digest::DigestFunction;
 
@@ -17,7 +18,7 @@ impl Hasher {
     #[must_use]
     pub fn new(function: DigestFunction) -> Self {
         Self(match function {
-            DigestFunction::Sha256 => State::Sha256(Sha256::new()),
+            DigestFunction::Sha256 => State::Sha256(Sha256::default()),
             DigestFunction::Blake3 => State::Blake3(Box::default()),
         })
     }
@@ -29,10 +30,18 @@ impl Hasher {
         }
     }
 
+    /// As [`Self::update`], and works on the batch of [`hash_all`] where that costs no time.
+    pub(crate) fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
+        match &mut self.0 {
+            State::Sha256(hasher) => hasher.update_beside(bytes, batch),
+            State::Blake3(_) => self.update(bytes),
+        }
+    }
+
     #[must_use]
     pub fn finish(self) -> [u8; 32] {
         match self.0 {
-            State::Sha256(hasher) => hasher.finalize().into(),
+            State::Sha256(hasher) => hasher.finish(),
             State::Blake3(hasher) => hasher.finalize().into(),
         }
     }
@@ -43,10 +52,27 @@ impl DigestFunction {
     #[must_use]
     pub fn hash(self, bytes: &[u8]) -> [u8; 32] {
         match self {
-            Self::Sha256 => Sha256::digest(bytes).into(),
+            Self::Sha256 => sha256(bytes),
             Self::Blake3 => blake3::hash(bytes).into(),
         }
     }
+}
+
+/// Hashes messages together, which is faster than one by one. `first` may begin that work.
+pub(crate) fn hash_all(
+    messages: &[(DigestFunction, &[u8])],
+    first: impl FnOnce(&mut Batch<'_>),
+) -> Vec<[u8; 32]> {
+    let batched = messages.iter().filter(|it| it.0 == DigestFunction::Sha256);
+    let mut batch = Batch::new(&Vec::from_iter(batched.map(|(_, bytes)| *bytes)));
+    first(&mut batch);
+    let mut batched = batch.finish().into_iter();
+    let hash = |(function, bytes): &(_, &[u8])| match function {
+        DigestFunction::Sha256 => batched.next(),
+        // It uses all lanes for one message.
+        DigestFunction::Blake3 => Some(function.hash(bytes)),
+    };
+    messages.iter().map_while(hash).collect()
 }
 
 #[cfg(test)]

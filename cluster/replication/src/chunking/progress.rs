@@ -24,10 +24,16 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::{task::JoinHandle, time::timeout};
-use weir_core::{BlobHash, Digest, Error, blob::BlobStream, task::spawn, types::key::BlobKind};
+use weir_core::{
+    BlobHash, Digest, Error,
+    blob::{BlobStream, Verified},
+    task::spawn,
+    types::key::BlobKind,
+};
 
 use super::{
-    ChunkList, Chunked, ListRecord, MAX_CHUNK_BYTES, MAX_CHUNKED_BYTES, lists::Access,
+    ChunkList, Chunked, ListRecord, MAX_CHUNK_BYTES, MAX_CHUNKED_BYTES,
+    lists::{Access, compute},
     lookup::select,
 };
 
@@ -161,8 +167,8 @@ impl ProgressRecorder {
         if !rest.is_empty() {
             let piece = MAX_CHUNK_BYTES as usize;
             let pieces = rest.chunks(piece).map(|it| rest.slice_ref(it)).collect();
-            let pieces = layer.clone().store_window(pieces, blob.space).await?;
-            self.chunks.extend(pieces);
+            let pieces = compute(move || Verified::of_all(pieces, blob.space)).await?;
+            self.chunks.extend(layer.store_window(pieces).await?);
         }
         let hash = tail_hash(blob, name, self.number, count);
         let (_, parts) = ChunkList::encode(hash, self.chunks, true);

@@ -1,11 +1,11 @@
 //! Uploads that are cut into chunks as they arrive.
 //!
 //! ```text
-//!   write ─► window ─┬─► hash of the blob
-//!                    └─► cut ─► task: hash the chunks, store the missing ones ─► collector
+//!   write ─► window ─► cut ─► task: hash the blob and its chunks, store the missing ones ─► collector
 //! ```
 //!
-//! Windows are stored concurrently, and the collector lists their chunks in order.
+//! Each task passes the hash of the blob on to the next. Windows are stored concurrently, and
+//! the collector lists their chunks in order.
 
 use std::{
     mem,
@@ -14,7 +14,10 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::try_join;
+use futures::{
+    FutureExt,
+    future::{BoxFuture, ready},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::JoinHandle,
@@ -22,7 +25,7 @@ use tokio::{
 };
 use tracing::Instrument;
 use weir_core::{
-    Digest, Error, Keyspace,
+    Digest, Error,
     blob::{BlobStore, Lease, Put, SMALL_BLOB_BYTES, Stage, Upload, Verified, put_blob},
     task::spawn,
     types::error::{Mismatch, QuorumError},
@@ -91,7 +94,7 @@ impl Chunked {
             layer: self.clone(),
             blob,
             name,
-            stage: Some(Stage::new(blob)),
+            stage: Some(ready(Ok(Stage::new(blob))).boxed()),
             received: 0,
             window: Vec::new(),
             hashed: 0,
@@ -104,13 +107,10 @@ impl Chunked {
 
     /// Stores those chunks of a window that no write quorum has, and renews the leases of the others.
     pub(super) async fn store_window(
-        self,
-        chunks: Vec<Bytes>,
-        space: Keyspace,
+        &self,
+        mut chunks: Vec<Verified>,
     ) -> Result<Vec<Digest>, Error> {
         let lease = self.unfinished_lease();
-        let hash = move |chunk| Verified::of_within(chunk, space);
-        let mut chunks: Vec<_> = compute(move || chunks.into_iter().map(hash).collect()).await?;
         let digests: Vec<_> = chunks.iter().map(Verified::digest).collect();
         let missing = self.inner.find_missing(&digests, lease).await?;
         let mut missing = select(&digests, &missing);
@@ -184,12 +184,12 @@ struct ChunkedUpload {
     blob: Digest,
     /// The name under which progress is recorded.
     name: Arc<OnceLock<String>>,
-    /// Absent while another thread hashes, and after an error.
-    stage: Option<Stage>,
+    /// The hash of the blob, once the last window's task has passed it on. Absent after an error.
+    stage: Option<BoxFuture<'static, Result<Stage, Error>>>,
     received: u64,
     /// The bytes since the last cut point.
     window: Vec<u8>,
-    /// How many of those the stage has seen.
+    /// How many of those were in the window before.
     hashed: usize,
     /// One permit, for the window that needs no spare memory.
     own_memory: Arc<Semaphore>,
@@ -213,17 +213,20 @@ impl ChunkedUpload {
         let mut window = Bytes::from(mem::take(&mut self.window));
         let (to_cut, to_hash) = (window.clone(), window.slice(self.hashed..));
         let is_end = self.received == self.blob.size;
-        let mut stage = self.stage.take().ok_or_else(ended)?;
-        let cutting = compute(move || chunk_lengths(&to_cut, is_end));
-        let hashing = compute(move || stage.update(&to_hash).map(|()| stage));
-        let (lengths, stage) = try_join(cutting, hashing).await?;
-
-        let chunks = lengths.into_iter().map(|len| window.split_to(len));
-        let storing = (self.layer.clone()).store_window(chunks.collect(), self.blob.space);
+        let stage = self.stage.take().ok_or_else(ended)?;
+        let lengths = compute(move || chunk_lengths(&to_cut, is_end)).await?;
+        let chunks = lengths
+            .into_iter()
+            .map(|len| window.split_to(len))
+            .collect();
         let memory = self.memory_for_window().await?;
+        let (layer, (hand_on, next)) = (self.layer.clone(), oneshot::channel());
         let task = async move {
-            let _memory = memory;
-            storing.await
+            let (_memory, stage) = (memory, stage.await?);
+            // Nobody receives it if the upload was dropped.
+            let hand_on = |stage| drop(hand_on.send(stage));
+            let chunks = compute(move || stage.update_with_chunks(&to_hash, chunks, hand_on));
+            layer.store_window(chunks.await?).await
         };
         let task = spawn(task.in_current_span());
         let windows = self.windows.as_ref().ok_or_else(ended)?;
@@ -232,11 +235,11 @@ impl ChunkedUpload {
             return collector.await.map_err(task_failed)?.and(Err(ended()));
         }
         self.start_window(&window);
-        self.stage = Some(stage?);
+        self.stage = Some(async { next.await.map_err(|_| ended())? }.boxed());
         Ok(())
     }
 
-    async fn memory_for_window(&self) -> Result<OwnedSemaphorePermit, Error> {
+    async fn memory_for_window(&mut self) -> Result<OwnedSemaphorePermit, Error> {
         let (own, spare) = (&self.own_memory, &self.layer.shared.spare_mib);
         let free = Arc::clone(own).try_acquire_owned();
         match free.or_else(|_| Arc::clone(spare).try_acquire_many_owned(WINDOW_BYTES as u32 >> 20))
@@ -294,7 +297,7 @@ impl Upload for ChunkedUpload {
             return Err(self.mismatch(Mismatch::TooShort { got: self.received }));
         }
         (self.windows, self.interrupt) = (None, None);
-        self.stage.take().ok_or_else(ended)?.finish()?;
+        self.stage.take().ok_or_else(ended)?.await?.finish()?;
         let collector = self.collector.take().ok_or_else(ended)?;
         let chunks = collector.await.map_err(task_failed)??;
         let (layer, blob) = (&self.layer, self.blob);

@@ -23,12 +23,7 @@ pub(super) async fn verify(
     data: Vec<Bytes>,
 ) -> Result<Vec<Result<Verified, Error>>, Error> {
     let bytes: usize = data.iter().map(Bytes::len).sum();
-    let hash = move || {
-        let blobs = digests.into_iter().zip(data);
-        blobs
-            .map(|(digest, bytes)| Verified::check(digest, bytes))
-            .collect()
-    };
+    let hash = move || Verified::check_all(digests.into_iter().zip(data).map(Ok).collect());
     if bytes <= HASH_INLINE_BYTES {
         return Ok(hash());
     }

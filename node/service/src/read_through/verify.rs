@@ -22,11 +22,21 @@ pub(super) async fn read_batch(
     let mut read = source.blobs.read_batch(&blobs).await.into_iter();
     let (source, count) = (source.clone(), blobs.len());
     let bytes = blobs.iter().map(|blob| blob.size).sum();
-    let check = move |blob| {
-        let bytes = read.next().ok_or_else(aborted)??;
-        Verified::check(blob, bytes).map_err(|_| mismatch(&source, blob))
+    let check = move || {
+        let read: Vec<_> = blobs
+            .iter()
+            .map(|_| read.next().ok_or_else(aborted)?)
+            .collect();
+        let found = blobs.iter().zip(&read);
+        let found = found.filter_map(|(blob, bytes)| Some(Ok((*blob, bytes.clone().ok()?))));
+        let mut checked = Verified::check_all(found.collect()).into_iter();
+        let result = |(blob, read): (_, Result<_, _>)| {
+            let checked = read.and_then(|_| checked.next().ok_or_else(aborted))?;
+            checked.map_err(|_| mismatch(&source, blob))
+        };
+        blobs.into_iter().zip(read).map(result).collect()
     };
-    let checked = hash(bytes, move || blobs.into_iter().map(check).collect()).await;
+    let checked = hash(bytes, check).await;
     checked.unwrap_or_else(|error| vec![Err(error); count])
 }
 

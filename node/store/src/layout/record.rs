@@ -18,8 +18,8 @@ use std::{io, ops::Range};
 
 use bytes::Bytes;
 use weir_core::{
-    Digest, Keyspace,
-    blob::{SMALL_BLOB_BYTES, VerifiedPieces},
+    Digest, Error, Keyspace,
+    blob::{SMALL_BLOB_BYTES, Verified, VerifiedPieces},
     disk::{DiskFile, read_exact_at},
 };
 
@@ -321,6 +321,19 @@ pub(crate) fn decode(record: Bytes, digest: &Digest) -> Result<Option<Body>, Unk
 pub(crate) fn verify(bytes: &[u8], digest: &Digest) -> bool {
     let header = checked_header(bytes, digest).ok().flatten();
     header.is_some_and(|header| header.is_proven_by(&bytes[header.body()]))
+}
+
+/// As [`verify`] for each record, and faster. It decompresses all of them at once.
+pub(crate) fn verify_all(records: impl Iterator<Item = (Bytes, Digest)>) -> Vec<bool> {
+    let blobs = records.map(|(record, digest)| {
+        let bytes = decode(record, &digest)
+            .ok()
+            .flatten()
+            .and_then(Body::into_bytes);
+        Ok((digest, bytes.ok_or(Error::Corrupt(digest))?))
+    });
+    let checked = Verified::check_all(blobs.collect());
+    checked.iter().map(Result::is_ok).collect()
 }
 
 /// Identifies a record that is not in the index; `None` if its header is damaged.

@@ -6,8 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use weir_core::{
-    Digest, Error, blob::STREAM_BUFFER_BYTES, disk::read_exact_at, report::ScrubReport,
+    Digest, Error,
+    blob::{STREAM_BUFFER_BYTES, batch_len},
+    disk::read_exact_at,
+    report::ScrubReport,
     types::hasher::Hasher,
 };
 
@@ -27,6 +31,9 @@ use crate::{
 
 /// Interval between two saves of the progress.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
+
+/// Bytes of blobs that are decompressed and hashed together.
+const HASHED_BYTES: u64 = 2 << 20;
 
 /// The replicas that a pass verifies, and the means to read and quarantine them.
 pub(crate) struct Replicas {
@@ -257,15 +264,22 @@ impl<'a> Pass<'a> {
         let file = &*file;
         file.uncache(start, end - start);
         // A block that cannot be read costs only the records that it is in.
-        let span = read_exact_at(file, (end - start) as usize, start).ok();
-        for (extent, digest) in group {
-            let verified = match &span {
-                Some(span) => {
+        let span = read_exact_at(file, (end - start) as usize, start);
+        let mut intact = Vec::new();
+        if let Ok(span) = span.map(Bytes::from) {
+            let mut rest = group;
+            while let count @ 1.. = batch_len(rest.iter().map(|it| it.1.size), HASHED_BYTES) {
+                let records = rest[..count].iter().map(|(extent, digest)| {
                     let at = (extent.range().start - start) as usize;
-                    record::verify(&span[at..], digest)
-                        .then_some(())
-                        .ok_or(MISMATCH)
-                }
+                    (span.slice(at..), *digest)
+                });
+                intact.extend(record::verify_all(records));
+                rest = &rest[count..];
+            }
+        }
+        for (index, (extent, digest)) in group.iter().enumerate() {
+            let verified = match intact.get(index) {
+                Some(is_intact) => is_intact.then_some(()).ok_or(MISMATCH),
                 None => verify_one(file, digest, *extent),
             };
             match verified {
