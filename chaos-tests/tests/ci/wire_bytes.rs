@@ -1,4 +1,4 @@
-//! Compression on the network: gzip for a real BuildStream, and zstd between zones.
+//! Compression on the network: gzip for a real BuildStream, and zstd between nodes.
 
 use std::{
     io::{Read, Write},
@@ -103,13 +103,13 @@ fn peer_bytes(fleet: &Fleet, node: usize, direction: &str, zone: &str) -> Result
 }
 
 #[test]
-fn the_metric_shows_that_only_writes_to_other_zones_are_compressed() {
+fn uploads_travel_compressed_and_the_metric_counts_them_by_zone() {
     const BLOB_BYTES: u64 = 8 << 20;
     Trial::run("zone-bytes", LIMIT, |trial| {
         let options = Options {
             // Nodes 0 and 2 share a zone.
             zones: vec!["a".into(), "b".into()],
-            cluster: vec!["write_quorum=3".into(), "compress_between_zones=on".into()],
+            cluster: vec!["write_quorum=3".into()],
             ..Options::plain()
         };
         let fleet = Fleet::on_loopback(trial, options)?;
@@ -117,7 +117,8 @@ fn the_metric_shows_that_only_writes_to_other_zones_are_compressed() {
         BlockingClient::of(fleet.node(0))?.upload(blob.into())?;
         for (node, direction) in [(0, "sent"), (2, "received")] {
             let bytes = peer_bytes(&fleet, node, direction, "same")?;
-            ensure!(bytes >= BLOB_BYTES, "node {node} {direction} {bytes}");
+            let is_compressed = (1..BLOB_BYTES / 2).contains(&bytes);
+            ensure!(is_compressed, "node {node} {direction} {bytes}");
         }
         for (node, direction) in [(0, "sent"), (1, "received")] {
             let bytes = peer_bytes(&fleet, node, direction, "other")?;

@@ -1,9 +1,11 @@
 //! Copies a stream into an upload.
 
-use bytes::Bytes;
-use futures::{StreamExt, stream::BoxStream};
+use std::pin::pin;
 
-use super::Upload;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, stream::BoxStream};
+
+use super::{CheckedFrame, Upload};
 use crate::Error;
 
 /// The side of a [`copy_stream`] that failed.
@@ -25,12 +27,21 @@ impl From<CopyError> for Error {
 /// Writes a whole stream to an upload, one buffer at a time, and commits it. An error or a
 /// cancellation aborts the upload.
 pub async fn copy_stream(
-    mut source: BoxStream<'_, Result<Bytes, Error>>,
+    source: BoxStream<'_, Result<Bytes, Error>>,
+    upload: Box<dyn Upload>,
+) -> Result<(), CopyError> {
+    copy_frames(source.map_ok(CheckedFrame::from), upload).await
+}
+
+/// As [`copy_stream`], for a source that also has the compressed form.
+pub async fn copy_frames(
+    source: impl Stream<Item = Result<CheckedFrame, Error>>,
     mut upload: Box<dyn Upload>,
 ) -> Result<(), CopyError> {
-    while let Some(buffer) = source.next().await {
-        let buffer = buffer.map_err(CopyError::Read)?;
-        upload.write(buffer).await.map_err(CopyError::Write)?;
+    let mut source = pin!(source);
+    while let Some(frame) = source.next().await {
+        let frame = frame.map_err(CopyError::Read)?;
+        upload.write_frame(frame).await.map_err(CopyError::Write)?;
     }
     upload.commit().await.map_err(CopyError::Write)
 }

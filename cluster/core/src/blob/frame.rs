@@ -76,6 +76,11 @@ impl Frame {
             && get_frame_content_size(bytes).is_ok_and(|size| size == Some(u64::from(*len)))
     }
 
+    /// `true` for a zstd frame that a store can keep, and pass on to clients.
+    pub(super) fn is_storable(&self) -> bool {
+        self.encoded().len() < self.plain_len() && self.is_well_formed()
+    }
+
     /// Length of the part of the blob.
     #[must_use]
     pub fn plain_len(&self) -> usize {

@@ -57,6 +57,12 @@ impl Gathered {
             .filter(|bytes| !bytes.is_empty())
     }
 
+    /// Counts bytes that the caller passes on itself, and returns what has to go before them.
+    pub fn skip(&mut self, len: usize) -> Option<Bytes> {
+        self.left = self.left.saturating_sub(len as u64);
+        Some(self.take()).filter(|bytes| !bytes.is_empty())
+    }
+
     /// Takes what is left here, of an upload that ends too early.
     pub fn take(&mut self) -> Bytes {
         mem::take(&mut self.copied).into()

@@ -78,6 +78,11 @@ pub trait Inventory: BlobStore {
     /// Current version of the content.
     fn version(&self) -> Version;
 
+    /// `true` if it keeps compressible blobs compressed, so that uploads may as well arrive so.
+    fn compresses(&self) -> bool {
+        false
+    }
+
     /// Summaries of all slots.
     fn summaries(&self) -> Summaries;
 

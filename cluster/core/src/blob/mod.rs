@@ -22,6 +22,7 @@ use futures::{Stream, TryStreamExt};
 
 use crate::{BlobHash, Digest, Error, Keyspace};
 
+mod checked_frame;
 mod chunk_list;
 mod cluster;
 mod copies;
@@ -32,9 +33,13 @@ pub mod inventory;
 pub mod listing;
 pub mod stage;
 
+#[doc(hidden)]
+pub use checked_frame::{CheckedFrame, MIN_COMPRESSED_BYTES, may_shrink};
 pub use chunk_list::{ChunkList, ListRecord};
 pub use cluster::{ClusterBlobs, CopyStatus, MarkOutcome, Presence, batch_len, batches_by_size};
 pub use copies::Copies;
+#[doc(hidden)]
+pub use copy_stream::copy_frames;
 pub use copy_stream::{CopyError, copy_stream};
 pub use frame::{FRAME_BYTES, Frame, FrameStream};
 pub use gather::Gathered;
@@ -154,8 +159,14 @@ pub trait Upload: Send {
     /// buffer. After an error the upload is over.
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error>;
 
+    /// As [`Self::write`]. Nodes send and store the compressed form, if there is one.
+    #[doc(hidden)]
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        self.write(frame.into_plain()).await
+    }
+
     /// As [`Self::write`], with the same bytes also as `frames`. An upload to another node sends
-    /// those instead.
+    /// those instead, unchecked.
     async fn write_compressed(&mut self, buffer: Bytes, _frames: &[Frame]) -> Result<(), Error> {
         self.write(buffer).await
     }

@@ -3,10 +3,12 @@
 //! [`Staged`], [`Verified`] and [`VerifiedPieces`] can only be made here, by hashing. A store asks
 //! for one before it commits, so verification can be neither forgotten nor done at the wrong place.
 
+use std::{cell::LazyCell, collections::BTreeMap};
+
 use bytes::Bytes;
 use weir_hash::Batch;
 
-use super::Gathered;
+use super::{CheckedFrame, FRAME_BYTES, Frame, Gathered, MIN_COMPRESSED_BYTES, SMALL_BLOB_BYTES, may_shrink};
 use crate::{
     Digest, Error, Keyspace,
     types::{error::Mismatch, hasher::Hasher, key::HEAD_BYTES},
@@ -27,6 +29,8 @@ pub struct BufferedStage {
     stage: Stage,
     gathered: Gathered,
     pieces: Vec<Bytes>,
+    /// The frames that came compressed, by their offset.
+    compressed: BTreeMap<u64, Frame>,
 }
 
 /// Proof that all bytes of a stage hashed to its digest.
@@ -40,6 +44,8 @@ pub struct Staged {
 pub struct Verified {
     digest: Digest,
     bytes: Bytes,
+    /// See [`Self::frames`].
+    frames: Vec<Frame>,
 }
 
 /// A whole blob in memory, in the pieces in which it came, proven to match its digest.
@@ -47,6 +53,8 @@ pub struct Verified {
 pub struct VerifiedPieces {
     digest: Digest,
     pieces: Vec<Bytes>,
+    /// See [`Verified::frames`].
+    frames: Vec<Frame>,
 }
 
 impl Stage {
@@ -137,6 +145,7 @@ impl BufferedStage {
             stage: Stage::new(digest),
             gathered: Gathered::new(digest.size),
             pieces: Vec::new(),
+            compressed: BTreeMap::new(),
         }
     }
 
@@ -147,11 +156,29 @@ impl BufferedStage {
         Ok(())
     }
 
+    /// As [`Self::update`], and keeps the compressed form too.
+    #[doc(hidden)]
+    pub fn update_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        let (plain, offset) = (frame.plain().clone(), self.stage.received);
+        if frame.storable_at(offset, self.stage.digest.size).is_some() {
+            self.compressed.insert(offset, frame.into_frame());
+        }
+        self.update(plain)
+    }
+
     /// Ends the blob, and proves that its bytes match the digest.
-    pub fn finish(self) -> Result<VerifiedPieces, Error> {
+    pub fn finish(mut self) -> Result<VerifiedPieces, Error> {
         let Staged { digest } = self.stage.finish()?;
-        let pieces = self.pieces;
-        Ok(VerifiedPieces { digest, pieces })
+        let (pieces, mut frames) = (self.pieces, Vec::new());
+        if !self.compressed.is_empty() {
+            let whole = LazyCell::new(|| Bytes::from(pieces.concat()));
+            frames.extend((0..digest.size).step_by(FRAME_BYTES).map(|offset| {
+                let end = digest.size.min(offset + FRAME_BYTES as u64);
+                let plain = || Frame::Plain(whole.slice(offset as usize..end as usize));
+                self.compressed.remove(&offset).unwrap_or_else(plain)
+            }));
+        }
+        Ok(VerifiedPieces { digest, pieces, frames })
     }
 }
 
@@ -163,12 +190,17 @@ impl Staged {
 }
 
 impl Verified {
+    fn proven(digest: Digest, bytes: Bytes) -> Self {
+        let frames = Vec::new();
+        Self { digest, bytes, frames }
+    }
+
     /// Checks bytes against the digest they came under.
     pub fn check(digest: Digest, bytes: Bytes) -> Result<Self, Error> {
         let mut stage = Stage::new(digest);
         stage.update(&bytes)?;
         let Staged { digest } = stage.finish()?;
-        Ok(Self { digest, bytes })
+        Ok(Self::proven(digest, bytes))
     }
 
     /// As [`Self::check`] for each blob, and faster. Errors keep their place.
@@ -179,11 +211,65 @@ impl Verified {
         let messages = messages.map(|(digest, bytes)| (&bytes[..], digest.space));
         let mut actual = Digest::of_all(&Vec::from_iter(messages)).into_iter();
         let mut check = |(digest, bytes)| match actual.next() == Some(digest) {
-            true => Ok(Self { digest, bytes }),
+            true => Ok(Self::proven(digest, bytes)),
             // This names the mismatch.
             false => Self::check(digest, bytes),
         };
         blobs.into_iter().map(|blob| check(blob?)).collect()
+    }
+
+    /// As [`Self::check_all`], for small blobs that come as frames. It keeps those that a store can.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn check_all_frames(blobs: &[Result<(Digest, Vec<Frame>), Error>]) -> Vec<Result<Self, Error>> {
+        let joined = blobs.iter().cloned().map(|blob| {
+            let (digest, frames) = blob?;
+            Ok((digest, Frame::join(digest, frames)?))
+        });
+        let mut checked = Self::check_all(joined.collect());
+        for pair in checked.iter_mut().zip(blobs) {
+            if let (Ok(blob), Ok((_, frames))) = pair {
+                blob.keep_frames(frames);
+            }
+        }
+        checked
+    }
+
+    /// Keeps frames that decompress to the blob, if they are cut and encoded as a store needs them.
+    fn keep_frames(&mut self, frames: &[Frame]) {
+        let lengths = self.bytes.chunks(FRAME_BYTES).map(<[u8]>::len);
+        let mut compressed = frames.iter().filter(|it| it.is_compressed()).peekable();
+        if frames.iter().map(Frame::plain_len).eq(lengths)
+            && compressed.peek().is_some()
+            && compressed.all(Frame::is_storable)
+        {
+            self.frames = frames.to_vec();
+        }
+    }
+
+    /// `true` if [`Self::compress`] is likely to achieve something. It takes microseconds.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn may_shrink(&self) -> bool {
+        (MIN_COMPRESSED_BYTES as u64..=SMALL_BLOB_BYTES).contains(&self.digest.size)
+            && self.frames.is_empty()
+            && may_shrink(&self.bytes)
+    }
+
+    /// Adds the compressed form of a small blob.
+    #[doc(hidden)]
+    pub fn compress(&mut self) {
+        let parts = self.bytes.chunks(FRAME_BYTES);
+        let frames = parts.map(|part| CheckedFrame::compress(self.bytes.slice_ref(part)));
+        self.keep_frames(&Vec::from_iter(frames.map(CheckedFrame::into_frame)));
+    }
+
+    /// The blob as a store keeps it compressed: one frame for each [`FRAME_BYTES`]. Empty if only
+    /// its plain form is known.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn frames(&self) -> &[Frame] {
+        &self.frames
     }
 
     /// As [`Self::of_within`] for each blob, and faster.
@@ -203,7 +289,7 @@ impl Verified {
             .into_iter()
             .zip(blobs);
         blobs
-            .map(|(digest, bytes)| Self { digest, bytes })
+            .map(|(digest, bytes)| Self::proven(digest, bytes))
             .collect()
     }
 
@@ -216,10 +302,7 @@ impl Verified {
     /// Computes the digest of bytes in a keyspace.
     #[must_use]
     pub fn of_within(bytes: Bytes, space: Keyspace) -> Self {
-        Self {
-            digest: Digest::of_within(&bytes, space),
-            bytes,
-        }
+        Self::proven(Digest::of_within(&bytes, space), bytes)
     }
 
     #[must_use]
@@ -244,6 +327,13 @@ impl VerifiedPieces {
         self.digest
     }
 
+    /// See [`Verified::frames`].
+    #[must_use]
+    #[doc(hidden)]
+    pub fn frames(&self) -> &[Frame] {
+        &self.frames
+    }
+
     #[must_use]
     pub fn into_pieces(self) -> Vec<Bytes> {
         self.pieces
@@ -251,16 +341,16 @@ impl VerifiedPieces {
 }
 
 impl From<Verified> for VerifiedPieces {
-    fn from(Verified { digest, bytes }: Verified) -> Self {
+    fn from(Verified { digest, bytes, frames }: Verified) -> Self {
         let pieces = vec![bytes];
-        Self { digest, pieces }
+        Self { digest, pieces, frames }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DigestFunction, testing::sample};
+    use crate::{DigestFunction, testing::{frames::compressible, sample}};
 
     #[test]
     fn buffered_pieces_are_proven_as_a_whole() {
@@ -300,6 +390,20 @@ mod tests {
         assert_eq!(together.iter().flatten().count(), 12);
         let alone = (0..30).map(|it| blob(it).and_then(|(id, bytes)| Verified::check(id, bytes)));
         assert!(together.into_iter().map(text).eq(alone.map(text)));
+    }
+
+    #[test]
+    fn frames_are_kept_only_if_they_are_the_blob_and_a_store_can_use_them() {
+        let bytes = compressible(1, FRAME_BYTES + 9_000);
+        let check = |frames: &[Frame]| {
+            let mut checked = Verified::check_all_frames(&[Ok((Digest::of(&bytes), frames.to_vec()))]);
+            checked.remove(0).ok().map(|blob| blob.frames().to_vec())
+        };
+        let frames = Frame::compress_all(&bytes, 1);
+        assert!(check(&frames).unwrap() == frames);
+        let shifted = [bytes.slice(..9_000), bytes.slice(9_000..)].map(|it| Frame::compress(it, 1));
+        assert_eq!(check(&shifted), Some(Vec::new()));
+        assert_eq!(check(&Frame::compress_all(&compressible(2, bytes.len()), 1)), None);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::{
     BlobHash, Digest, Error, Keyspace, Slot,
     blob::{
-        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Put,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease, Put,
         STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
         plain_frames_batch,
     },
@@ -42,6 +42,8 @@ struct Content {
     passes: BTreeMap<Digest, u32>,
     /// See [`MemoryStore::hang_batch_reads`].
     batch_reads_hang: bool,
+    /// See [`MemoryStore::keep_frames`].
+    keeps_frames: bool,
 }
 
 impl Content {
@@ -54,6 +56,12 @@ impl Content {
         self.bytes += digest.size;
         self.changes += 1;
         Ok(())
+    }
+
+    fn insert_frames(&mut self, digest: Digest, frames: Vec<Frame>) {
+        if self.keeps_frames && frames.iter().any(Frame::is_compressed) {
+            self.frames.insert(digest, frames);
+        }
     }
 
     fn check_room(&self, digest: Digest) -> Result<(), Error> {
@@ -83,6 +91,11 @@ impl MemoryStore {
     /// Makes [`BlobStore::get_batch`] never return, like a disk that hangs.
     pub fn hang_batch_reads(&self) {
         self.content.lock().batch_reads_hang = true;
+    }
+
+    /// Makes it keep the frames of uploads, like a store with compression.
+    pub fn keep_frames(&self, is_on: bool) {
+        self.content.lock().keeps_frames = is_on;
     }
 
     /// Returns these frames for a blob that is here, as if it were stored so. They are not checked.
@@ -233,6 +246,7 @@ impl BlobStore for MemoryStore {
             store: self.clone(),
             stage: Stage::new(digest),
             bytes: BytesMut::new(),
+            frames: Vec::new(),
         })))
     }
 
@@ -244,6 +258,7 @@ impl BlobStore for MemoryStore {
                 if blob.digest().is_empty_blob() {
                     return Ok(());
                 }
+                stored.insert_frames(blob.digest(), blob.frames().to_vec());
                 stored.insert(blob.digest(), blob.into_bytes())
             })
             .collect()
@@ -257,6 +272,10 @@ impl Inventory for MemoryStore {
             opened: 1,
             changes: self.content.lock().changes,
         }
+    }
+
+    fn compresses(&self) -> bool {
+        self.content.lock().keeps_frames
     }
 
     fn summaries(&self) -> Summaries {
@@ -351,22 +370,27 @@ struct MemoryUpload {
     store: MemoryStore,
     stage: Stage,
     bytes: BytesMut,
+    frames: Vec<Frame>,
 }
 
 #[async_trait]
 impl Upload for MemoryUpload {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
-        self.stage.update(&buffer)?;
-        self.bytes.extend_from_slice(&buffer);
+        self.write_frame(buffer.into()).await
+    }
+
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        self.stage.update(frame.plain())?;
+        self.bytes.extend_from_slice(frame.plain());
+        self.frames.push(frame.into_frame());
         Ok(())
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
         let staged = self.stage.finish()?;
-        self.store
-            .content
-            .lock()
-            .insert(staged.digest(), self.bytes.freeze())
+        let mut content = self.store.content.lock();
+        content.insert_frames(staged.digest(), self.frames);
+        content.insert(staged.digest(), self.bytes.freeze())
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) struct GatewayState {
     /// map operations only.
     pub(super) in_flight: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     pub(super) finishing: Arc<Semaphore>,
-    /// Threads that may compress writes to other zones.
+    /// See [`super::compression::permits`].
     pub(super) compressors: Arc<Semaphore>,
     pub(super) lacking: mpsc::Sender<MissingReplica>,
     /// Taken once, by repair. A blocking mutex: held for one `take`.

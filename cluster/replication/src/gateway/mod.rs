@@ -39,9 +39,11 @@
 
 mod calls;
 pub mod candidates;
+mod compression;
 mod epoch_retry;
 mod fan_out;
 mod find_missing;
+mod framing;
 mod gateway_state;
 mod get;
 mod get_batch;
@@ -64,7 +66,6 @@ mod spares;
 #[cfg(test)]
 pub(crate) mod tests;
 mod writable;
-mod zone_compression;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -144,7 +145,7 @@ impl Replicated {
                 foreground: Foreground::default(),
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(memory::scaled(FINISHING_BYTES).max(8 << 20))),
-                compressors: zone_compression::compressors(),
+                compressors: compression::permits(),
                 lacking,
                 lacking_notes: Mutex::new(Some(notes)),
             }),

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::{
     sync::mpsc,
     task::AbortHandle,
@@ -28,20 +28,20 @@ use tokio::{
 use tracing::Instrument;
 use weir_core::{
     Digest, Error,
-    blob::{Gathered, Put, REPLAY_BYTES, Upload},
+    blob::{CheckedFrame, Put, REPLAY_BYTES, Upload},
     task::spawn,
     types::error::Mismatch,
 };
 use weir_state::placement::quorum_size::QuorumSize;
 
 use super::{
-    GatewayState,
+    GatewayState, compression,
+    framing::Framing,
     quorum::QuorumStatus,
     quorum_error::write_error,
     replica_writer::{
-        Ack, Buffer, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
+        Ack, Item, Phase, ReplayBuffer, Replica, ReplicaWriter, Replicas, ReplicasState,
     },
-    zone_compression::{self, LazyFrames},
 };
 
 /// Bytes that may wait for an owner that still counts as keeping up.
@@ -101,7 +101,7 @@ struct Tee {
     digest: Digest,
     quorum_size: QuorumSize,
     received: u64,
-    gathered: Gathered,
+    framing: Framing,
     /// Queue of each writer; none once its copy is lost or durable without more
     /// bytes.
     queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
@@ -116,10 +116,10 @@ impl Tee {
         digest: Digest,
         quorum_size: QuorumSize,
     ) -> Self {
-        let (nodes, epoch) = {
+        let (nodes, epoch, is_compressing) = {
             let state = replicas.lock();
             let nodes: Vec<_> = state.copies.iter().map(|replica| replica.node).collect();
-            (nodes, state.view.epoch())
+            (nodes, state.view.epoch(), compression::is_on(gateway, &state.view))
         };
         let mut queues = Vec::with_capacity(nodes.len());
         let mut tasks = Vec::with_capacity(nodes.len());
@@ -145,7 +145,7 @@ impl Tee {
             digest,
             quorum_size,
             received: 0,
-            gathered: Gathered::new(digest.size),
+            framing: Framing::new(digest.size, is_compressing),
             queues,
             tasks,
             behind_timeout: BEHIND_TIMEOUT,
@@ -236,18 +236,13 @@ impl Tee {
         Ok(())
     }
 
-    fn send(&mut self, buffer: &Bytes) {
+    fn send(&mut self, buffer: &CheckedFrame) {
         let mut replicas = self.replicas.lock();
-        let is_on = zone_compression::is_on(&replicas.view);
-        let shared = Buffer {
-            plain: buffer.clone(),
-            frames: is_on.then(|| LazyFrames::new(vec![buffer.clone()])),
-        };
         for (index, queue) in self.queues.iter_mut().enumerate() {
             let Some(sender) = queue else { continue };
             // Counted first: the writer may take it before we come back.
-            replicas.copies[index].queued += buffer.len();
-            if sender.send(Item::Buffer(shared.clone())).is_err() {
+            replicas.copies[index].queued += buffer.plain().len();
+            if sender.send(Item::Buffer(buffer.clone())).is_err() {
                 replicas.copies[index].queued = 0;
                 *queue = None;
             }
@@ -304,7 +299,9 @@ impl Upload for Tee {
             return Ok(());
         }
         self.gateway.foreground.bump();
-        for piece in self.gathered.add(buffer) {
+        let parts = self.framing.add(buffer).into_iter();
+        let pieces = parts.map(|part| compression::compress_part(&self.gateway, part));
+        for piece in try_join_all(pieces).await? {
             self.wait_for_space().await?;
             self.drop_stragglers().await?;
             self.send(&piece);

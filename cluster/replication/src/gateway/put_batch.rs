@@ -28,10 +28,10 @@ use weir_state::placement::view::View;
 use super::{
     Calls, EpochRetry, GatewayState, MESSAGE_BYTES,
     candidates::{first_writers, next_writer},
+    compression,
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
     quorum_error::{is_cluster_full, is_refused, write_error},
-    zone_compression::{self, LazyFrames, crosses_zones},
 };
 use crate::peer::deadline::STEP_DEADLINE;
 
@@ -51,26 +51,29 @@ pub(super) fn in_flight_bytes() -> usize {
 
 pub(super) async fn put_batch(
     gateway: &Arc<GatewayState>,
-    blobs: Vec<Verified>,
+    mut blobs: Vec<Verified>,
     lease: Lease,
 ) -> Vec<Result<(), Error>> {
     let view = gateway.ready_view().await;
     if view.is_alone() {
         return gateway.local.put_leased(blobs, lease).await;
     }
+    let count = blobs.len();
+    if compression::is_on(gateway, &view) {
+        blobs = match compression::compress_blobs(gateway, blobs).await {
+            Ok(blobs) => blobs,
+            Err(error) => return vec![Err(error); count],
+        };
+    }
     let (decided, response) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());
-    let count = blobs.len();
     let write = |blob| Write::new(&view, blob, &gateway.liveness);
     let writes = blobs.iter().map(write).collect();
-    let plain = || blobs.iter().map(|blob| blob.bytes().clone()).collect();
-    let frames = zone_compression::is_on(&view).then(|| LazyFrames::new(plain()));
     let batch = Batch {
         gateway: Arc::clone(gateway),
         view,
         blobs,
         lease,
-        frames,
         writes,
         undecided: 0,
         calls: Calls::new(),
@@ -109,8 +112,6 @@ struct Batch {
     view: Arc<View>,
     blobs: Vec<Verified>,
     lease: Lease,
-    /// The same blobs for other zones, if writes to those are compressed.
-    frames: Option<Arc<LazyFrames>>,
     writes: Vec<Write>,
     undecided: usize,
     calls: Calls<NodeResponse>,
@@ -285,25 +286,12 @@ impl Batch {
         let gateway = Arc::clone(&self.gateway);
         let epoch = self.view.epoch();
         let store = gateway.store(node, epoch);
-        let frames = self.frames.clone();
-        let frames = frames.filter(|_| crosses_zones(&self.view, node));
         let span = tracing::debug_span!("write_copies", owner = %node, blobs = blobs.len());
         let (caller, lease) = (self.caller.clone(), self.lease);
         let message = async move {
             let stored = async {
                 let _reserved = reserve(&gateway, node, &bodies, caller).await?;
-                let Some(frames) = &frames else {
-                    return batch_outcome(store.put_leased(bodies, lease).await);
-                };
-                let all = frames.get(&gateway).await?;
-                let frames = blobs.iter().map(|index| all[*index as usize].clone());
-                let bodies: Vec<_> = bodies.into_iter().zip(frames).collect();
-                batch_outcome(
-                    gateway
-                        .peers
-                        .put_compressed_leased(node, epoch, bodies, lease)
-                        .await,
-                )
+                batch_outcome(store.put_leased(bodies, lease).await)
             };
             let outcome = gateway.ask(node, stored).await;
             NodeResponse {

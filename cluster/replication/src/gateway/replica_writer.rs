@@ -15,12 +15,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use weir_core::{
     Digest, Epoch, Error, NodeId,
-    blob::{Put, REPLAY_BYTES, Upload},
+    blob::{CheckedFrame, Put, REPLAY_BYTES, Upload},
 };
 use weir_state::placement::{quorum_size::QuorumSize, view::View};
 
@@ -29,7 +28,6 @@ use super::{
     candidates::{first_writers, next_writer},
     quorum::{Awaited, Quorum, QuorumStatus},
     quorum_error::is_cluster_full,
-    zone_compression::{LazyFrames, crosses_zones},
 };
 
 /// Vote of a replica in a quorum.
@@ -91,16 +89,8 @@ pub(super) enum Phase {
 
 /// Message of the tee to a writer.
 pub(super) enum Item {
-    Buffer(Buffer),
+    Buffer(CheckedFrame),
     Commit,
-}
-
-/// Bytes of an upload, which all its writers share.
-#[derive(Clone)]
-pub(super) struct Buffer {
-    pub(super) plain: Bytes,
-    /// The same for other zones, if writes to those are compressed.
-    pub(super) frames: Option<Arc<LazyFrames>>,
 }
 
 impl Replicas {
@@ -258,14 +248,14 @@ pub(super) struct ReplicaWriter {
 #[derive(Default)]
 pub(super) struct ReplayBuffer {
     /// All of them, or none once they are more than [`REPLAY_BYTES`].
-    buffers: Vec<Buffer>,
+    buffers: Vec<CheckedFrame>,
     bytes: usize,
     committed: bool,
 }
 
 impl ReplayBuffer {
-    fn keep(&mut self, buffer: Buffer) {
-        self.bytes += buffer.plain.len();
+    fn keep(&mut self, buffer: CheckedFrame) {
+        self.bytes += buffer.plain().len();
         if self.is_complete() {
             self.buffers.push(buffer);
         } else {
@@ -355,19 +345,13 @@ impl ReplicaWriter {
         Ok(self.gateway.ask(self.node, commit).await?)
     }
 
-    async fn send(&self, upload: &mut dyn Upload, buffer: Buffer) -> Result<(), Error> {
-        let Buffer { plain, frames } = buffer;
-        let frames = frames.filter(|_| crosses_zones(&self.gateway.view(), self.node));
-        let write = match &frames {
-            Some(frames) => upload.write_compressed(plain, &frames.get(&self.gateway).await?[0]),
-            None => upload.write(plain),
-        };
-        self.gateway.ask(self.node, write).await
+    async fn send(&self, upload: &mut dyn Upload, buffer: CheckedFrame) -> Result<(), Error> {
+        self.gateway.ask(self.node, upload.write_frame(buffer)).await
     }
 
     /// Sends a buffer from the queue.
-    async fn write(&self, upload: &mut dyn Upload, buffer: Buffer) -> Result<(), Error> {
-        let len = buffer.plain.len();
+    async fn write(&self, upload: &mut dyn Upload, buffer: CheckedFrame) -> Result<(), Error> {
+        let len = buffer.plain().len();
         let written = self.send(upload, buffer).await;
         self.replicas.update(self.index, |replica| {
             replica.queued = replica.queued.saturating_sub(len)

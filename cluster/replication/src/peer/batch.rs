@@ -15,20 +15,18 @@ use super::codec::{error::item_code, frame::frames_message};
 const RESPONSE_BYTES: usize = 4 << 20;
 /// Batches above this are hashed on a thread for blocking work: some hundred
 /// microseconds of hashing would delay everything else on this one.
-const HASH_INLINE_BYTES: usize = 256 << 10;
+const HASH_INLINE_BYTES: u64 = 256 << 10;
+/// The same for batches that have to be decompressed first.
+const DECOMPRESS_INLINE_BYTES: u64 = 64 << 10;
 
 /// Checks the hashes of a batch that was received.
 pub(super) async fn verify(
     digests: Vec<Digest>,
     data: Vec<Bytes>,
 ) -> Result<Vec<Result<Verified, Error>>, Error> {
-    let bytes: usize = data.iter().map(Bytes::len).sum();
+    let bytes: u64 = data.iter().map(|it| it.len() as u64).sum();
     let hash = move || Verified::check_all(digests.into_iter().zip(data).map(Ok).collect());
-    if bytes <= HASH_INLINE_BYTES {
-        return Ok(hash());
-    }
-    let hashed = blocking::compute(hash).await;
-    hashed.map_err(|error| Error::Internal(format!("hashing: {error}")))
+    run(bytes <= HASH_INLINE_BYTES, hash).await
 }
 
 /// Decompresses a batch that was received as frames, and checks its hashes. The caller has
@@ -37,10 +35,21 @@ pub(super) async fn verify_frames(
     digests: Vec<Digest>,
     blobs: Vec<Vec<Frame>>,
 ) -> Result<Vec<Result<Verified, Error>>, Error> {
-    let check = |(digest, frames)| Verified::check(digest, Frame::join(digest, frames)?);
-    let checked = blocking::compute(move || digests.into_iter().zip(blobs).map(check).collect());
-    let interrupted = |error| Error::Internal(format!("hashing: {error}"));
-    checked.await.map_err(interrupted)
+    let bytes: u64 = digests.iter().map(|digest| digest.size).sum();
+    let blobs = Vec::from_iter(digests.into_iter().zip(blobs).map(Ok));
+    let check = move || Verified::check_all_frames(&blobs);
+    run(bytes <= DECOMPRESS_INLINE_BYTES, check).await
+}
+
+async fn run<T: Send + 'static>(
+    is_short: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    if is_short {
+        return Ok(work());
+    }
+    let done = blocking::compute(work).await;
+    done.map_err(|error| Error::Internal(format!("hashing: {error}")))
 }
 
 /// The entry of a plain blob in the response to a batch read.

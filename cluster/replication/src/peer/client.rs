@@ -18,7 +18,7 @@ pub use super::{
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
         Version,
     },
     types::{digest::pack, key::ActionKey},
@@ -55,20 +55,9 @@ impl Peers for GrpcPeers {
         epoch: Epoch,
         blobs: Vec<(Verified, Vec<Frame>)>,
     ) -> Vec<Result<(), Error>> {
-        self.put_compressed_leased(node, epoch, blobs, Lease::WHOLE)
-            .await
-    }
-
-    async fn put_compressed_leased(
-        &self,
-        node: NodeId,
-        epoch: Epoch,
-        blobs: Vec<(Verified, Vec<Frame>)>,
-        lease: Lease,
-    ) -> Vec<Result<(), Error>> {
         let peers = self.clone();
         RemoteStore { peers, node, epoch }
-            .put_coalesced(blobs, lease)
+            .put_coalesced(blobs, Lease::WHOLE)
             .await
     }
 
@@ -214,6 +203,11 @@ impl Peers for GrpcPeers {
     }
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
+        let frames = self.read_frames(to, digest).await?;
+        Ok(Frame::decompress_stream(digest, frames))
+    }
+
+    async fn read_frames(&self, to: NodeId, digest: Digest) -> Result<FrameStream, Error> {
         let message = GetRequest {
             digest: pack(&[digest]).into(),
             offset: 0,
@@ -221,10 +215,7 @@ impl Peers for GrpcPeers {
             repair: true,
             frames: true,
         };
-        let frames = self
-            .stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
-            .await?;
-        Ok(Frame::decompress_stream(digest, frames))
+        self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, message).await
     }
 
     async fn read_batch(
@@ -232,8 +223,15 @@ impl Peers for GrpcPeers {
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
-        let blobs = self.frames_batch(to, REPAIR_DEADLINE, digests, true);
-        Frame::join_batch(digests, blobs.await?).await
+        Frame::join_batch(digests, self.read_frames_batch(to, digests).await?).await
+    }
+
+    async fn read_frames_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
+        self.frames_batch(to, REPAIR_DEADLINE, digests, true).await
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {

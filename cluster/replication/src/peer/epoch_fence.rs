@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use weir_core::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Listing,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease, Listing,
         OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, listing,
     },
     types::key::ActionKey,
@@ -198,6 +198,10 @@ struct FencedUpload {
 impl Upload for FencedUpload {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
         self.inner.write(buffer).await
+    }
+
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        self.inner.write_frame(frame).await
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {

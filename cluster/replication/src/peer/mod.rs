@@ -42,8 +42,8 @@ use bytes::Bytes;
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, Held, Lease, Listing, OfferVerdict, SlotQuery, Summaries,
-        Verified, Version,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery, Summaries,
+        Verified, Version, plain_frames, plain_frames_batch,
     },
     types::key::ActionKey,
 };
@@ -80,17 +80,6 @@ pub trait Peers: Send + Sync + 'static {
     ) -> Vec<Result<(), Error>> {
         let blobs = blobs.into_iter().map(|(blob, _)| blob).collect();
         self.store(to, epoch).put_batch(blobs).await
-    }
-
-    /// The same for [`BlobStore::put_leased`].
-    async fn put_compressed_leased(
-        &self,
-        to: NodeId,
-        epoch: Epoch,
-        blobs: Vec<(Verified, Vec<Frame>)>,
-        _lease: Lease,
-    ) -> Vec<Result<(), Error>> {
-        self.put_compressed(to, epoch, blobs).await
     }
 
     /// As [`weir_core::blob::Inventory::idle`], in one message. Answered only by a
@@ -164,6 +153,20 @@ pub trait Peers: Send + Sync + 'static {
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error>;
+
+    /// As [`Self::read`], but compressed frames stay compressed, and are not checked.
+    async fn read_frames(&self, to: NodeId, digest: Digest) -> Result<FrameStream, Error> {
+        self.read(to, digest).await.map(plain_frames)
+    }
+
+    /// The same for [`Self::read_batch`].
+    async fn read_frames_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
+        self.read_batch(to, digests).await.map(plain_frames_batch)
+    }
 
     /// Starts a scrub of all copies on a node.
     async fn scrub(&self, to: NodeId) -> Result<(), Error>;

@@ -11,7 +11,7 @@ use tonic::{Request, Streaming};
 use weir_core::{
     BlobHash, Digest, Epoch, Error, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, Frame, FrameStream, Lease, Put, STREAM_BUFFER_BYTES,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Lease, Put, STREAM_BUFFER_BYTES,
         Upload, Verified,
     },
     types::digest::pack,
@@ -153,7 +153,9 @@ impl BlobStore for RemoteStore {
     }
 
     async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
-        let blobs = blobs.into_iter().map(|blob| (blob, Vec::new()));
+        let blobs = blobs.into_iter().map(|blob| {
+ let frames = blob.frames().to_vec();
+ (blob, frames) });
         self.put_coalesced(blobs.collect(), lease).await
     }
 }
@@ -298,6 +300,14 @@ impl Upload for RemoteUpload {
             with_deadline(STEP_DEADLINE, self.node, self.send(message)).await?;
         }
         Ok(())
+    }
+
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        let plain = frame.plain().clone();
+        match frame.is_compressed() {
+            true => self.write_compressed(plain, &[frame.into_frame()]).await,
+            false => self.write(plain).await,
+        }
     }
 
     async fn write_compressed(&mut self, _: Bytes, frames: &[Frame]) -> Result<(), Error> {

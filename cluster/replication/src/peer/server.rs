@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
-    blob::{BlobStore, ByteRange, Inventory, Lease, Put, Upload, batch_outcome, plain_frames},
+    blob::{BlobStore, ByteRange, CheckedFrame, Inventory, Lease, Put, Upload, batch_outcome, plain_frames},
 };
 use weir_proto::cluster::{
     CheckInRequest, CheckInResponse, FindMissingRequest, FindMissingResponse, FindResultsRequest,
@@ -227,9 +227,9 @@ async fn receive(
     while let Some(message) = messages.message().await? {
         if !message.data.is_empty() {
             let frame = frame_of(message.data, message.uncompressed_bytes);
-            let plain = frame.into_plain(digest).await;
-            let plain = plain.map_err(|error| status_of(&error))?;
-            let written = upload.write(plain).await;
+            let frame = CheckedFrame::receive(frame, digest).await;
+            let frame = frame.map_err(|error| status_of(&error))?;
+            let written = upload.write_frame(frame).await;
             written.map_err(|error| status_of(&error))?;
         }
         if message.commit {

@@ -2,7 +2,7 @@
 //!
 //! Some workers take transfers from one queue: [`BATCH_WORKERS`] for messages of
 //! small blobs, [`STREAM_WORKERS`] for large ones. Bytes are verified here,
-//! whoever sent them. Memory is bounded by workers times a message.
+//! whoever sent them, and compressed frames are stored as they are. Memory is bounded by workers times a message.
 //!
 //! - a source that fails is asked for nothing more in this run; what it was
 //!   asked for goes to the next source of each blob;
@@ -13,13 +13,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use bytes::Bytes;
-use futures::future::join_all;
+use futures::{TryStreamExt, future::join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use weir_core::{
     Error, NodeId,
-    blob::{CopyError, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified, copy_stream},
+    blob::{CheckedFrame, CopyError, Frame, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified, copy_frames},
     blocking,
 };
 
@@ -138,7 +137,7 @@ impl<'a> Fetcher<'a> {
     async fn batch(&self, transfer: Transfer) -> u64 {
         let Transfer { from, blobs } = transfer;
         let digests: Vec<_> = blobs.iter().map(|wanted| wanted.blob.digest).collect();
-        let answers = match self.peers.read_batch(from, &digests).await {
+        let answers = match self.peers.read_frames_batch(from, &digests).await {
             Ok(answers) => answers,
             Err(error) => {
                 self.source_failed(from, &error, blobs);
@@ -177,14 +176,17 @@ impl<'a> Fetcher<'a> {
                 return;
             }
         };
-        let source = match self.peers.read(from, wanted.blob.digest).await {
+        let source = match self.peers.read_frames(from, wanted.blob.digest).await {
             Ok(source) => source,
             Err(error) => {
                 self.blob_failed(from, &error, wanted);
                 return;
             }
         };
-        match copy_stream(self.throttle.pace(source, since), upload).await {
+        let digest = wanted.blob.digest;
+        let source = self.throttle.pace(source, since);
+        let source = source.and_then(|frame| CheckedFrame::receive(frame, digest));
+        match copy_frames(source, upload).await {
             Ok(()) => self.adopted(wanted.blob),
             Err(CopyError::Read(error) | CopyError::Write(error @ Error::Mismatch { .. })) => {
                 self.blob_failed(from, &error, wanted);
@@ -242,11 +244,14 @@ type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
 
 /// Checks hashes on a thread for blocking work, away from those that serve
 /// requests.
-async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Bytes, Error>>) -> Checked {
+async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Vec<Frame>, Error>>) -> Checked {
     let hashing = blocking::run(move || {
         let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());
-        for (wanted, answer) in blobs.into_iter().zip(answers) {
-            match answer.and_then(|bytes| Verified::check(wanted.blob.digest, bytes)) {
+        let read = blobs.iter().zip(answers);
+        let read = read.map(|(wanted, frames)| Ok((wanted.blob.digest, frames?)));
+        let checked = Verified::check_all_frames(&Vec::from_iter(read));
+        for (wanted, checked) in blobs.into_iter().zip(checked) {
+            match checked {
                 Ok(verified) => good.push((verified, wanted.blob)),
                 Err(error) => bad.push((wanted, error)),
             }

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -12,7 +11,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
-use weir_core::{Error, blob::BlobStream};
+use weir_core::{Error, blob::{Frame, FrameStream}};
 use weir_state::placement::view::View;
 
 use super::budget::Budget;
@@ -60,9 +59,9 @@ impl Throttle {
     /// requested. `since` is the end of the last rest, and is kept up to date.
     pub(super) fn pace<'a>(
         &'a self,
-        source: BlobStream,
+        source: FrameStream,
         since: &'a mut Instant,
-    ) -> BoxStream<'a, Result<Bytes, Error>> {
+    ) -> BoxStream<'a, Result<Frame, Error>> {
         let start = (source, since, None);
         let paced = stream::unfold(start, move |(mut source, since, consumed)| async move {
             if let Some(bytes) = consumed {
@@ -70,7 +69,7 @@ impl Throttle {
                 *since = Instant::now();
             }
             let buffer = source.next().await?;
-            let size = buffer.as_ref().ok().map(|buffer| buffer.len() as u64);
+            let size = buffer.as_ref().ok().map(|buffer| buffer.plain_len() as u64);
             Some((buffer, (source, since, size)))
         });
         paced.boxed()

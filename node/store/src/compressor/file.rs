@@ -10,8 +10,9 @@ use weir_core::{
     types::hasher::Hasher,
 };
 
-use super::{Abort, Compressor, LEVEL, MIN_SAVING, output::Output, throttle::Throttle};
+use super::{Abort, Compressor, LEVEL, MIN_SAVING, throttle::Throttle};
 use crate::{
+    output::Output,
     files,
     layout::{
         Encoding, FileExtent, frames,
@@ -58,7 +59,7 @@ impl Compressor {
             self.index.change_file(digest, FileExtent::examined);
             return Ok(());
         }
-        let (mut output, mut table) = (self.create_output()?, Vec::new());
+        let (mut output, mut table) = (Output::create(&self.volume, &self.names)?, Vec::new());
         for block in blocks() {
             let frame = compress(block.clone())?;
             let len = output.len() + frame.encoded().len() as u64;
@@ -111,7 +112,7 @@ impl Compressor {
         mut output: Output<'_>,
         extent: FileExtent,
     ) -> Result<(), Error> {
-        self.write_format_guard()?;
+        self.guard.write()?;
         let path = files::path(digest);
         let _name = self.names.lock(digest);
         if self.index.file_extent(digest).map(FileExtent::encoding) != Some(Encoding::Plain) {

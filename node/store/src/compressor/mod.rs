@@ -1,6 +1,6 @@
 //! Compressor: a background thread that rewrites plain blobs as zstd frames.
 //!
-//! Uploads are written plain, and form the *backlog*. A round takes the most recently used
+//! Uploads that no gateway has compressed form the *backlog*. A round takes the most recently used
 //! [segments](segment) and [files](mod@file) of the backlog, since those will stay longest. Each is
 //! rewritten into a temporary file, verified against the digests, synced and renamed. Only then
 //! does the plain form go, so a power cut leaves either form or both.
@@ -10,14 +10,13 @@
 //! the store's reserve.
 
 mod file;
-mod output;
 mod segment;
 mod throttle;
 
 use std::{
     cmp::Reverse,
     collections::HashMap,
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -32,6 +31,7 @@ use crate::{
     error::closed,
     eviction::{candidates::CandidateList, removal::Remover},
     files::FileNames,
+    format_guard::FormatGuard,
     index::Index,
     layout::Encoding,
     maintenance_queue::MaintenanceQueue,
@@ -74,8 +74,7 @@ pub(crate) struct Compressor {
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) remover: Arc<Remover>,
-    /// `true` once this process has written the [format guard](crate::layout::segment).
-    pub(crate) has_guard: AtomicBool,
+    pub(crate) guard: Arc<FormatGuard>,
     /// Files that did not fit, with the space that each probably needs. A blocking mutex: only
     /// whoever compresses takes it.
     pub(crate) postponed: Mutex<HashMap<Digest, u64>>,

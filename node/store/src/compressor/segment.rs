@@ -15,11 +15,12 @@ use weir_core::{
     blob::{FRAME_BYTES, Frame},
 };
 
-use super::{Abort, Compressor, LEVEL, MIN_SAVING, output::Output, throttle::Throttle};
+use super::{Abort, Compressor, LEVEL, MIN_SAVING, throttle::Throttle};
 use crate::{
+    output::Output,
     index::{SegmentUse, SmallEntry},
     layout::{
-        Body, Extent, Location,
+        Body, Encoding, Extent, Location,
         contents::Contents,
         record::{self, NewRecord},
         segment::{SEGMENT_HEADER, header},
@@ -69,7 +70,7 @@ impl Compressor {
             self.queue.seal()?;
         }
         let mut new = NewSegment {
-            output: self.create_output()?,
+            output: Output::create(&self.volume, &self.names)?,
             contents: Contents::default(),
             moves: Vec::new(),
             replaces: Vec::new(),
@@ -88,8 +89,13 @@ impl Compressor {
     /// does not, the blobs leave the backlog and this returns `false`.
     fn examine(&self, segment: &Arc<Segment>, throttle: &mut Throttle<'_>) -> Result<bool, Abort> {
         let mut backlog = self.segments.blobs_in(&self.index, segment);
+        // Blobs that came compressed would be written a second time, for nothing.
+        let cost = |blob: &SmallEntry| match blob.extent.encoding() {
+            Encoding::Compressed => blob.extent.stored_len(),
+            _ => blob.footprint().backlog,
+        };
+        let bytes: u64 = backlog.iter().map(cost).sum();
         backlog.retain(|blob| blob.footprint().backlog > 0);
-        let bytes: u64 = backlog.iter().map(|blob| blob.footprint().backlog).sum();
         let (mut saved, mut compressible) = (0, Vec::new());
         for blob in &backlog {
             throttle.pace()?;
@@ -196,7 +202,7 @@ impl Compressor {
         } = new;
         output.append(&contents.finish())?;
         output.sync()?;
-        self.write_format_guard()?;
+        self.guard.write()?;
         // A checkpoint in progress would list a moved blob at neither place, and lose its lease.
         let _no_checkpoint = self.checkpointer.exclude();
         let _emptying = self.remover.emptying.lock();

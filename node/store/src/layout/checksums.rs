@@ -31,6 +31,12 @@ impl Checksums {
         }
     }
 
+    /// Adds a block of any length, between two others.
+    pub(super) fn add_block(&mut self, bytes: &[u8]) {
+        debug_assert_eq!(self.filled, 0);
+        self.done.push(crc32c::crc32c(bytes));
+    }
+
     pub(super) fn finish(mut self) -> Vec<u32> {
         if self.filled > 0 {
             self.done.push(self.current);

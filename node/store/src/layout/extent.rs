@@ -2,16 +2,15 @@
 
 use std::ops::Range;
 
-use super::{ALIGN, record::record_len, trailer::file_len};
+use weir_core::blob::MIN_COMPRESSED_BYTES;
 
-/// Smallest blob that the compressor examines. Smaller ones would save a few bytes at best.
-const MIN_COMPRESSED_BYTES: u32 = 256;
+use super::{ALIGN, record::record_len, trailer::file_len};
 
 /// How the stored bytes represent a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Encoding {
-    /// The blob's own bytes. Every upload is written this way.
+    /// The blob's own bytes.
     Plain = 0,
     /// Plain, and the compressor has found that it is not worth rewriting. Only the index and the
     /// checkpoint know that.
@@ -115,7 +114,7 @@ impl Extent {
 
     /// Footprint of the blob of `size` bytes in this record.
     pub(crate) fn footprint(self, size: u32) -> Footprint {
-        let is_backlog = self.encoding == Encoding::Plain && size >= MIN_COMPRESSED_BYTES;
+        let is_backlog = self.encoding == Encoding::Plain && size as usize >= MIN_COMPRESSED_BYTES;
         Footprint {
             saved: match self.encoding {
                 Encoding::Compressed => record_len(size).saturating_sub(self.stored_len()),

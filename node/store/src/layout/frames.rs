@@ -71,9 +71,13 @@ impl Body {
 /// Encodes the table entry of a frame.
 pub(crate) fn entry(frame: &Frame) -> [u8; ENTRY] {
     let bytes = frame.encoded();
+    encode_entry(bytes.len() as u32, crc32c::crc32c(bytes))
+}
+
+pub(super) fn encode_entry(len: u32, crc: u32) -> [u8; ENTRY] {
     let mut entry = [0; ENTRY];
-    entry[..4].copy_from_slice(&(bytes.len() as u32).to_le_bytes());
-    entry[4..].copy_from_slice(&crc32c::crc32c(bytes).to_le_bytes());
+    entry[..4].copy_from_slice(&len.to_le_bytes());
+    entry[4..].copy_from_slice(&crc.to_le_bytes());
     entry
 }
 

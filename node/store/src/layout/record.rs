@@ -153,11 +153,21 @@ impl NewRecord {
     }
 
     /// Encodes the record of a blob that is stored now, where a use grants `grant`.
-    pub(crate) fn of(blob: VerifiedPieces, source: Source, now: u32, grant: LeaseGrant) -> Self {
-        Self {
-            source,
-            ..Self::new(blob, now, source.lease_state(now, grant))
-        }
+    pub(crate) fn of(
+        blob: VerifiedPieces,
+        allows_frames: bool,
+        source: Source,
+        now: u32,
+        grant: LeaseGrant,
+    ) -> Self {
+        let lease_state = source.lease_state(now, grant);
+        let record = match blob.frames() {
+            frames @ [_, ..] if allows_frames => {
+                Self::copy(blob.digest(), Body::Frames(frames.to_vec()), now, lease_state)
+            }
+            _ => Self::new(blob, now, lease_state),
+        };
+        Self { source, ..record }
     }
 
     /// Zeros that follow the body.

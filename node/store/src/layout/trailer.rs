@@ -15,12 +15,12 @@
 //! That is version 3. Version 4 is a compressed blob: the file holds [frames](super::frames), and
 //! their table replaces the checksums. Such a file is always shorter than the plain one.
 
-use std::{io, ops::Range};
+use std::{collections::BTreeMap, io, ops::Range};
 
 use bytes::Bytes;
 use weir_core::{
     Digest, Keyspace,
-    blob::{FRAME_BYTES, Frame},
+    blob::{CheckedFrame, FRAME_BYTES, Frame},
     disk::{DiskFile, read_exact_at},
 };
 
@@ -52,23 +52,82 @@ pub(crate) struct Trailer {
     offsets: Vec<u64>,
 }
 
-/// Checksums for the blocks of a new file.
-pub(crate) fn checksums() -> Checksums {
-    Checksums::new(BLOCK_BYTES as usize)
+/// The trailer of a file that is being written. Any of its blocks may be compressed.
+pub(crate) struct NewTrailer {
+    digest: Digest,
+    checksums: Checksums,
+    /// Stored length of each compressed block, by its offset in the blob.
+    compressed: BTreeMap<u64, u32>,
+    saved_bytes: u64,
 }
 
-/// Writes the trailer after the bytes of a new file.
-pub(crate) fn write(
-    file: &dyn DiskFile,
-    digest: &Digest,
-    time: u32,
-    lease_state: LeaseState,
-    checksums: Checksums,
-) -> io::Result<()> {
-    file.write_at(
-        &encode(digest, time, lease_state, &checksums.finish()),
-        digest.size,
-    )
+impl NewTrailer {
+    pub(crate) fn new(digest: Digest) -> Self {
+        Self {
+            digest,
+            checksums: Checksums::new(BLOCK_BYTES as usize),
+            compressed: BTreeMap::new(),
+            saved_bytes: 0,
+        }
+    }
+
+    /// The place in the file of this offset in the blob, up to which all was added.
+    pub(crate) fn stored_offset(&self, offset: u64) -> u64 {
+        offset - self.saved_bytes
+    }
+
+    /// Adds the bytes of the blob from `offset` on, and returns the form in which they are stored.
+    /// `allows_frames` is asked only if that may be the compressed one.
+    pub(crate) fn add<'a>(
+        &mut self,
+        offset: u64,
+        frame: &'a CheckedFrame,
+        allows_frames: impl FnOnce() -> bool,
+    ) -> &'a [u8] {
+        let size = self.digest.size;
+        if let Some(zstd) = frame.storable_at(offset, size)
+            && let saved = self.saved_bytes + (frame.plain().len() - zstd.len()) as u64
+            // The file has to be shorter than the plain one, although its table is longer.
+            && saved > frames::table_len(size)
+            && allows_frames()
+        {
+            self.checksums.add_block(zstd);
+            self.compressed.insert(offset, zstd.len() as u32);
+            self.saved_bytes = saved;
+            return zstd;
+        }
+        self.checksums.update(frame.plain());
+        frame.plain()
+    }
+
+    /// The extent of the complete file; `None` if it is plain.
+    pub(crate) fn compressed_extent(&self) -> Option<FileExtent> {
+        let size = self.digest.size;
+        let len = self.stored_offset(size) + frames::table_len(size) + FOOTER as u64;
+        (!self.compressed.is_empty()).then(|| FileExtent::compressed(len))
+    }
+
+    /// Writes the trailer after the last block.
+    pub(crate) fn write(
+        self,
+        file: &dyn DiskFile,
+        time: u32,
+        lease_state: LeaseState,
+    ) -> io::Result<()> {
+        let (digest, end) = (&self.digest, self.stored_offset(self.digest.size));
+        let crcs = self.checksums.finish();
+        if self.compressed.is_empty() {
+            return file.write_at(&encode(digest, time, lease_state, &crcs), end);
+        }
+        let entries = split_at_blocks(0..digest.size).zip(crcs).map(|(block, crc)| {
+            let len = self.compressed.get(&block.start).copied();
+            frames::encode_entry(len.unwrap_or((block.end - block.start) as u32), crc)
+        });
+        let trailer = encode_compressed(digest, time, lease_state, entries.flatten().collect());
+        file.write_at(&trailer, end)?;
+        // More was allocated.
+        file.set_len(end + trailer.len() as u64)
+    }
 }
 
 fn encode(digest: &Digest, time: u32, lease_state: LeaseState, crcs: &[u32]) -> Vec<u8> {

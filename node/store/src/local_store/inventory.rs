@@ -52,6 +52,10 @@ impl Inventory for LocalStore {
         self.index.counts().version()
     }
 
+    fn compresses(&self) -> bool {
+        self.compressor.control.is_enabled()
+    }
+
     fn summaries(&self) -> Summaries {
         self.index.counts().summaries()
     }

@@ -126,7 +126,8 @@ impl LocalStore {
         }
     }
 
-    /// Starts compression in the background, unless [`StoreConfig::compression`] is off. From then
+    /// Starts compression in the background, and keeps the frames of uploads, unless
+    /// [`StoreConfig::compression`] is off. From then
     /// on, releases without compression may reject the store.
     ///
     /// [`StoreConfig::compression`]: crate::StoreConfig::compression

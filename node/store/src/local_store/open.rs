@@ -12,6 +12,7 @@ use weir_state::action_records::ResultEvents;
 
 use super::LocalStore;
 use crate::{
+    format_guard::FormatGuard,
     admission::Admission,
     blocking::{ReadPool, threads},
     checkpoint::Checkpointer,
@@ -169,6 +170,12 @@ impl LocalStore {
             maintenance: maintenance.clone(),
             compressor: control.clone(),
         });
+        let guard = Arc::new(FormatGuard {
+            volume: volume.clone(),
+            names: names.clone(),
+            control: control.clone(),
+            is_written: false.into(),
+        });
         let compressor = Arc::new(Compressor {
             segment_bytes: config.segment_bytes,
             control: control.clone(),
@@ -183,7 +190,7 @@ impl LocalStore {
             maintenance: maintenance.clone(),
             candidates: candidates.clone(),
             remover: remover.clone(),
-            has_guard: false.into(),
+            guard: guard.clone(),
             postponed: Mutex::default(),
         });
 
@@ -202,6 +209,7 @@ impl LocalStore {
             kept: Mutex::default(),
         });
         let small_writer = Arc::new(SmallWriter {
+            guard: guard.clone(),
             volume: volume.clone(),
             clock: clock.clone(),
             index: index.clone(),
@@ -210,6 +218,7 @@ impl LocalStore {
             admission: admission.clone(),
         });
         let publisher = Arc::new(FilePublisher {
+            guard,
             durability: config.durability,
             volume: volume.clone(),
             clock: clock.clone(),

@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, sync::Arc};
 use tokio::sync::OwnedSemaphorePermit;
 use weir_core::{
     Digest, Error,
-    blob::{Stage, Staged},
+    blob::{CheckedFrame, Stage, Staged},
     disk::DiskFile,
 };
 
@@ -16,8 +16,9 @@ use crate::{
     config::Durability,
     eviction::candidates::CandidateList,
     files::{self, FileNames},
+    format_guard::FormatGuard,
     index::Index,
-    layout::{FileExtent, checksums::Checksums, trailer},
+    layout::{FileExtent, trailer::NewTrailer},
     lease_state::{LeaseState, Renewal, Source},
     leases::Leases,
     maintenance_queue::MaintenanceQueue,
@@ -45,11 +46,13 @@ pub(crate) struct FilePublisher {
     pub(crate) maintenance: Arc<MaintenanceQueue>,
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) guard: Arc<FormatGuard>,
 }
 
 /// Digest, extent and reserved space of an upload.
 pub(crate) struct NewFile {
     pub(crate) digest: Digest,
+    /// That of the plain file, until it is sealed.
     pub(crate) extent: FileExtent,
     /// Bytes of the file that are reserved, from its beginning.
     pub(crate) reserved: u64,
@@ -65,7 +68,7 @@ pub(crate) struct NewFile {
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
     stage: Stage,
-    checksums: Checksums,
+    trailer: NewTrailer,
     // Last: the file is closed before it is removed.
     temporary: TemporaryFile,
 }
@@ -97,28 +100,30 @@ impl FileWriter {
         Ok(Self {
             file,
             stage: Stage::new(digest),
-            checksums: trailer::checksums(),
+            trailer: NewTrailer::new(digest),
             temporary,
         })
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    pub(super) fn write(&mut self, frame: &CheckedFrame) -> Result<(), Error> {
         let TemporaryFile {
             publisher,
             new,
             path,
         } = &mut self.temporary;
         let volume = &publisher.volume;
-        let at = self.stage.received();
-        self.stage.update(bytes)?;
-        self.checksums.update(bytes);
+        let offset = self.stage.received();
+        self.stage.update(frame.plain())?;
+        let at = self.trailer.stored_offset(offset);
+        let allows_frames = || publisher.guard.allows_frames_blocking();
+        let bytes = self.trailer.add(offset, frame, allows_frames);
         volume.check_writable()?;
         if let Some(new) = new {
             if publisher.purged.contains(&new.digest) {
                 publisher.purged.void_upload(path);
                 return Ok(());
             }
-            publisher.reserve(new, &*self.file, self.stage.received())?;
+            publisher.reserve(new, &*self.file, at + bytes.len() as u64)?;
         }
         let written = self.file.write_at(bytes, at);
         written.map_err(|error| volume.failed("cannot write a file", &error))
@@ -140,7 +145,7 @@ impl FileWriter {
         let Self {
             file,
             stage,
-            checksums,
+            trailer,
             mut temporary,
         } = self;
         let staged = stage.finish()?;
@@ -148,7 +153,7 @@ impl FileWriter {
         let Some(new) = &mut temporary.new else {
             return Err(Error::Internal("an upload was published twice".into()));
         };
-        let lease_state = publisher.seal(new, &*file, checksums)?;
+        let lease_state = publisher.seal(new, &*file, trailer)?;
         drop(file);
         publisher.publish(&mut temporary, &staged, lease_state)
     }
@@ -180,14 +185,15 @@ impl FilePublisher {
         &self,
         new: &mut NewFile,
         file: &dyn DiskFile,
-        checksums: Checksums,
+        trailer: NewTrailer,
     ) -> Result<LeaseState, Error> {
-        let (volume, digest) = (&self.volume, new.digest);
+        let volume = &self.volume;
         volume.check_writable()?;
+        new.extent = trailer.compressed_extent().unwrap_or(new.extent);
         self.reserve(new, file, new.extent.stored_len())?;
         let now = self.clock.now();
         let lease_state = new.source.lease_state(now, self.index.grant(now));
-        trailer::write(file, &digest, now, lease_state, checksums)
+        trailer.write(file, now, lease_state)
             .map_err(|error| volume.failed("cannot write a file", &error))?;
         self.sync(file)?;
         Ok(lease_state)
@@ -233,7 +239,7 @@ impl FilePublisher {
         files::publish(&*volume.disk, &temporary.path, staged, &mut name)
             .map_err(|error| volume.failed("cannot name a file", &error))?;
         if let Some(mut new) = temporary.new.take() {
-            new.reservation.keep(u64::MAX);
+            new.reservation.keep(extent.stored_len());
         }
         self.index.put_large(digest, extent, lease_state);
         self.leases.wrote(now, lease_state.lease_end);

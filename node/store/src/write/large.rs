@@ -21,7 +21,7 @@ use tokio::{
 };
 use weir_core::{
     Digest, Error,
-    blob::{Gathered, SMALL_BLOB_BYTES, Upload},
+    blob::{CheckedFrame, Gathered, SMALL_BLOB_BYTES, Upload},
     task::spawn_blocking,
     types::key::BlobKind,
 };
@@ -108,7 +108,7 @@ struct LargeUpload {
     digest: Digest,
     gathered: Gathered,
     /// Pieces for the next write.
-    waiting: Vec<Bytes>,
+    waiting: Vec<CheckedFrame>,
     /// The write under way or the last one, which gives the file back. None after
     /// the end.
     written: Option<JoinHandle<Result<FileWriter, Error>>>,
@@ -205,9 +205,20 @@ impl LargeUpload {
 #[async_trait]
 impl Upload for LargeUpload {
     async fn write(&mut self, piece: Bytes) -> Result<(), Error> {
-        self.waiting.extend(self.gathered.add(piece));
+        self.write_frame(piece.into()).await
+    }
+
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        if frame.is_compressed() {
+            let before = self.gathered.skip(frame.plain().len());
+            self.waiting.extend(before.map(CheckedFrame::from));
+            self.waiting.push(frame);
+        } else {
+            let pieces = self.gathered.add(frame.into_plain());
+            self.waiting.extend(pieces.map(CheckedFrame::from));
+        }
         let is_idle = self.written.as_ref().is_none_or(JoinHandle::is_finished);
-        let bytes: usize = self.waiting.iter().map(Bytes::len).sum();
+        let bytes: usize = self.waiting.iter().map(|it| it.plain().len()).sum();
         if bytes >= WAITING_BYTES || (is_idle && bytes > 0) {
             self.begin_write().await?;
         }
@@ -215,7 +226,7 @@ impl Upload for LargeUpload {
     }
 
     async fn commit(mut self: Box<Self>) -> Result<(), Error> {
-        self.waiting.push(self.gathered.take());
+        self.waiting.push(self.gathered.take().into());
         let turn = self.writer.turn().await?;
         self.end_sync().await?;
         let mut writing = self.file().await?;

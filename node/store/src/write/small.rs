@@ -12,12 +12,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::{
     Digest, Error,
-    blob::{BufferedStage, Upload, VerifiedPieces},
+    blob::{BufferedStage, CheckedFrame, Upload, VerifiedPieces},
 };
 
 use crate::{
     admission::Admission,
     clock::Clock,
+    format_guard::FormatGuard,
     index::{Index, Touch},
     layout::{record::NewRecord, upload_len},
     lease_state::Source,
@@ -34,6 +35,7 @@ pub(crate) struct SmallWriter {
     pub(crate) queue: Arc<Queue>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) guard: Arc<FormatGuard>,
 }
 
 impl SmallWriter {
@@ -65,13 +67,15 @@ impl SmallWriter {
     ) -> Result<(), Error> {
         self.volume.check_writable()?;
         let permit = self.volume.unless_stalled(self.queue.permit()).await?;
+        let blobs: Vec<VerifiedPieces> = blobs.into_iter().map(Into::into).collect();
+        let has_frames = blobs.iter().any(|blob| !blob.frames().is_empty());
+        let allows_frames = has_frames && self.guard.allows_frames().await;
         let now = self.clock.now();
         let grant = self.index.grant(now);
         let records: Vec<_> = blobs
             .into_iter()
-            .map(Into::<VerifiedPieces>::into)
             .filter(|blob| !blob.digest().is_empty_blob())
-            .map(|blob| NewRecord::of(blob, source, now, grant))
+            .map(|blob| NewRecord::of(blob, allows_frames, source, now, grant))
             .collect();
         if records.is_empty() {
             return Ok(());
@@ -113,7 +117,7 @@ impl SmallWriter {
         let (mut records, mut renewed) = (Vec::new(), Vec::new());
         let mut reservation: Option<Reservation> = None;
         for (blob, source) in blobs {
-            let blob = blob.into();
+            let blob: VerifiedPieces = blob.into();
             let digest = blob.digest();
             let here = match digest.is_empty_blob() {
                 true => Touch::Present,
@@ -124,7 +128,8 @@ impl SmallWriter {
                 results.push(Ok(()));
                 continue;
             }
-            let record = NewRecord::of(blob, source, now, grant);
+            let allows_frames = !blob.frames().is_empty() && self.guard.allows_frames().await;
+            let record = NewRecord::of(blob, allows_frames, source, now, grant);
             let admitted = async {
                 self.admission
                     .admit_blobs(records.len() as u64 + 1, source)
@@ -175,6 +180,10 @@ struct SmallUpload {
 impl Upload for SmallUpload {
     async fn write(&mut self, piece: Bytes) -> Result<(), Error> {
         self.stage.update(piece)
+    }
+
+    async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
+        self.stage.update_frame(frame)
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {

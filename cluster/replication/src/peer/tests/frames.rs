@@ -120,18 +120,20 @@ async fn a_batch_that_decompresses_beyond_the_limit_is_rejected() {
 }
 
 #[tokio::test]
-async fn the_setting_compresses_writes_to_other_zones_alone() {
+async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_wanted() {
     let (nodes, states) = start().await;
-    let near = count_traffic(&states, 2).await;
-    let far = count_traffic(&states, 3).await;
+    let traffic = [count_traffic(&states, 2).await, count_traffic(&states, 3).await];
     let mut state = ClusterState::clone(&states.borrow());
-    state.members.get_mut(&NodeId(2)).unwrap().zone = "zone-1".into();
-    let share = state.epochs[0].nodes.get_mut(&NodeId(2)).unwrap();
-    share.zone = "zone-1".into();
     // So that a write returns when all its bytes are counted.
     state.settings.write_quorum = 3;
-    let cases = [(false, 7, false), (true, 6, false), (true, 7, true)];
-    for (seed, (setting, version, is_compressed)) in (1..).zip(cases) {
+    let cases = [
+        (false, false, 7, false),
+        (true, true, 6, false),
+        (false, true, 7, true),
+        (true, false, 7, true),
+    ];
+    for (seed, (stores_compress, setting, version, is_compressed)) in (1..).zip(cases) {
+        nodes.values().for_each(|node| node.store.keep_frames(stores_compress));
         state.settings.compress_between_zones = setting;
         state.version = ClusterVersion(version);
         let view = View::from_state(NodeId(1), &Arc::new(state.clone()), None);
@@ -139,10 +141,14 @@ async fn the_setting_compresses_writes_to_other_zones_alone() {
         for size in SIZES {
             let written = put_bytes(&nodes[&1].replicated, compressible(seed, size));
             let digest = written.await.unwrap();
-            assert!(nodes.values().all(|node| node.store.contains(digest)));
-            let [near, far] = [&near, &far].map(|bytes| bytes.swap(0, Ordering::SeqCst));
-            assert!(near > size, "{near} for {size}");
-            assert_eq!(far < size / 2, is_compressed, "{far} for {size}");
+            for sent in traffic.iter().map(|bytes| bytes.swap(0, Ordering::SeqCst)) {
+                assert_eq!(sent < size / 2, is_compressed, "case {seed}: {sent} for {size}");
+            }
+            for node in nodes.values() {
+                let frames = node.store.get_frames_batch(&[digest]).await.remove(0).unwrap();
+                let is_kept = frames.iter().all(Frame::is_compressed);
+                assert_eq!(is_kept, is_compressed && stores_compress, "case {seed}: {size}");
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
 };
 
 use weir_core::{
@@ -11,11 +11,8 @@ use weir_core::{
     disk::{DiskFile, is_shortage},
 };
 
-use super::Compressor;
 use crate::{
-    files::{TEMP_DIR, sync_directory},
-    layout::segment::{GUARD, header},
-    segments,
+    files::{FileNames, TEMP_DIR, sync_directory},
     volume::Volume,
 };
 
@@ -28,9 +25,9 @@ const SYNC_BYTES: u64 = 8 << 20;
 /// A file that is written from start to end. It is removed when dropped, unless it was renamed.
 ///
 /// It is synced whatever the store's durability: it replaces blobs that may be on disk for long.
-pub(super) struct Output<'a> {
+pub(crate) struct Output<'a> {
     volume: &'a Volume,
-    pub(super) file: Arc<dyn DiskFile>,
+    pub(crate) file: Arc<dyn DiskFile>,
     /// None once it is renamed.
     path: Option<PathBuf>,
     buffer: Vec<u8>,
@@ -38,12 +35,12 @@ pub(super) struct Output<'a> {
     synced: u64,
 }
 
-impl Compressor {
-    pub(super) fn create_output(&self) -> Result<Output<'_>, Error> {
-        let (volume, path) = (&*self.volume, self.names.temporary());
+impl<'a> Output<'a> {
+    pub(crate) fn create(volume: &'a Volume, names: &FileNames) -> Result<Self, Error> {
+        let path = names.temporary();
         volume.check_root()?;
         let file = volume.disk.create(&path);
-        Ok(Output {
+        Ok(Self {
             volume,
             file: file.map_err(|error| failed(volume, &error))?,
             path: Some(path),
@@ -53,27 +50,11 @@ impl Compressor {
         })
     }
 
-    /// Makes releases without compression reject the store. Call it before a compressed blob gets
-    /// its name.
-    pub(super) fn write_format_guard(&self) -> Result<(), Error> {
-        if !self.has_guard.load(Relaxed) {
-            let mut output = self.create_output()?;
-            output.append(&header(GUARD))?;
-            output.sync()?;
-            output.rename(&segments::path(GUARD))?;
-            output.sync_rename(Path::new(segments::DIR))?;
-            self.has_guard.store(true, Relaxed);
-        }
-        Ok(())
-    }
-}
-
-impl Output<'_> {
-    pub(super) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
-    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.buffer.extend_from_slice(bytes);
         if self.len() - self.synced >= SYNC_BYTES {
             self.sync()
@@ -85,12 +66,12 @@ impl Output<'_> {
     }
 
     /// Replaces bytes that were flushed.
-    pub(super) fn overwrite(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
+    pub(crate) fn overwrite(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
         let written = self.file.write_at(bytes, offset);
         written.map_err(|error| failed(self.volume, &error))
     }
 
-    pub(super) fn flush(&mut self) -> Result<(), Error> {
+    pub(crate) fn flush(&mut self) -> Result<(), Error> {
         if !self.buffer.is_empty() {
             self.overwrite(&self.buffer, self.written)?;
             self.written = self.len();
@@ -99,7 +80,7 @@ impl Output<'_> {
         Ok(())
     }
 
-    pub(super) fn sync(&mut self) -> Result<(), Error> {
+    pub(crate) fn sync(&mut self) -> Result<(), Error> {
         self.flush()?;
         self.synced = self.written;
         let synced = self.file.sync();
@@ -107,7 +88,7 @@ impl Output<'_> {
     }
 
     /// Gives the synced file its name, replacing any file that has it.
-    pub(super) fn rename(&mut self, to: &Path) -> Result<(), Error> {
+    pub(crate) fn rename(&mut self, to: &Path) -> Result<(), Error> {
         self.volume.check_writable()?;
         if let Some(path) = &self.path {
             let renamed = self.volume.disk.rename(path, to);
@@ -118,7 +99,7 @@ impl Output<'_> {
     }
 
     /// Makes the rename into `directory` durable.
-    pub(super) fn sync_rename(&self, directory: &Path) -> Result<(), Error> {
+    pub(crate) fn sync_rename(&self, directory: &Path) -> Result<(), Error> {
         let sync = |directory| sync_directory(&*self.volume.disk, directory);
         let synced = sync(directory).and_then(|()| sync(Path::new(TEMP_DIR)));
         synced.map_err(|error| failed(self.volume, &error))

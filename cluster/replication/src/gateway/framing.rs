@@ -1,0 +1,123 @@
+//! Cuts a streamed upload into the parts that go to its owners. Pure.
+//!
+//! Stores keep frames that begin at the multiples of [`FRAME_BYTES`], so compressible bytes are
+//! copied together up to the next one. Other bytes are passed on as they come.
+
+use std::mem;
+
+use bytes::Bytes;
+use weir_core::blob::{FRAME_BYTES, Gathered, MIN_COMPRESSED_BYTES, may_shrink};
+
+pub(super) enum Part {
+    Plain(Bytes),
+    /// A whole frame that is worth compressing.
+    Frame(Bytes),
+}
+
+/// It holds at most one frame's worth of bytes, in `gathered` or in `frame`.
+pub(super) struct Framing {
+    is_compressing: bool,
+    size: u64,
+    offset: u64,
+    gathered: Gathered,
+    frame: Vec<u8>,
+}
+
+impl Framing {
+    /// For a blob of `size` bytes.
+    pub(super) fn new(size: u64, is_compressing: bool) -> Self {
+        Self {
+            is_compressing: is_compressing && size >= MIN_COMPRESSED_BYTES as u64,
+            size,
+            offset: 0,
+            gathered: Gathered::new(size),
+            frame: Vec::new(),
+        }
+    }
+
+    /// Takes the next piece, which must not exceed the blob, and returns what is to be sent now.
+    pub(super) fn add(&mut self, mut piece: Bytes) -> Vec<Part> {
+        let mut parts = Vec::new();
+        while !piece.is_empty() {
+            let plain = self.plain_len(&piece);
+            if plain > 0 {
+                self.offset += plain as u64;
+                parts.extend(self.gathered.add(piece.split_to(plain)).map(Part::Plain));
+                continue;
+            }
+            let room = (FRAME_BYTES - self.frame.len()) as u64;
+            let wanted = room.min(self.size - self.offset) as usize;
+            let mut bytes = piece.split_to(wanted.min(piece.len()));
+            self.offset += bytes.len() as u64;
+            parts.extend(self.gathered.skip(bytes.len()).map(Part::Plain));
+            let is_complete = bytes.len() == wanted;
+            if !is_complete || !self.frame.is_empty() {
+                self.frame.reserve_exact(wanted);
+                self.frame.extend_from_slice(&bytes);
+                if !is_complete {
+                    break;
+                }
+                bytes = mem::take(&mut self.frame).into();
+            }
+            parts.push(match may_shrink(&bytes) {
+                true => Part::Frame(bytes),
+                false => Part::Plain(bytes),
+            });
+        }
+        parts
+    }
+
+    /// The number of bytes at the start of a piece that belong to no compressed frame.
+    fn plain_len(&self, piece: &[u8]) -> usize {
+        if !self.frame.is_empty() {
+            return 0;
+        }
+        let to_boundary = (self.offset.next_multiple_of(FRAME_BYTES as u64) - self.offset) as usize;
+        match piece.get(to_boundary..) {
+            Some(rest @ [_, ..]) if self.is_compressing && may_shrink(rest) => to_boundary,
+            _ => piece.len(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::testing::{frames::compressible, sample};
+
+    use super::*;
+
+    /// The offset of each frame, after checking that the parts are the blob.
+    fn frames_of(blob: &Bytes, piece_bytes: usize, is_compressing: bool) -> Vec<usize> {
+        let mut framing = Framing::new(blob.len() as u64, is_compressing);
+        let (mut sent, mut frames) = (Vec::new(), Vec::new());
+        let pieces = blob.chunks(piece_bytes).map(|it| blob.slice_ref(it));
+        for part in pieces.flat_map(|piece| framing.add(piece)) {
+            if let Part::Frame(bytes) = &part {
+                assert_eq!(bytes.len(), FRAME_BYTES.min(blob.len() - sent.len()));
+                frames.push(sent.len());
+            }
+            let (Part::Plain(bytes) | Part::Frame(bytes)) = part;
+            sent.extend_from_slice(&bytes);
+        }
+        assert!(sent == *blob, "pieces of {piece_bytes}");
+        frames
+    }
+
+    #[test]
+    fn compressible_parts_become_aligned_frames_however_they_arrive() {
+        let (text, noise) = (compressible(1, FRAME_BYTES), sample(2, 2 * FRAME_BYTES));
+        let blob = Bytes::from([&text[..], &noise, &text, &text[..9_000]].concat());
+        for piece_bytes in [100, 16_379, 200_000, FRAME_BYTES, FRAME_BYTES + 1, 1 << 20] {
+            let expected = [0, 3 * FRAME_BYTES, 4 * FRAME_BYTES];
+            assert_eq!(frames_of(&blob, piece_bytes, true), expected, "{piece_bytes}");
+            assert!(frames_of(&blob, piece_bytes, false).is_empty());
+        }
+    }
+
+    #[test]
+    fn random_bytes_are_passed_on_without_a_copy() {
+        let blob = sample(1, 1 << 20);
+        let parts = Framing::new(blob.len() as u64, true).add(blob.clone());
+        assert!(matches!(&parts[..], [Part::Plain(it)] if it.as_ptr_range() == blob.as_ptr_range()));
+    }
+}
