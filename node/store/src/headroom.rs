@@ -75,6 +75,12 @@ impl Headroom {
         self.blob_limit.load(Relaxed)
     }
 
+    /// The part of the index's share that it does not need now.
+    pub(crate) fn unused_index_bytes(&self) -> u64 {
+        let unused = self.blob_limit().saturating_sub(self.blobs());
+        unused.saturating_mul(INDEX_BYTES_PER_BLOB)
+    }
+
     /// Most blobs of a segment. The active one cannot be evicted, and tiny blobs could fill the
     /// index before they fill it.
     pub(crate) fn blobs_per_segment(&self) -> u64 {

@@ -8,7 +8,9 @@ use std::{cell::LazyCell, collections::BTreeMap};
 use bytes::Bytes;
 use weir_hash::Batch;
 
-use super::{CheckedFrame, FRAME_BYTES, Frame, Gathered, MIN_COMPRESSED_BYTES, SMALL_BLOB_BYTES, may_shrink};
+use super::{
+    CheckedFrame, FRAME_BYTES, Frame, Gathered, MIN_COMPRESSED_BYTES, SMALL_BLOB_BYTES, may_shrink,
+};
 use crate::{
     Digest, Error, Keyspace,
     types::{error::Mismatch, hasher::Hasher, key::HEAD_BYTES},
@@ -178,7 +180,11 @@ impl BufferedStage {
                 self.compressed.remove(&offset).unwrap_or_else(plain)
             }));
         }
-        Ok(VerifiedPieces { digest, pieces, frames })
+        Ok(VerifiedPieces {
+            digest,
+            pieces,
+            frames,
+        })
     }
 }
 
@@ -192,7 +198,11 @@ impl Staged {
 impl Verified {
     fn proven(digest: Digest, bytes: Bytes) -> Self {
         let frames = Vec::new();
-        Self { digest, bytes, frames }
+        Self {
+            digest,
+            bytes,
+            frames,
+        }
     }
 
     /// Checks bytes against the digest they came under.
@@ -221,7 +231,9 @@ impl Verified {
     /// As [`Self::check_all`], for small blobs that come as frames. It keeps those that a store can.
     #[must_use]
     #[doc(hidden)]
-    pub fn check_all_frames(blobs: &[Result<(Digest, Vec<Frame>), Error>]) -> Vec<Result<Self, Error>> {
+    pub fn check_all_frames(
+        blobs: &[Result<(Digest, Vec<Frame>), Error>],
+    ) -> Vec<Result<Self, Error>> {
         let joined = blobs.iter().cloned().map(|blob| {
             let (digest, frames) = blob?;
             Ok((digest, Frame::join(digest, frames)?))
@@ -341,16 +353,29 @@ impl VerifiedPieces {
 }
 
 impl From<Verified> for VerifiedPieces {
-    fn from(Verified { digest, bytes, frames }: Verified) -> Self {
+    fn from(
+        Verified {
+            digest,
+            bytes,
+            frames,
+        }: Verified,
+    ) -> Self {
         let pieces = vec![bytes];
-        Self { digest, pieces, frames }
+        Self {
+            digest,
+            pieces,
+            frames,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DigestFunction, testing::{frames::compressible, sample}};
+    use crate::{
+        DigestFunction,
+        testing::{frames::compressible, sample},
+    };
 
     #[test]
     fn buffered_pieces_are_proven_as_a_whole() {
@@ -396,14 +421,18 @@ mod tests {
     fn frames_are_kept_only_if_they_are_the_blob_and_a_store_can_use_them() {
         let bytes = compressible(1, FRAME_BYTES + 9_000);
         let check = |frames: &[Frame]| {
-            let mut checked = Verified::check_all_frames(&[Ok((Digest::of(&bytes), frames.to_vec()))]);
+            let mut checked =
+                Verified::check_all_frames(&[Ok((Digest::of(&bytes), frames.to_vec()))]);
             checked.remove(0).ok().map(|blob| blob.frames().to_vec())
         };
         let frames = Frame::compress_all(&bytes, 1);
         assert!(check(&frames).unwrap() == frames);
         let shifted = [bytes.slice(..9_000), bytes.slice(9_000..)].map(|it| Frame::compress(it, 1));
         assert_eq!(check(&shifted), Some(Vec::new()));
-        assert_eq!(check(&Frame::compress_all(&compressible(2, bytes.len()), 1)), None);
+        assert_eq!(
+            check(&Frame::compress_all(&compressible(2, bytes.len()), 1)),
+            None
+        );
     }
 
     #[test]

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use crate::{
     BlobHash, Digest, Error, Keyspace, Slot,
     blob::{
-        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease, Put,
-        STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease,
+        Put, STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
         plain_frames_batch,
     },
     types::key::ActionKey,

@@ -51,11 +51,17 @@ pub(super) async fn compress_blobs(
 }
 
 /// The form in which a part of a stream is sent.
-pub(super) async fn compress_part(gateway: &GatewayState, part: Part) -> Result<CheckedFrame, Error> {
+pub(super) async fn compress_part(
+    gateway: &GatewayState,
+    part: Part,
+) -> Result<CheckedFrame, Error> {
     match part {
         Part::Plain(bytes) => Ok(bytes.into()),
         Part::Frame(bytes) => {
-            run(gateway, bytes.len() as u64, || CheckedFrame::compress(bytes)).await
+            run(gateway, bytes.len() as u64, || {
+                CheckedFrame::compress(bytes)
+            })
+            .await
         }
     }
 }

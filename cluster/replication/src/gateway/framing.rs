@@ -109,7 +109,11 @@ mod tests {
         let blob = Bytes::from([&text[..], &noise, &text, &text[..9_000]].concat());
         for piece_bytes in [100, 16_379, 200_000, FRAME_BYTES, FRAME_BYTES + 1, 1 << 20] {
             let expected = [0, 3 * FRAME_BYTES, 4 * FRAME_BYTES];
-            assert_eq!(frames_of(&blob, piece_bytes, true), expected, "{piece_bytes}");
+            assert_eq!(
+                frames_of(&blob, piece_bytes, true),
+                expected,
+                "{piece_bytes}"
+            );
             assert!(frames_of(&blob, piece_bytes, false).is_empty());
         }
     }
@@ -118,6 +122,8 @@ mod tests {
     fn random_bytes_are_passed_on_without_a_copy() {
         let blob = sample(1, 1 << 20);
         let parts = Framing::new(blob.len() as u64, true).add(blob.clone());
-        assert!(matches!(&parts[..], [Part::Plain(it)] if it.as_ptr_range() == blob.as_ptr_range()));
+        assert!(
+            matches!(&parts[..], [Part::Plain(it)] if it.as_ptr_range() == blob.as_ptr_range())
+        );
     }
 }

@@ -119,7 +119,11 @@ impl Tee {
         let (nodes, epoch, is_compressing) = {
             let state = replicas.lock();
             let nodes: Vec<_> = state.copies.iter().map(|replica| replica.node).collect();
-            (nodes, state.view.epoch(), compression::is_on(gateway, &state.view))
+            (
+                nodes,
+                state.view.epoch(),
+                compression::is_on(gateway, &state.view),
+            )
         };
         let mut queues = Vec::with_capacity(nodes.len());
         let mut tasks = Vec::with_capacity(nodes.len());

@@ -346,7 +346,9 @@ impl ReplicaWriter {
     }
 
     async fn send(&self, upload: &mut dyn Upload, buffer: CheckedFrame) -> Result<(), Error> {
-        self.gateway.ask(self.node, upload.write_frame(buffer)).await
+        self.gateway
+            .ask(self.node, upload.write_frame(buffer))
+            .await
     }
 
     /// Sends a buffer from the queue.

@@ -18,8 +18,8 @@ pub use super::{
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery, Summaries, Verified,
-        Version,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
+        Summaries, Verified, Version,
     },
     types::{digest::pack, key::ActionKey},
 };
@@ -215,7 +215,8 @@ impl Peers for GrpcPeers {
             repair: true,
             frames: true,
         };
-        self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, message).await
+        self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
+            .await
     }
 
     async fn read_batch(

@@ -35,8 +35,8 @@ use tokio::sync::watch;
 use weir_core::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease, Listing,
-        OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, listing,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease,
+        Listing, OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, listing,
     },
     types::key::ActionKey,
 };

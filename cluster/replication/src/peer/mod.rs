@@ -42,8 +42,8 @@ use bytes::Bytes;
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery, Summaries,
-        Verified, Version, plain_frames, plain_frames_batch,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
+        Summaries, Verified, Version, plain_frames, plain_frames_batch,
     },
     types::key::ActionKey,
 };

@@ -11,8 +11,8 @@ use tonic::{Request, Streaming};
 use weir_core::{
     BlobHash, Digest, Epoch, Error, NodeId,
     blob::{
-        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Lease, Put, STREAM_BUFFER_BYTES,
-        Upload, Verified,
+        BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Lease, Put,
+        STREAM_BUFFER_BYTES, Upload, Verified,
     },
     types::digest::pack,
 };
@@ -154,8 +154,9 @@ impl BlobStore for RemoteStore {
 
     async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
         let blobs = blobs.into_iter().map(|blob| {
- let frames = blob.frames().to_vec();
- (blob, frames) });
+            let frames = blob.frames().to_vec();
+            (blob, frames)
+        });
         self.put_coalesced(blobs.collect(), lease).await
     }
 }

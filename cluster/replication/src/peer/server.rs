@@ -16,7 +16,10 @@ use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
-    blob::{BlobStore, ByteRange, CheckedFrame, Inventory, Lease, Put, Upload, batch_outcome, plain_frames},
+    blob::{
+        BlobStore, ByteRange, CheckedFrame, Inventory, Lease, Put, Upload, batch_outcome,
+        plain_frames,
+    },
 };
 use weir_proto::cluster::{
     CheckInRequest, CheckInResponse, FindMissingRequest, FindMissingResponse, FindResultsRequest,

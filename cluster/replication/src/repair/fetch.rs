@@ -18,7 +18,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use weir_core::{
     Error, NodeId,
-    blob::{CheckedFrame, CopyError, Frame, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified, copy_frames},
+    blob::{
+        CheckedFrame, CopyError, Frame, Held, Inventory, Put, SMALL_BLOB_BYTES, Verified,
+        copy_frames,
+    },
     blocking,
 };
 

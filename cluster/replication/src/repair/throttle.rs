@@ -11,7 +11,10 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
-use weir_core::{Error, blob::{Frame, FrameStream}};
+use weir_core::{
+    Error,
+    blob::{Frame, FrameStream},
+};
 use weir_state::placement::view::View;
 
 use super::budget::Budget;

@@ -6,7 +6,7 @@ use tonic::Status;
 use weir_core::{Error, task::spawn_blocking, types::units::display::bytes_text};
 use weir_proto::cluster::PlanRequest;
 use weir_state::{
-    ClusterState,
+    ClusterState, ClusterVersion,
     membership::choose_voters,
     placement::preview::{Change, Preview, preview},
 };
@@ -39,7 +39,7 @@ impl Members {
                 }
                 error => to_status(error),
             })?;
-        let mut notes = notes(&seen, &reports);
+        let mut notes = notes(&seen, &reports, state.version);
         if let Change::Remove(id) = change {
             let slots = self.last_copy_slots(&state, id).await;
             if slots > 0 {
@@ -110,11 +110,14 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
 }
 
 /// Warnings: nodes that would be too small, in the end or on the way, and nodes that do not answer.
-fn notes(seen: &Preview, reports: &MemberReports) -> Vec<String> {
+fn notes(seen: &Preview, reports: &MemberReports, version: ClusterVersion) -> Vec<String> {
     let (mut notes, compression) = (Vec::new(), reports.compression());
     for node in &seen.nodes {
-        // An owner writes what it fetches uncompressed, and its compressor may fall behind.
-        let unsaved = compression.expand(node.fetches_bytes) - node.fetches_bytes;
+        // Releases before this version write what they fetch uncompressed, and compress it later.
+        let unsaved = match version < ClusterVersion::CALLER_LIMITS {
+            true => compression.expand(node.fetches_bytes) - node.fetches_bytes,
+            false => 0,
+        };
         let peak = node.bytes_after.saturating_add(unsaved);
         let capacity = reports.report(node.id).map(|report| report.capacity_bytes);
         if let Some(capacity) = capacity.filter(|capacity| node.bytes_after > *capacity) {

@@ -2,10 +2,13 @@
 //! compare disks with stored bytes.
 
 use weir_core::{
-    Digest,
+    ClusterId, Digest,
     report::{Census, Traffic},
 };
-use weir_state::retention::{Usage, UsageRow};
+use weir_state::{
+    ClusterVersion,
+    retention::{Usage, UsageRow},
+};
 
 use super::*;
 use crate::{
@@ -147,15 +150,42 @@ async fn the_leader_counts_refs_without_any_rule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_plan_warns_that_an_owner_first_writes_uncompressed_bytes() {
-    let cluster = Cluster::of(2, 1, 1);
+async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompressed_bytes() {
+    let consensus = MemoryConsensus::empty(NodeId(1));
+    let init = Command::InitCluster {
+        cluster: ClusterId(1),
+        version: ClusterVersion::OUTSIDE_SOURCES,
+        settings: Settings {
+            replicas: 1,
+            write_quorum: 1,
+            ..Settings::default()
+        },
+        access: String::new(),
+    };
+    consensus.propose(init).await.unwrap();
+    for number in 1..=2 {
+        let (id, member) = (NodeId(number), member(number));
+        let added = consensus.propose(Command::AddMember { id, member });
+        added.await.unwrap();
+    }
+    consensus.promote_all();
+    let cluster = Cluster::on(consensus, 2);
     cluster.down(2);
     let request = PlanRequest {
         drain: "n2".into(),
         ..PlanRequest::default()
     };
     // n1 doubles its 1 GiB, and what it fetches is 4 GiB at first.
-    for (capacity, is_warned) in [(3 * GIB, true), (8 * GIB, false)] {
+    for (capacity, is_finalized, is_warned) in [
+        (3 * GIB, false, true),
+        (8 * GIB, false, false),
+        (3 * GIB, true, false),
+    ] {
+        if is_finalized {
+            let version = ClusterVersion::NEWEST;
+            let raised = cluster.consensus.propose(Command::RaiseVersion { version });
+            raised.await.unwrap();
+        }
         let own = Report {
             bytes: GIB,
             capacity_bytes: capacity,

@@ -12,13 +12,13 @@ use weir_core::{
 
 use super::{Abort, Compressor, LEVEL, MIN_SAVING, throttle::Throttle};
 use crate::{
-    output::Output,
     files,
     layout::{
         Encoding, FileExtent, frames,
         trailer::{self, split_at_blocks},
         upload_len,
     },
+    output::Output,
     quarantine::Defect,
     read::large::OpenFile,
 };

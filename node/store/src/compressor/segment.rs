@@ -17,7 +17,6 @@ use weir_core::{
 
 use super::{Abort, Compressor, LEVEL, MIN_SAVING, throttle::Throttle};
 use crate::{
-    output::Output,
     index::{SegmentUse, SmallEntry},
     layout::{
         Body, Encoding, Extent, Location,
@@ -25,6 +24,7 @@ use crate::{
         record::{self, NewRecord},
         segment::{SEGMENT_HEADER, header},
     },
+    output::Output,
     segments::{self, Segment},
 };
 

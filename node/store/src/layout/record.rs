@@ -162,9 +162,12 @@ impl NewRecord {
     ) -> Self {
         let lease_state = source.lease_state(now, grant);
         let record = match blob.frames() {
-            frames @ [_, ..] if allows_frames => {
-                Self::copy(blob.digest(), Body::Frames(frames.to_vec()), now, lease_state)
-            }
+            frames @ [_, ..] if allows_frames => Self::copy(
+                blob.digest(),
+                Body::Frames(frames.to_vec()),
+                now,
+                lease_state,
+            ),
             _ => Self::new(blob, now, lease_state),
         };
         Self { source, ..record }

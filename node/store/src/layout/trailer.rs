@@ -119,10 +119,12 @@ impl NewTrailer {
         if self.compressed.is_empty() {
             return file.write_at(&encode(digest, time, lease_state, &crcs), end);
         }
-        let entries = split_at_blocks(0..digest.size).zip(crcs).map(|(block, crc)| {
-            let len = self.compressed.get(&block.start).copied();
-            frames::encode_entry(len.unwrap_or((block.end - block.start) as u32), crc)
-        });
+        let entries = split_at_blocks(0..digest.size)
+            .zip(crcs)
+            .map(|(block, crc)| {
+                let len = self.compressed.get(&block.start).copied();
+                frames::encode_entry(len.unwrap_or((block.end - block.start) as u32), crc)
+            });
         let trailer = encode_compressed(digest, time, lease_state, entries.flatten().collect());
         file.write_at(&trailer, end)?;
         // More was allocated.

@@ -12,7 +12,6 @@ use weir_state::action_records::ResultEvents;
 
 use super::LocalStore;
 use crate::{
-    format_guard::FormatGuard,
     admission::Admission,
     blocking::{ReadPool, threads},
     checkpoint::Checkpointer,
@@ -25,12 +24,13 @@ use crate::{
         removal::Remover, shares::Shares,
     },
     files::OpenFileLimit,
+    format_guard::FormatGuard,
     headroom::Headroom,
     maintenance::{Evictor, Maintenance},
     maintenance_queue::MaintenanceQueue,
     purge::Eraser,
     purged::Purged,
-    read::{Reader, buffers::Buffers},
+    read::{Reader, buffers::Buffers, decoded::DecodedCache},
     recovery::{Recovered, recover},
     scrub::{Replicas, Scrub},
     segments::queue::Queue,
@@ -105,9 +105,12 @@ impl LocalStore {
             leases.clone(),
         ));
 
+        let headroom = Arc::new(Headroom::new(volume.clone(), index.clone()));
+        let decoded = Arc::new(DecodedCache::new(clock.clone(), headroom.clone()));
         let reads = ReadPool::new(volume.clone());
         let reader = Arc::new(Reader {
             buffers: Buffers::default(),
+            decoded: decoded.clone(),
             volume: volume.clone(),
             index: index.clone(),
             segments: segments.clone(),
@@ -125,7 +128,6 @@ impl LocalStore {
         }));
 
         let candidates = Arc::new(CandidateList::new(index.clone(), segments.clone()));
-        let headroom = Arc::new(Headroom::new(volume.clone(), index.clone()));
         let horizon = Arc::new(Horizon::default());
         let shares = Arc::new(Shares::new(
             config.segment_bytes,
@@ -161,6 +163,7 @@ impl LocalStore {
             remover: remover.clone(),
         });
         let eraser = Arc::new(Eraser {
+            decoded,
             volume: volume.clone(),
             index: index.clone(),
             names: names.clone(),
@@ -293,6 +296,7 @@ impl LocalStore {
             checkpointer: self.checkpointer.clone(),
             candidates: self.candidates.clone(),
             remover: self.remover.clone(),
+            decoded: self.reader.decoded.clone(),
             evictor,
         };
         let committer = Committer {

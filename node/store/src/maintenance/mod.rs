@@ -17,6 +17,7 @@ use crate::{
     index::Index,
     leases::Leases,
     maintenance_queue::{EvictionScope, MaintenanceQueue},
+    read::decoded::DecodedCache,
     segments::queue::Queue,
     volume::Volume,
 };
@@ -45,6 +46,7 @@ pub(crate) struct Maintenance {
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) remover: Arc<Remover>,
+    pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) evictor: Evictor,
 }
 
@@ -60,6 +62,7 @@ impl Maintenance {
             // Sorts new candidates in, even while nothing has to be evicted.
             drop(self.candidates.order());
             self.remove_emptied();
+            self.decoded.trim();
             for request in waiting {
                 let (bytes, evictor) = (request.bytes, &mut self.evictor);
                 // The writer may be gone.

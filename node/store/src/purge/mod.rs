@@ -8,6 +8,7 @@
 //! quarantine/   damaged copies                           removed
 //! tmp/          uploads under way                        removed; the upload stores nothing
 //! segments/     live, dead and damaged records           the segment is rewritten without them
+//! memory        decompressed copies                      dropped
 //! ```
 //!
 //! The store keeps no record of purges: its owner sets them at each start. Erasure can be
@@ -30,6 +31,7 @@ use crate::{
     index::Index,
     maintenance_queue::MaintenanceQueue,
     purged::Purged,
+    read::decoded::DecodedCache,
     segments::{Segments, queue::Queue},
     volume::Volume,
 };
@@ -43,6 +45,7 @@ pub(crate) struct Eraser {
     pub(crate) queue: Arc<Queue>,
     pub(crate) purged: Arc<Purged>,
     pub(crate) maintenance: Arc<MaintenanceQueue>,
+    pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) compressor: Arc<CompressorControl>,
 }
 
@@ -59,6 +62,7 @@ impl Eraser {
         // Files first: on a full disk they make space for the rewriting of segments.
         self.erase_files(&purges)?;
         self.erase_segments(&purges, first_clean)?;
+        self.decoded.clear();
         self.volume.check_root()
     }
 

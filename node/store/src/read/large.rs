@@ -13,7 +13,7 @@ use futures::{
 use tokio::sync::OwnedSemaphorePermit;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStream, FrameStream},
+    blob::{BlobStream, FRAME_BYTES, FrameStream},
     disk::{DiskFile, is_process_limit, read_exact_at},
 };
 
@@ -124,13 +124,51 @@ impl OpenFile {
 
     /// The bytes of a range.
     pub(crate) fn stream(self, range: Range<u64>) -> BlobStream {
-        self.blocks(range, Trailer::decode, Trailer::is_compressed)
+        self.blocks(range, Self::plain_in_memory, Self::read_and_keep)
     }
 
     /// All frames, as they are stored.
     pub(crate) fn frames(self) -> FrameStream {
         let size = self.trailer.digest.size;
-        self.blocks(0..size, Trailer::frame, |_, _| false)
+        self.blocks(
+            0..size,
+            |this, block| this.read_cached(block, Trailer::frame),
+            |this, block| this.read_as(block, Trailer::frame),
+        )
+    }
+
+    /// A part of one block, if that needs neither the disk nor decompression.
+    fn plain_in_memory(&self, part: &Range<u64>) -> Option<Bytes> {
+        if !self.trailer.is_compressed(part) {
+            return self.read_cached(part, Trailer::decode);
+        }
+        let (block, within) = self.block_around(part);
+        let decoded = self
+            .reader
+            .decoded
+            .get((self.trailer.digest, block.start))?;
+        Some(decoded.slice(within))
+    }
+
+    /// Reads a part of one block, and keeps that decompressed if the cache wants it. Blocks.
+    fn read_and_keep(&self, part: &Range<u64>) -> Result<Bytes, Error> {
+        let (block, within) = self.block_around(part);
+        let (cache, key) = (&self.reader.decoded, (self.trailer.digest, block.start));
+        let bytes = self.read(block)?;
+        if self.trailer.is_compressed(part) && cache.is_wanted(key) {
+            cache.insert(key, &bytes);
+        }
+        Ok(bytes.slice(within))
+    }
+
+    /// The block that holds a part, and the part's place in it.
+    fn block_around(&self, part: &Range<u64>) -> (Range<u64>, Range<usize>) {
+        let start = part.start - part.start % FRAME_BYTES as u64;
+        let end = self.trailer.digest.size.min(start + FRAME_BYTES as u64);
+        (
+            start..end,
+            (part.start - start) as usize..(part.end - start) as usize,
+        )
     }
 
     /// Streams a range block by block. What is in memory is copied where the stream is polled, so
@@ -139,20 +177,18 @@ impl OpenFile {
     fn blocks<T: Send + 'static>(
         self,
         range: Range<u64>,
-        decode: Decode<T>,
-        is_slow: fn(&Trailer, &Range<u64>) -> bool,
+        in_memory: fn(&Self, &Range<u64>) -> Option<T>,
+        read: fn(&Self, &Range<u64>) -> Result<T, Error>,
     ) -> BoxStream<'static, Result<T, Error>> {
         let open = Arc::new(self);
         let parts = stream::iter(trailer::split_at_blocks(range)).map(move |part| {
             let open = open.clone();
             async move {
-                if !is_slow(&open.trailer, &part)
-                    && let Some(decoded) = open.read_cached(&part, decode)
-                {
+                if let Some(decoded) = in_memory(&open, &part) {
                     return Ok(decoded);
                 }
                 let reader = open.reader.clone();
-                reader.pool.run(move || open.read_as(&part, decode)).await?
+                reader.pool.run(move || read(&open, &part)).await?
             }
         });
         let read = parts.buffered(PARTS_AHEAD);

@@ -1,6 +1,7 @@
 //! Reads of stored blobs. Every byte is checked against its checksum before it is returned.
 
 pub(crate) mod buffers;
+pub(crate) mod decoded;
 pub(crate) mod large;
 mod small;
 
@@ -13,7 +14,7 @@ use weir_core::{
     blob::{BlobStream, Frame, FrameStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
 };
 
-use self::{buffers::Buffers, large::OpenFile};
+use self::{buffers::Buffers, decoded::DecodedCache, large::OpenFile};
 use crate::{
     blocking::ReadPool, files::OpenFileLimit, index::Index, layout::Body, quarantine::Quarantine,
     segments::Segments, volume::Volume,
@@ -26,6 +27,20 @@ const READ_IN_PLACE_BYTES: u64 = 1 << 20;
 /// for less a switch of threads would cost more than the work.
 const DECOMPRESS_IN_PLACE_BYTES: u64 = 64 << 10;
 
+/// The form in which a request wants small blobs.
+#[derive(Clone, Copy)]
+enum Form {
+    Stored,
+    /// With the bytes that it may still decompress on the async thread.
+    Plain {
+        budget: u64,
+    },
+}
+
+const PLAIN: Form = Form::Plain {
+    budget: DECOMPRESS_IN_PLACE_BYTES,
+};
+
 /// Reads blobs without counting that as a use, and quarantines damaged ones.
 pub(crate) struct Reader {
     pub(crate) volume: Arc<Volume>,
@@ -34,6 +49,7 @@ pub(crate) struct Reader {
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) pool: ReadPool,
     pub(crate) buffers: Buffers,
+    pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) open_files: OpenFileLimit,
 }
 
@@ -51,9 +67,7 @@ impl Reader {
             return Ok(self.open(digest).await?.stream(range));
         }
         let part = move |body: Body| body.into_part(range.start as usize..range.end as usize);
-        let bytes = self
-            .read_one(digest, DECOMPRESS_IN_PLACE_BYTES, part)
-            .await?;
+        let bytes = self.read_one(digest, PLAIN, part).await?;
         debug_assert!(bytes.len() <= STREAM_BUFFER_BYTES);
         Ok(Box::pin(stream::once(async { Ok(bytes) })))
     }
@@ -62,7 +76,7 @@ impl Reader {
     pub(crate) async fn frames(self: &Arc<Self>, digest: Digest) -> Result<FrameStream, Error> {
         let frames = match digest.size {
             _ if digest.is_empty_blob() => Vec::new(),
-            ..=SMALL_BLOB_BYTES => self.read_one(digest, u64::MAX, as_frames).await?,
+            ..=SMALL_BLOB_BYTES => self.read_one(digest, Form::Stored, as_frames).await?,
             _ => return Ok(self.open(digest).await?.frames()),
         };
         Ok(Box::pin(stream::iter(frames.into_iter().map(Ok))))
@@ -74,7 +88,7 @@ impl Reader {
         self: &Arc<Self>,
         digests: &[Digest],
     ) -> Vec<Result<Bytes, Error>> {
-        let small = self.read_all_small(digests, DECOMPRESS_IN_PLACE_BYTES, Body::into_bytes);
+        let small = self.read_all_small(digests, PLAIN, Body::into_bytes);
         let mut results = small.await;
         for (digest, result) in digests.iter().zip(&mut results) {
             if digest.size > SMALL_BLOB_BYTES {
@@ -92,7 +106,7 @@ impl Reader {
         self: &Arc<Self>,
         digests: &[Digest],
     ) -> Vec<Result<Vec<Frame>, Error>> {
-        let mut results = self.read_all_small(digests, u64::MAX, as_frames).await;
+        let mut results = self.read_all_small(digests, Form::Stored, as_frames).await;
         for (digest, result) in digests.iter().zip(&mut results) {
             if digest.size > SMALL_BLOB_BYTES {
                 *result = match self.frames(*digest).await {
@@ -111,29 +125,29 @@ impl Reader {
             .await?
     }
 
-    /// Reads a small blob. If it is compressed, `decode` runs on the async thread only for a size
-    /// up to `budget`.
+    /// Reads a small blob. If it is compressed, `decode` runs on the async thread only within the
+    /// budget of `form`.
     async fn read_one<T: Send + 'static>(
         self: &Arc<Self>,
         digest: Digest,
-        mut budget: u64,
+        mut form: Form,
         decode: impl Fn(Body) -> Option<T> + Send + 'static,
     ) -> Result<T, Error> {
-        if let Some(decoded) = self.read_cached(&digest, &mut budget).and_then(&decode) {
+        if let Some(decoded) = self.read_cached(&digest, &mut form).and_then(&decode) {
             return Ok(decoded);
         }
         let reader = self.clone();
         self.pool
-            .run(move || reader.read_small(&digest, decode))
+            .run(move || reader.read_small(&digest, form, decode))
             .await?
     }
 
-    /// Reads the small blobs of a batch, with one `budget` for all. The results of the others are
+    /// Reads the small blobs of a batch, with one budget for all. The results of the others are
     /// empty.
     async fn read_all_small<T: Clone + Default + Send + 'static>(
         self: &Arc<Self>,
         digests: &[Digest],
-        mut budget: u64,
+        mut form: Form,
         decode: fn(Body) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         let mut results = vec![Ok(T::default()); digests.len()];
@@ -145,7 +159,7 @@ impl Reader {
         let bytes: u64 = small.iter().map(|index| digests[*index].size).sum();
         if bytes <= READ_IN_PLACE_BYTES {
             small.retain(|index| {
-                let cached = self.read_cached(&digests[*index], &mut budget);
+                let cached = self.read_cached(&digests[*index], &mut form);
                 let decoded = cached.and_then(decode);
                 decoded.map(|it| results[*index] = Ok(it)).is_none()
             });
@@ -156,7 +170,7 @@ impl Reader {
             let read = move || {
                 wanted
                     .iter()
-                    .map(|it| reader.read_small(it, decode))
+                    .map(|it| reader.read_small(it, form, decode))
                     .collect()
             };
             let read: Result<Vec<_>, _> = self.pool.run(read).await;

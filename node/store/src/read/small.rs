@@ -3,9 +3,9 @@
 
 use weir_core::{Digest, Error};
 
-use super::Reader;
+use super::{Form, Reader};
 use crate::{
-    layout::{Body, Encoding, Location, record},
+    layout::{Body, Encoding, Extent, Location, record},
     quarantine::Defect,
 };
 
@@ -14,36 +14,64 @@ const LOOKUPS_MAX: u32 = 8;
 
 impl Reader {
     /// Reads a blob if its record is in the page cache and, if it is compressed, its size can be
-    /// taken from `budget`. Also `None` if anything is wrong with it: [`Self::read_small`] finds
+    /// taken from the budget. Also `None` if anything is wrong with it: [`Self::read_small`] finds
     /// out what.
-    pub(super) fn read_cached(&self, digest: &Digest, budget: &mut u64) -> Option<Body> {
+    pub(super) fn read_cached(&self, digest: &Digest, form: &mut Form) -> Option<Body> {
         let extent = self.index.extent(digest)?;
-        if extent.encoding() == Encoding::Compressed {
+        if let Some(decoded) = self.decoded(digest, extent, *form) {
+            return Some(decoded);
+        }
+        if let (Encoding::Compressed, Form::Plain { budget }) = (extent.encoding(), &mut *form) {
             *budget = budget.checked_sub(digest.size)?;
         }
         let segment = self.segments.get(extent.location.segment)?;
         let read = |bytes: &mut [u8]| segment.read_cached(bytes, extent.location.byte_offset());
         let stored = self.buffers.read(extent.stored_len() as usize, read)?;
-        record::decode(stored, digest).ok()?
+        self.keep_decoded(digest, record::decode(stored, digest).ok()??, *form)
+    }
+
+    /// The blob from the cache of decompressed ones.
+    fn decoded(&self, digest: &Digest, extent: Extent, form: Form) -> Option<Body> {
+        match (extent.encoding(), form) {
+            (Encoding::Compressed, Form::Plain { .. }) => {
+                self.decoded.get((*digest, 0)).map(Body::Plain)
+            }
+            _ => None,
+        }
+    }
+
+    /// Decompresses a blob into the cache, if that wants it. `None` if a frame is damaged.
+    fn keep_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
+        let is_decoded = matches!((&body, form), (Body::Frames(_), Form::Plain { .. }));
+        if !is_decoded || !self.decoded.is_wanted((*digest, 0)) {
+            return Some(body);
+        }
+        let bytes = body.into_bytes()?;
+        self.decoded.insert((*digest, 0), &bytes);
+        Some(Body::Plain(bytes))
     }
 
     /// Reads a blob from its segment. It is damaged if `decode` returns `None`. Blocks.
     pub(super) fn read_small<T>(
         &self,
         digest: &Digest,
+        form: Form,
         decode: impl Fn(Body) -> Option<T>,
     ) -> Result<T, Error> {
         for _ in 0..LOOKUPS_MAX {
             let Some(extent) = self.index.extent(digest) else {
                 return Err(Error::NotFound(*digest));
             };
+            if let Some(decoded) = self.decoded(digest, extent, form).and_then(&decode) {
+                return Ok(decoded);
+            }
             let location = extent.location;
             let Some(segment) = self.segments.get(location.segment) else {
                 continue;
             };
             let file = self.segments.file(&segment);
             let read = file.and_then(|file| record::read(&*file, digest, extent));
-            return match read.map(|body| body.and_then(&decode)) {
+            return match read.map(|body| decode(self.keep_decoded(digest, body?, form)?)) {
                 // Its segment was evicted before the file was opened.
                 Err(_) if self.index.locate(digest) != Some(location) => continue,
                 Ok(Some(decoded)) => Ok(decoded),

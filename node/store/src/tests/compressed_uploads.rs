@@ -26,7 +26,10 @@ async fn stream(store: &LocalStore, blob: &Bytes, lengths: &[usize]) {
     let (mut rest, mut lengths) = (blob.clone(), lengths.iter().cycle());
     while !rest.is_empty() {
         let part = rest.split_to(rest.len().min(*lengths.next().unwrap()));
-        upload.write_frame(CheckedFrame::compress(part)).await.unwrap();
+        upload
+            .write_frame(CheckedFrame::compress(part))
+            .await
+            .unwrap();
     }
     upload.commit().await.unwrap();
 }
@@ -49,7 +52,12 @@ fn mixed(seed: u64, frames: usize) -> Bytes {
 }
 
 async fn upload_all(store: &LocalStore) -> [Bytes; 4] {
-    let blobs = [mixed(1, 3), mixed(2, 3), mixed(3, 5), compressible(4, 5 * FRAME_BYTES)];
+    let blobs = [
+        mixed(1, 3),
+        mixed(2, 3),
+        mixed(3, 5),
+        compressible(4, 5 * FRAME_BYTES),
+    ];
     let mut batched = Verified::of(blobs[0].clone());
     batched.compress();
     store.put_batch(vec![batched]).await.remove(0).unwrap();
@@ -126,7 +134,10 @@ mod slow {
             for keep in [Keep::Nothing, Keep::Everything] {
                 let disk = disk.after_power_cut(cut, keep);
                 let store = open(&disk);
-                for blob in blobs.iter().filter(|it| store.index.contains(&Digest::of(it))) {
+                for blob in blobs
+                    .iter()
+                    .filter(|it| store.index.contains(&Digest::of(it)))
+                {
                     assert!(stored_form(&store, blob).await[0], "cut at {cut}");
                     assert!(disk.open(&segments::path(GUARD)).is_ok(), "cut at {cut}");
                 }

@@ -16,6 +16,7 @@ mod compressed_uploads;
 mod compression;
 mod contents;
 mod crash;
+mod decoded;
 mod eviction;
 mod faults;
 mod fsck;

@@ -193,7 +193,8 @@ impl FilePublisher {
         self.reserve(new, file, new.extent.stored_len())?;
         let now = self.clock.now();
         let lease_state = new.source.lease_state(now, self.index.grant(now));
-        trailer.write(file, now, lease_state)
+        trailer
+            .write(file, now, lease_state)
             .map_err(|error| volume.failed("cannot write a file", &error))?;
         self.sync(file)?;
         Ok(lease_state)

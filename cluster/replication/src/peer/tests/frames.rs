@@ -122,7 +122,10 @@ async fn a_batch_that_decompresses_beyond_the_limit_is_rejected() {
 #[tokio::test]
 async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_wanted() {
     let (nodes, states) = start().await;
-    let traffic = [count_traffic(&states, 2).await, count_traffic(&states, 3).await];
+    let traffic = [
+        count_traffic(&states, 2).await,
+        count_traffic(&states, 3).await,
+    ];
     let mut state = ClusterState::clone(&states.borrow());
     // So that a write returns when all its bytes are counted.
     state.settings.write_quorum = 3;
@@ -133,7 +136,9 @@ async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_want
         (true, false, 7, true),
     ];
     for (seed, (stores_compress, setting, version, is_compressed)) in (1..).zip(cases) {
-        nodes.values().for_each(|node| node.store.keep_frames(stores_compress));
+        nodes
+            .values()
+            .for_each(|node| node.store.keep_frames(stores_compress));
         state.settings.compress_between_zones = setting;
         state.version = ClusterVersion(version);
         let view = View::from_state(NodeId(1), &Arc::new(state.clone()), None);
@@ -142,12 +147,25 @@ async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_want
             let written = put_bytes(&nodes[&1].replicated, compressible(seed, size));
             let digest = written.await.unwrap();
             for sent in traffic.iter().map(|bytes| bytes.swap(0, Ordering::SeqCst)) {
-                assert_eq!(sent < size / 2, is_compressed, "case {seed}: {sent} for {size}");
+                assert_eq!(
+                    sent < size / 2,
+                    is_compressed,
+                    "case {seed}: {sent} for {size}"
+                );
             }
             for node in nodes.values() {
-                let frames = node.store.get_frames_batch(&[digest]).await.remove(0).unwrap();
+                let frames = node
+                    .store
+                    .get_frames_batch(&[digest])
+                    .await
+                    .remove(0)
+                    .unwrap();
                 let is_kept = frames.iter().all(Frame::is_compressed);
-                assert_eq!(is_kept, is_compressed && stores_compress, "case {seed}: {size}");
+                assert_eq!(
+                    is_kept,
+                    is_compressed && stores_compress,
+                    "case {seed}: {size}"
+                );
             }
         }
     }
