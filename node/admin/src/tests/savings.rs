@@ -168,7 +168,9 @@ async fn a_plan_warns_that_an_owner_of_an_earlier_release_first_writes_uncompres
         let added = consensus.propose(Command::AddMember { id, member });
         added.await.unwrap();
     }
-    consensus.promote_all();
+    let nodes = [NodeId(1), NodeId(2)].into();
+    let activated = consensus.propose(Command::Activate { nodes });
+    activated.await.unwrap();
     let cluster = Cluster::on(consensus, 2);
     cluster.down(2);
     let request = PlanRequest {
