@@ -16,8 +16,9 @@ use weir_state::{ClusterVersion, placement::view::View};
 
 use super::{GatewayState, framing::Part};
 
-/// Pieces of work for each core that may run or wait, before the node counts as short of CPU.
-const QUEUED_PER_CORE: usize = 4;
+/// Pieces of work for each core that may run or wait, before the node counts as short of CPU. One
+/// chunked upload alone may have nine.
+const QUEUED_PER_CORE: usize = 16;
 
 /// Most bytes that are compressed on the async thread: some 100 µs.
 const INLINE_BYTES: u64 = 16 << 10;

@@ -31,6 +31,9 @@ use crate::{
 /// Part of `store.segment_bytes` below which a segment is short: a quarter.
 const SHORT: u64 = 4;
 
+/// The factor on [`MIN_SAVING`] for compressed blobs that a rewrite would only copy.
+const COPY_COST: u64 = 4;
+
 /// A segment that is being written. It gets its number when it is complete.
 struct NewSegment<'a> {
     output: Output<'a>,
@@ -89,9 +92,8 @@ impl Compressor {
     /// does not, the blobs leave the backlog and this returns `false`.
     fn examine(&self, segment: &Arc<Segment>, throttle: &mut Throttle<'_>) -> Result<bool, Abort> {
         let mut backlog = self.segments.blobs_in(&self.index, segment);
-        // Blobs that came compressed would be written a second time, for nothing.
         let cost = |blob: &SmallEntry| match blob.extent.encoding() {
-            Encoding::Compressed => blob.extent.stored_len(),
+            Encoding::Compressed => blob.extent.stored_len() * COPY_COST,
             _ => blob.footprint().backlog,
         };
         let bytes: u64 = backlog.iter().map(cost).sum();
