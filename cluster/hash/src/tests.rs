@@ -12,6 +12,7 @@ fn expected(message: &[u8]) -> [u8; 32] {
 }
 
 /// Runs a check on each backend, with random bytes to take messages from.
+#[expect(clippy::print_stdout, reason = "a failure shows its backend and seed")]
 fn on_each_backend(check: impl Fn(Backend, &mut StdRng, &[u8])) {
     for backend in Backend::all() {
         println!("{backend}, seed {SEED}");
