@@ -117,3 +117,4 @@ nav:
     - adr/0036-crates-are-the-layers.md
     - adr/0037-slow-clients-hold-no-working-memory.md
     - adr/0038-the-allocator-is-told-to-return-memory.md
+    - adr/0039-hashing-in-lanes.md
