@@ -1,6 +1,7 @@
 //! SHA-256 on one core, for each path that this processor can run. The paths take turns.
 
 #![expect(clippy::print_stdout, reason = "it prints its table")]
+#![expect(clippy::disallowed_methods, reason = "it measures real time")]
 
 use std::{
     hint::black_box,
