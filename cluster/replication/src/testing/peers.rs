@@ -439,10 +439,14 @@ impl Peers for FaultyPeers {
     }
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
+        let frames = self.read_frames(to, digest).await?;
+        Ok(Frame::decompress_stream(digest, frames))
+    }
+
+    async fn read_frames(&self, to: NodeId, digest: Digest) -> Result<FrameStream, Error> {
         let node = self.call(to, Verb::Read, Epoch::default()).await?;
         let inner = node.store.read_frames(digest).await?;
-        let frames = self.stream(to, Verb::Read, digest, inner)?;
-        Ok(Frame::decompress_stream(digest, frames))
+        self.stream(to, Verb::Read, digest, inner)
     }
 
     async fn read_batch(
@@ -450,9 +454,16 @@ impl Peers for FaultyPeers {
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        Frame::join_batch(digests, self.read_frames_batch(to, digests).await?).await
+    }
+
+    async fn read_frames_batch(
+        &self,
+        to: NodeId,
+        digests: &[Digest],
+    ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
         let node = self.call(to, Verb::ReadBatch, Epoch::default()).await?;
-        let blobs = self.batch(to, digests, node.store.read_frames_batch(digests).await)?;
-        Frame::join_batch(digests, blobs).await
+        self.batch(to, digests, node.store.read_frames_batch(digests).await)
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {

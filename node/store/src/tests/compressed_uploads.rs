@@ -8,10 +8,10 @@ use weir_core::{
     Digest,
     blob::{BlobStore, CheckedFrame, FRAME_BYTES, Frame, Put, Verified},
     disk::Disk,
-    testing::{Keep, SimDisk, sample},
+    testing::{Keep, SimDisk},
 };
 
-use super::{compressible, small};
+use super::{compressible, compression::mixed, small};
 use crate::{LocalStore, fsck, layout::segment::GUARD, segments};
 
 fn open(disk: &SimDisk) -> Arc<LocalStore> {
@@ -44,18 +44,11 @@ async fn stored_form(store: &LocalStore, blob: &Bytes) -> Vec<bool> {
     form
 }
 
-/// A blob whose second frame is incompressible.
-fn mixed(seed: u64, frames: usize) -> Bytes {
-    let mut bytes = compressible(seed, frames * FRAME_BYTES - 999).to_vec();
-    bytes[FRAME_BYTES..2 * FRAME_BYTES].copy_from_slice(&sample(seed, FRAME_BYTES));
-    bytes.into()
-}
-
 async fn upload_all(store: &LocalStore) -> [Bytes; 4] {
     let blobs = [
-        mixed(1, 3),
-        mixed(2, 3),
-        mixed(3, 5),
+        mixed(1, 3 * FRAME_BYTES - 999),
+        mixed(2, 3 * FRAME_BYTES - 999),
+        mixed(3, 5 * FRAME_BYTES - 999),
         compressible(4, 5 * FRAME_BYTES),
     ];
     let mut batched = Verified::of(blobs[0].clone());

@@ -48,7 +48,7 @@ async fn read(
 }
 
 /// A blob whose second frame is incompressible.
-fn mixed(seed: u64, len: usize) -> Bytes {
+pub(super) fn mixed(seed: u64, len: usize) -> Bytes {
     let mut bytes = compressible(seed, len).to_vec();
     bytes[FRAME_BYTES..2 * FRAME_BYTES].copy_from_slice(&sample(seed, FRAME_BYTES));
     bytes.into()

@@ -11,6 +11,22 @@ use crate::testing::Verb;
 mod slow {
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_new_copy_keeps_the_frames_of_its_source() {
+        for len in [5_000, 1_100_000] {
+            let mut cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
+            let bytes = compressible(1, len);
+            put_compressed(cluster.store(1), &bytes).await;
+            let (digest, frames) = put_compressed(cluster.store(2), &bytes).await;
+            cluster.store(3).keep_frames(true);
+            cluster.acknowledged.push(digest);
+            cluster.repair(3).wake();
+            cluster.settle().await;
+            let mut copies = cluster.store(3).get_frames_batch(&[digest]).await;
+            assert!(copies.remove(0).unwrap() == frames, "{len} bytes");
+        }
+    }
+
     /// Either source has the damage in turn, so that one of the runs tries it first.
     #[tokio::test(start_paused = true)]
     async fn a_damaged_frame_costs_one_attempt() {
