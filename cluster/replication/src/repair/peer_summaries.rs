@@ -7,7 +7,7 @@ use std::{
 };
 
 use weir_core::{
-    NodeId, Slot,
+    NodeId, Slot, SlotSet,
     blob::{Summaries, Summary, Version},
 };
 use weir_state::placement::view::View;
@@ -56,6 +56,8 @@ impl SparseSummaries {
 #[derive(Default)]
 pub struct ComparisonCache {
     pairs: HashMap<(NodeId, Slot), Pair>,
+    /// Also those whose pairs are forgotten.
+    ever: BTreeMap<NodeId, SlotSet>,
 }
 
 struct Pair {
@@ -81,7 +83,9 @@ impl ComparisonCache {
     /// `true` if the slot was ever compared with the member, whatever both held
     /// then.
     pub(super) fn has_compared(&self, member: NodeId, slot: Slot) -> bool {
-        self.pairs.contains_key(&(member, slot))
+        self.ever
+            .get(&member)
+            .is_some_and(|slots| slots.contains(slot))
     }
 
     /// Records a comparison.
@@ -98,6 +102,22 @@ impl ComparisonCache {
             declined,
         };
         self.pairs.insert((member, slot), pair);
+        self.ever
+            .entry(member)
+            .or_insert_with(SlotSet::new)
+            .insert(slot);
+    }
+
+    /// Forgets the comparisons that later changes have made useless. While clients write, every
+    /// slot is compared sooner or later.
+    pub(super) fn forget_changed(&mut self, own: &SparseSummaries, others: &PeerSummaries) {
+        self.pairs.retain(|(member, slot), pair| {
+            let theirs = others
+                .get(member)
+                .map_or(pair.theirs, |held| held.summary(*slot));
+            pair.declined || (pair.theirs, pair.ours) == (theirs, own.summary(*slot))
+        });
+        self.pairs.shrink_to(2 * self.pairs.len());
     }
 
     /// For each slot, a lower bound of the blobs that this node declined and that another member
@@ -121,11 +141,21 @@ impl ComparisonCache {
     /// Forgets members that left and slots that moved away.
     pub fn retain_for(&mut self, view: &View) {
         let Some(current) = view.current() else {
-            return self.pairs.clear();
+            *self = Self::default();
+            return;
         };
-        self.pairs.retain(|(member, slot), _| {
-            view.member(*member).is_some() && current.owners(*slot).any(|owner| owner == view.me())
-        });
+        let is_owned = |slot: &Slot| current.owners(*slot).any(|owner| owner == view.me());
+        self.pairs
+            .retain(|(member, slot), _| view.member(*member).is_some() && is_owned(slot));
+        self.ever.retain(|member, _| view.member(*member).is_some());
+        for slots in self.ever.values_mut() {
+            let mut owned = SlotSet::new();
+            slots
+                .iter()
+                .filter(is_owned)
+                .for_each(|slot| owned.insert(slot));
+            *slots = owned;
+        }
     }
 
     /// Forgets comparisons of these slots in which something was declined, so that
@@ -141,5 +171,37 @@ impl ComparisonCache {
     /// The same for all slots: leases do not show in summaries.
     pub fn forget_declined(&mut self) {
         self.pairs.retain(|_, pair| !pair.declined);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_comparisons_that_can_still_spare_work_take_memory() {
+        let slots: Vec<_> = Slot::all().take(4).collect();
+        let summary = |blobs| Summary {
+            blobs,
+            ..Summary::default()
+        };
+        let held = |blobs: [u32; 4]| SparseSummaries {
+            version: Version::default(),
+            slots: slots.iter().copied().zip(blobs.map(summary)).collect(),
+        };
+        let (member, silent) = (NodeId(2), NodeId(3));
+        let mut cache = ComparisonCache::default();
+        for (slot, declined) in slots.iter().zip([false, false, false, true]) {
+            cache.record(member, *slot, [summary(2), summary(1)], declined);
+        }
+        cache.record(silent, slots[0], [summary(2), summary(1)], false);
+        let others = PeerSummaries::from([(member, Arc::new(held([2, 3, 2, 3])))]);
+        cache.forget_changed(&held([1, 1, 2, 1]), &others);
+        assert_eq!(
+            BTreeSet::from_iter(cache.pairs.keys().copied()),
+            [(member, slots[0]), (member, slots[3]), (silent, slots[0])].into()
+        );
+        assert!(slots.iter().all(|slot| cache.has_compared(member, *slot)));
+        assert!(!cache.has_compared(silent, slots[1]));
     }
 }

@@ -189,6 +189,7 @@ impl Worker {
         self.expire_caches(&view);
         let others = self.query_members(&view, &mut round).await;
         let own = self.own_summaries();
+        self.compared.forget_changed(&own, &others);
         // There may be room for what was declined.
         self.compared.forget_declined_of(&wakeup.urgent);
         let mut plan = plan::comparisons(&view, &own, &others, &self.compared);

@@ -180,7 +180,7 @@ impl AppliedState {
         self.rows.write(&batch, &position)?;
         self.position = position;
         self.checkpoints = checkpoints;
-        self.recent.advance(batch.requests, &batch.forget);
+        self.recent.advance(&batch.requests, &batch.forget);
         if changed {
             self.state = Arc::new(state);
         }

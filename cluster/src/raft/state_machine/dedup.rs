@@ -1,9 +1,16 @@
 //! Deduplication of proposals that are sent again, by their request ids.
 //!
 //! Part of the agreed state: every node decides alike, by distance in the log.
+//!
+//! The window takes hours to turn over on a quiet cluster. So it is two flat allocations, whose size
+//! does not depend on how entries were batched: small ones that live so long fragment the heap.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::VecDeque,
+    hash::{BuildHasher, RandomState},
+};
 
+use hashbrown::HashTable;
 use weir_state::RequestId;
 
 use crate::raft::ref_store::RequestBatch;
@@ -13,27 +20,48 @@ use crate::raft::ref_store::RequestBatch;
 /// part of the agreed state, so never to be changed on one node alone.
 const WINDOW_ENTRIES: u64 = 131_072;
 
+/// Requests by which the queue grows. Doubling it would waste up to a window.
+const GROWTH: usize = 4_096;
+
 /// Request ids of the proposals applied within the window, with their revisions.
 #[derive(Default)]
 pub(crate) struct AppliedRequests {
-    /// A tree: a hash table that loses a key for each that it gains takes three times the memory.
-    by_request: BTreeMap<RequestId, u64>,
-    /// Batches in log order, each by its last index.
-    batches: VecDeque<RequestBatch>,
+    /// In log order.
+    queue: VecDeque<Applied>,
+    /// The number of the first in the queue. Numbers wrap around.
+    first: u32,
+    /// The number of the latest application of each request.
+    numbers: HashTable<u32>,
+    hasher: RandomState,
+}
+
+struct Applied {
+    request: RequestId,
+    index: u64,
+    /// Batches are stored and forgotten as a whole, by the index of their last request.
+    ends_batch: bool,
 }
 
 impl AppliedRequests {
     pub(crate) fn restore(batches: Vec<RequestBatch>) -> Self {
         let mut recent = Self::default();
         for (_, requests) in batches {
-            recent.advance(requests, &[]);
+            recent.advance(&requests, &[]);
         }
         recent
     }
 
     /// All batches within the window, for a snapshot.
     pub(crate) fn batches(&self) -> Vec<RequestBatch> {
-        self.batches.iter().cloned().collect()
+        let (mut batches, mut requests) = (Vec::new(), Vec::new());
+        for applied in &self.queue {
+            requests.push((applied.index, applied.request));
+            if applied.ends_batch {
+                batches.push((applied.index, requests.clone()));
+                requests.clear();
+            }
+        }
+        batches
     }
 
     /// The revision that a request got when it was applied, in the current
@@ -48,37 +76,72 @@ impl AppliedRequests {
         let in_batch = batch.iter().find(|(_, known)| *known == request);
         in_batch
             .map(|(index, _)| *index)
-            .or_else(|| self.by_request.get(&request).copied())
+            .or_else(|| self.index_of(request))
             .filter(|index| index + WINDOW_ENTRIES >= now)
+    }
+
+    fn index_of(&self, request: RequestId) -> Option<u64> {
+        let applied = |number: &u32| &self.queue[number.wrapping_sub(self.first) as usize];
+        let hash = self.hasher.hash_one(request);
+        let number = self
+            .numbers
+            .find(hash, |it| applied(it).request == request)?;
+        Some(applied(number).index)
     }
 
     /// Batches that are outside the window at index `now`, by the last index of
     /// each.
     pub(crate) fn outdated(&self, now: u64) -> Vec<u64> {
-        self.batches
+        let outside = self
+            .queue
             .iter()
-            .map(|(last, _)| *last)
-            .take_while(|last| last + WINDOW_ENTRIES < now)
+            .take_while(|it| it.index + WINDOW_ENTRIES < now);
+        outside
+            .filter(|it| it.ends_batch)
+            .map(|it| it.index)
             .collect()
     }
 
-    /// Adds the requests of a batch and removes the oldest ones, as many as
+    /// Adds the requests of a batch and removes the oldest batches, as many as
     /// `forget` names.
-    pub(crate) fn advance(&mut self, mut requests: Vec<(u64, RequestId)>, forget: &[u64]) {
+    pub(crate) fn advance(&mut self, requests: &[(u64, RequestId)], forget: &[u64]) {
         for _ in forget {
-            for (index, request) in self.batches.pop_front().map_or(Vec::new(), |batch| batch.1) {
-                if self.by_request.get(&request) == Some(&index) {
-                    self.by_request.remove(&request);
-                }
-            }
+            while self.pop().is_some_and(|it| !it.ends_batch) {}
         }
-        // Most batches have one request, in a vector with room for four.
-        requests.shrink_to_fit();
-        if let Some((last, _)) = requests.last() {
-            self.by_request
-                .extend(requests.iter().map(|(index, request)| (*request, *index)));
-            self.batches.push_back((*last, requests));
+        for (position, (index, request)) in requests.iter().enumerate() {
+            self.push(Applied {
+                request: *request,
+                index: *index,
+                ends_batch: position + 1 == requests.len(),
+            });
         }
+    }
+
+    fn pop(&mut self) -> Option<Applied> {
+        let oldest = self.queue.pop_front()?;
+        let hash = self.hasher.hash_one(oldest.request);
+        if let Ok(entry) = self.numbers.find_entry(hash, |it| *it == self.first) {
+            entry.remove();
+        }
+        self.first = self.first.wrapping_add(1);
+        Some(oldest)
+    }
+
+    fn push(&mut self, applied: Applied) {
+        if self.queue.len() == self.queue.capacity() {
+            self.queue.reserve_exact(GROWTH);
+        }
+        let (new, number) = (
+            applied.request,
+            self.first.wrapping_add(self.queue.len() as u32),
+        );
+        self.queue.push_back(applied);
+        let request = |number: &u32| self.queue[number.wrapping_sub(self.first) as usize].request;
+        let hash = |number: &u32| self.hasher.hash_one(request(number));
+        let entry = self
+            .numbers
+            .entry(hash(&number), |it| request(it) == new, hash);
+        entry.insert(number);
     }
 }
 
@@ -93,11 +156,39 @@ mod tests {
         let last = WINDOW_ENTRIES + 100;
         for index in 1..=last {
             let forget = recent.outdated(index);
-            recent.advance(vec![(index, request(index))], &forget);
+            recent.advance(&[(index, request(index))], &forget);
         }
         assert_eq!(recent.find(request(100), last, &[]), Some(100));
         assert_eq!(recent.find(request(100), last + 1, &[]), None);
-        let held = (recent.by_request.len(), recent.batches.len());
-        assert_eq!(held, (131_073, 131_073));
+        assert_eq!(
+            (recent.numbers.len(), recent.queue.len()),
+            (131_073, 131_073)
+        );
+        assert!(recent.queue.capacity() <= recent.queue.len() + GROWTH);
+    }
+
+    #[test]
+    fn batches_go_as_a_whole_and_a_request_that_was_applied_again_stays() {
+        let mut recent = AppliedRequests {
+            first: u32::MAX - 1,
+            ..AppliedRequests::default()
+        };
+        let [a, b, c] = [1, 2, 3].map(RequestId);
+        let again = WINDOW_ENTRIES + 2;
+        let batches = vec![
+            (2, vec![(1, a), (2, b)]),
+            (again + 1, vec![(again, a), (again + 1, c)]),
+        ];
+        for (_, requests) in &batches {
+            recent.advance(requests, &[]);
+        }
+        assert_eq!(recent.batches(), batches);
+        assert_eq!(AppliedRequests::restore(batches.clone()).batches(), batches);
+        assert!(recent.outdated(again).is_empty());
+        assert_eq!(recent.outdated(again + 1), [2]);
+        recent.advance(&[], &[2]);
+        assert_eq!(recent.batches(), batches[1..]);
+        let found = [a, b, c].map(|request| recent.find(request, again + 2, &[]));
+        assert_eq!(found, [Some(again), None, Some(again + 1)]);
     }
 }

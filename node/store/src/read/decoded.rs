@@ -23,6 +23,10 @@ use crate::{clock::Clock, headroom::Headroom};
 /// Most bytes of all entries.
 const MAX_BYTES: u64 = 1 << 30;
 
+/// The cache takes the unused share of the index divided by this. The index may grow at any time,
+/// and entries of all sizes and ages cost the allocator about twice their bytes.
+const UNUSED_DIVISOR: u64 = 8;
+
 /// Smaller blobs are decompressed in about the time of a lookup here.
 const MIN_BLOB_BYTES: u64 = 4 << 10;
 
@@ -107,8 +111,7 @@ impl DecodedCache {
 
     /// Drops the entries that are idle, or no longer fit.
     pub(crate) fn trim(&self) {
-        // The index may grow until the next call.
-        let limit = MAX_BYTES.min(self.headroom.unused_index_bytes() / 2);
+        let limit = MAX_BYTES.min(self.headroom.unused_index_bytes() / UNUSED_DIVISOR);
         let now = self.clock.now();
         // The lock is released after each, so that readers never wait for many.
         while self.entries.lock().pop_oldest_unless(limit, now).is_some() {}
