@@ -3,16 +3,16 @@
 //! [`Staged`], [`Verified`] and [`VerifiedPieces`] can only be made here, by hashing. A store asks
 //! for one before it commits, so verification can be neither forgotten nor done at the wrong place.
 
+mod verified;
+
 use std::{cell::LazyCell, collections::BTreeMap};
 
 use bytes::Bytes;
-use weir_hash::Batch;
 
-use super::{
-    CheckedFrame, FRAME_BYTES, Frame, Gathered, MIN_COMPRESSED_BYTES, SMALL_BLOB_BYTES, may_shrink,
-};
+pub use self::verified::{Verified, VerifiedPieces};
+use super::{CheckedFrame, FRAME_BYTES, Frame, Gathered};
 use crate::{
-    Digest, Error, Keyspace,
+    Digest, Error,
     types::{error::Mismatch, hasher::Hasher, key::HEAD_BYTES},
 };
 
@@ -39,24 +39,6 @@ pub struct BufferedStage {
 #[derive(Debug)]
 pub struct Staged {
     digest: Digest,
-}
-
-/// A whole blob in memory, proven to match its digest.
-#[derive(Debug, Clone)]
-pub struct Verified {
-    digest: Digest,
-    bytes: Bytes,
-    /// See [`Self::frames`].
-    frames: Vec<Frame>,
-}
-
-/// A whole blob in memory, in the pieces in which it came, proven to match its digest.
-#[derive(Debug)]
-pub struct VerifiedPieces {
-    digest: Digest,
-    pieces: Vec<Bytes>,
-    /// See [`Verified::frames`].
-    frames: Vec<Frame>,
 }
 
 impl Stage {
@@ -192,180 +174,6 @@ impl Staged {
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.digest
-    }
-}
-
-impl Verified {
-    fn proven(digest: Digest, bytes: Bytes) -> Self {
-        let frames = Vec::new();
-        Self {
-            digest,
-            bytes,
-            frames,
-        }
-    }
-
-    /// Checks bytes against the digest they came under.
-    pub fn check(digest: Digest, bytes: Bytes) -> Result<Self, Error> {
-        let mut stage = Stage::new(digest);
-        stage.update(&bytes)?;
-        let Staged { digest } = stage.finish()?;
-        Ok(Self::proven(digest, bytes))
-    }
-
-    /// As [`Self::check`] for each blob, and faster. Errors keep their place.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn check_all(blobs: Vec<Result<(Digest, Bytes), Error>>) -> Vec<Result<Self, Error>> {
-        let messages = blobs.iter().flatten();
-        let messages = messages.map(|(digest, bytes)| (&bytes[..], digest.space));
-        let mut actual = Digest::of_all(&Vec::from_iter(messages)).into_iter();
-        let mut check = |(digest, bytes)| match actual.next() == Some(digest) {
-            true => Ok(Self::proven(digest, bytes)),
-            // This names the mismatch.
-            false => Self::check(digest, bytes),
-        };
-        blobs.into_iter().map(|blob| check(blob?)).collect()
-    }
-
-    /// As [`Self::check_all`], for small blobs that come as frames. It keeps those that a store can.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn check_all_frames(
-        blobs: &[Result<(Digest, Vec<Frame>), Error>],
-    ) -> Vec<Result<Self, Error>> {
-        let joined = blobs.iter().cloned().map(|blob| {
-            let (digest, frames) = blob?;
-            Ok((digest, Frame::join(digest, frames)?))
-        });
-        let mut checked = Self::check_all(joined.collect());
-        for pair in checked.iter_mut().zip(blobs) {
-            if let (Ok(blob), Ok((_, frames))) = pair {
-                blob.keep_frames(frames);
-            }
-        }
-        checked
-    }
-
-    /// Keeps frames that decompress to the blob, if they are cut and encoded as a store needs them.
-    fn keep_frames(&mut self, frames: &[Frame]) {
-        let lengths = self.bytes.chunks(FRAME_BYTES).map(<[u8]>::len);
-        let mut compressed = frames.iter().filter(|it| it.is_compressed()).peekable();
-        if frames.iter().map(Frame::plain_len).eq(lengths)
-            && compressed.peek().is_some()
-            && compressed.all(Frame::is_storable)
-        {
-            self.frames = frames.to_vec();
-        }
-    }
-
-    /// `true` if [`Self::compress`] is likely to achieve something. It takes microseconds.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn may_shrink(&self) -> bool {
-        (MIN_COMPRESSED_BYTES as u64..=SMALL_BLOB_BYTES).contains(&self.digest.size)
-            && self.frames.is_empty()
-            && may_shrink(&self.bytes)
-    }
-
-    /// Adds the compressed form of a small blob.
-    #[doc(hidden)]
-    pub fn compress(&mut self) {
-        let parts = self.bytes.chunks(FRAME_BYTES);
-        let frames = parts.map(|part| CheckedFrame::compress(self.bytes.slice_ref(part)));
-        self.keep_frames(&Vec::from_iter(frames.map(CheckedFrame::into_frame)));
-    }
-
-    /// The blob as a store keeps it compressed: one frame for each [`FRAME_BYTES`]. Empty if only
-    /// its plain form is known.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn frames(&self) -> &[Frame] {
-        &self.frames
-    }
-
-    /// As [`Self::of_within`] for each blob, and faster.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn of_all(blobs: Vec<Bytes>, space: Keyspace) -> Vec<Self> {
-        Self::of_all_after(blobs, space, |_| ())
-    }
-
-    fn of_all_after(
-        blobs: Vec<Bytes>,
-        space: Keyspace,
-        first: impl FnOnce(&mut Batch<'_>),
-    ) -> Vec<Self> {
-        let messages = Vec::from_iter(blobs.iter().map(|bytes| (&bytes[..], space)));
-        let blobs = Digest::of_all_after(&messages, first)
-            .into_iter()
-            .zip(blobs);
-        blobs
-            .map(|(digest, bytes)| Self::proven(digest, bytes))
-            .collect()
-    }
-
-    /// Computes the digest of bytes.
-    #[must_use]
-    pub fn of(bytes: Bytes) -> Self {
-        Self::of_within(bytes, Keyspace::SHARED)
-    }
-
-    /// Computes the digest of bytes in a keyspace.
-    #[must_use]
-    pub fn of_within(bytes: Bytes, space: Keyspace) -> Self {
-        Self::proven(Digest::of_within(&bytes, space), bytes)
-    }
-
-    #[must_use]
-    pub fn digest(&self) -> Digest {
-        self.digest
-    }
-
-    #[must_use]
-    pub fn bytes(&self) -> &Bytes {
-        &self.bytes
-    }
-
-    #[must_use]
-    pub fn into_bytes(self) -> Bytes {
-        self.bytes
-    }
-}
-
-impl VerifiedPieces {
-    #[must_use]
-    pub fn digest(&self) -> Digest {
-        self.digest
-    }
-
-    /// See [`Verified::frames`].
-    #[must_use]
-    #[doc(hidden)]
-    pub fn frames(&self) -> &[Frame] {
-        &self.frames
-    }
-
-    #[must_use]
-    pub fn into_pieces(self) -> Vec<Bytes> {
-        self.pieces
-    }
-}
-
-impl From<Verified> for VerifiedPieces {
-    fn from(
-        Verified {
-            digest,
-            bytes,
-            frames,
-        }: Verified,
-    ) -> Self {
-        let pieces = vec![bytes];
-        Self {
-            digest,
-            pieces,
-            frames,
-        }
     }
 }
 
