@@ -34,6 +34,7 @@ use weir_server::{
 use crate::{
     Error,
     blobs::Blobs,
+    checked_results::CheckedResults,
     closure_builder::ClosureBuilder,
     mirror::ResultMirror,
     record_reads::{RECORD_BYTES, RecordReads},
@@ -55,6 +56,7 @@ pub struct ActionResults {
     closures: ClosureBuilder,
     mirror: Arc<ResultMirror>,
     reads: RecordReads,
+    checked: Arc<CheckedResults>,
     max_bytes: u64,
 }
 
@@ -92,6 +94,11 @@ impl ActionResults {
         let sources = blobs.sources.clone();
         Self {
             mirror: ResultMirror::new(sources, finder.clone(), closures.clone(), config),
+            checked: Arc::new(CheckedResults::new(
+                reads.readable.clone(),
+                finder.settings.clone(),
+                config,
+            )),
             finder,
             blobs,
             closures,
@@ -206,7 +213,8 @@ impl ActionResults {
                 }
             }
             permit.shrink_to(needed);
-            let finding = self.finder.check(record, action, &self.reads.readable);
+            let (readable, checked) = (&self.reads.readable, Some(&*self.checked));
+            let finding = self.finder.check(record, action, readable, checked);
             return Ok((finding.await?, permit));
         }
     }

@@ -46,7 +46,7 @@ const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// A check is cached for at most the lease divided by this, so that at least three quarters of a
 /// lease are left after a fetch.
-const LEASE_DIVISOR: u32 = 4;
+pub(super) const LEASE_DIVISOR: u32 = 4;
 
 /// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
 pub(super) const CLOSURE_COPIES: u64 = 3;

@@ -21,7 +21,11 @@ use weir_state::{
 };
 
 use super::{
-    completeness::decode_manifest, directories, readable::ReadCheck, result_outputs::outputs,
+    checked_results::{Check, CheckedResults},
+    completeness::decode_manifest,
+    directories,
+    readable::{ReadCheck, Readable},
+    result_outputs::outputs,
     settings::ClusterSettings,
 };
 
@@ -111,7 +115,7 @@ impl ResultFinder {
         }
         let key = ActionKey::of(&record.instance, action);
         let record = self.encode(&record);
-        self.cache.put(action.space, key, record).await
+        self.cache.put_optimistic(action.space, key, record).await
     }
 
     /// The newest record of an action, whatever is in it.
@@ -153,7 +157,7 @@ impl ResultFinder {
     pub async fn find(&self, instance: &str, action: BlobHash) -> Result<Finding, Error> {
         let record = self.newest(instance, action).await?;
         let readable = ReadCheck::new(Arc::clone(&self.store));
-        self.check(record, action, &readable).await
+        self.check(record, action, &readable, None).await
     }
 
     /// Finds out whether the newest record of an action is a result whose blobs are readable.
@@ -162,6 +166,7 @@ impl ResultFinder {
         record: Option<ActionRecord>,
         action: BlobHash,
         readable: &ReadCheck,
+        checked: Option<&CheckedResults>,
     ) -> Result<Finding, Error> {
         // An action may have the hash of a key by bad intent alone.
         let Some(record) = record.filter(|record| record.value.is_none()) else {
@@ -177,17 +182,25 @@ impl ResultFinder {
                 None => return Ok(Finding::Incomplete { record, blob }),
             },
         };
+        let manifest = packed(&record.manifest)?;
+        let check = checked.and_then(|it| it.begin(&result, action.space, manifest));
+        if check.as_ref().is_some_and(Check::is_redundant) {
+            return Ok(Finding::Complete { record, result });
+        }
         let outputs = outputs(&result, action.space)?.into_iter();
         let mut needed: Vec<_> = outputs.map(|output| output.digest).collect();
-        if let Some(blob) = packed(&record.manifest)? {
+        if let Some(blob) = manifest {
             let decode = |bytes: Option<&[u8]>| closure::listed(blob, bytes, ArtifactParts::all());
             let Some(listed) = decode_manifest(&*self.store, Some(blob), decode).await? else {
                 return Ok(Finding::Incomplete { record, blob });
             };
             needed.extend(listed);
         }
-        let checked = readable.check(&needed, self.settings.lease()).await?;
-        Ok(match checked.absent() {
+        let found = readable.check(&needed, self.settings.lease()).await?;
+        if let (Some(check), Readable::Replicated) = (check, found) {
+            check.succeed();
+        }
+        Ok(match found.absent() {
             None => Finding::Complete { record, result },
             Some(blob) => Finding::Incomplete { record, blob },
         })

@@ -42,6 +42,12 @@ impl ClusterSettings {
         Lease::of(self.state.borrow().settings.lease_seconds)
     }
 
+    /// `true` if an acknowledged blob has several copies.
+    pub(crate) fn has_redundant_writes(&self) -> bool {
+        let state = self.state.borrow();
+        state.settings.write_quorum > 1 && state.members.len() > 1
+    }
+
     /// The lease that a push to these keys grants the closure: with the mark of a retention
     /// pass if a rule keeps any of them.
     pub(crate) fn lease_of_push(&self, keys: &[RefKey]) -> Lease {

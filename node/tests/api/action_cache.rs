@@ -3,13 +3,22 @@
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, transport::Channel};
-use weir_cluster::Digest;
+use weir_cluster::{
+    Digest,
+    blob::put_bytes,
+    raft::Consensus,
+    state::{Command, ContentHash, Settings},
+};
+use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     ActionResult, ExecutedActionMetadata, GetActionResultRequest, OutputDirectory, OutputFile,
     Tree, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
 };
 
-use crate::support::{Server, code, directory, sample, wire};
+use crate::{
+    cluster::Cluster,
+    support::{Server, code, directory, sample, until, wire},
+};
 
 const INSTANCE: &str = "main";
 
@@ -41,6 +50,42 @@ pub(crate) fn file(path: &str, digest: Digest) -> OutputFile {
         path: path.into(),
         digest: Some(wire(digest)),
         ..OutputFile::default()
+    }
+}
+
+#[tokio::test]
+async fn repeated_hits_share_a_check_until_a_purge_but_only_with_several_copies() {
+    for (nodes, is_cached) in [(3, true), (1, false)] {
+        let cluster = Cluster::with(nodes, ApiConfig::default(), Settings::default()).await;
+        let output = put_bytes(&cluster.gateway, sample(1, 100)).await.unwrap();
+        let holds = async || cluster.stores.values().all(|store| store.contains(output));
+        until("every copy is written", holds).await;
+        let action = Digest::of(b"action");
+        let request = UpdateActionResultRequest {
+            instance_name: INSTANCE.into(),
+            action_digest: Some(wire(action)),
+            action_result: Some(ActionResult {
+                output_files: vec![file("out", output)],
+                ..ActionResult::default()
+            }),
+            ..UpdateActionResultRequest::default()
+        };
+        let mut client = ActionCacheClient::new(cluster.channel.clone());
+        client.update_action_result(request).await.unwrap();
+        client.get_action_result(asked(action)).await.unwrap();
+        assert!(cluster.stores.values().all(|store| store.remove(output)));
+        let second = client.get_action_result(asked(action)).await;
+        assert_eq!(second.is_ok(), is_cached, "{nodes} nodes");
+        let hashes = [ContentHash(output.hash)].into();
+        cluster
+            .consensus
+            .propose(Command::PurgeBlob { hashes, at: 1 })
+            .await
+            .unwrap();
+        assert_eq!(
+            code(client.get_action_result(asked(action)).await),
+            Code::NotFound
+        );
     }
 }
 

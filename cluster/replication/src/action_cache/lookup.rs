@@ -18,12 +18,25 @@ const REMAINING_OWNERS_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Response = (NodeId, Result<Option<Verified>, Error>);
 
+/// Which owners to ask.
+#[derive(Clone, Copy)]
+pub(super) enum Ask<'a> {
+    /// As few as meet every acknowledged write.
+    Quorum,
+    /// All, for an update, with the record that it proposes.
+    All(Option<&'a Verified>),
+}
+
 /// The newest record among the responses of an action's owners.
 #[derive(Default)]
 pub(super) struct NewestRecord {
     pub(super) newest: Option<Verified>,
     /// Nodes that hold the newest record.
     pub(super) holders: Vec<NodeId>,
+    /// `true` if an owner has stored the proposal.
+    pub(super) is_accepted: bool,
+    /// Number of owners that have responded.
+    pub(super) responses: usize,
 }
 
 impl ActionCache {
@@ -34,16 +47,20 @@ impl ActionCache {
         quorum: &JointQuorum,
         space: Keyspace,
         action: ActionKey,
-        is_update: bool,
+        whom: Ask<'_>,
     ) -> Result<NewestRecord, Error> {
         let (parts, epoch) = (&self.parts, view.epoch());
-        let ask = |node| Arc::clone(parts).query_owner(node, epoch, space, action);
-        let (mut pending, mut spares) = match is_update {
-            true => (quorum.nodes(), Vec::new()),
-            false => parts.choose_readers(view, quorum),
+        let ask = |node, proposal: Option<&Verified>| {
+            Arc::clone(parts).query_owner(node, epoch, space, action, proposal.cloned())
+        };
+        let ((mut pending, mut spares), proposal) = match whom {
+            Ask::All(proposal) => ((quorum.nodes(), Vec::new()), proposal),
+            Ask::Quorum => (parts.choose_readers(view, quorum), None),
         };
         let mut asking = Calls::new();
-        pending.iter().for_each(|node| asking.push(ask(*node)));
+        pending
+            .iter()
+            .for_each(|node| asking.push(ask(*node, proposal)));
         let spares_due = Instant::now() + SPARE_DELAY;
         let (mut found, mut answered, mut causes) =
             (NewestRecord::default(), Vec::new(), Vec::new());
@@ -56,11 +73,14 @@ impl ActionCache {
                 Ok(Some((node, Ok(record)))) => {
                     pending.retain(|other| *other != node);
                     answered.push(node);
-                    found.add(node, record);
+                    found.add(node, record, proposal);
                     continue;
                 }
                 Ok(Some((_, Err(stale @ Error::StaleEpoch { .. })))) => return Err(stale),
-                Ok(Some((node, Err(error)))) => causes.push((node, error)),
+                Ok(Some((node, Err(error)))) => {
+                    pending.retain(|other| *other != node);
+                    causes.push((node, error));
+                }
                 Ok(None) => {
                     let got = answered.len();
                     return Err(quorum_error("read action result", got + 1, got, causes));
@@ -70,10 +90,25 @@ impl ActionCache {
                     late.for_each(|node| parts.spares.note_late(*node));
                 }
             }
-            spares.drain(..).for_each(|node| asking.push(ask(node)));
+            spares
+                .drain(..)
+                .for_each(|node| asking.push(ask(node, None)));
         }
-        if is_update && !asking.is_empty() {
-            let _ = timeout(REMAINING_OWNERS_TIMEOUT, found.add_all(&mut asking)).await;
+        if matches!(whom, Ask::All(_)) && !pending.is_empty() {
+            let deadline = Instant::now() + REMAINING_OWNERS_TIMEOUT;
+            if proposal.is_some() {
+                let rest = found.add_rest(&mut asking, &mut pending, proposal);
+                let _ = timeout(SPARE_DELAY, rest).await;
+                // A lookup does not wait for a slow disk, as the proposal may.
+                pending
+                    .iter()
+                    .for_each(|node| asking.push(ask(*node, None)));
+            }
+            let _ = timeout_at(
+                deadline,
+                found.add_rest(&mut asking, &mut pending, proposal),
+            )
+            .await;
         }
         if let Some(record) = &found.newest {
             for node in spares {
@@ -103,13 +138,22 @@ impl Parts {
         epoch: Epoch,
         space: Keyspace,
         action: ActionKey,
+        proposal: Option<Verified>,
     ) -> Response {
         if node == self.me {
             let own = EpochFenced::new(node, &self.local, &self.view, epoch);
-            return (node, own.newest_result(space, action).await);
+            return match proposal {
+                Some(record) => (node, own.propose_result(action, record).await),
+                None => (node, own.newest_result(space, action).await),
+            };
         }
-        let asked = self.peers.newest_result(node, epoch, space, action);
-        let newest = self.spares.timed(node, asked).await;
+        let newest = match proposal {
+            Some(record) => self.peers.propose_result(node, epoch, action, record).await,
+            None => {
+                let asked = self.peers.newest_result(node, epoch, space, action);
+                self.spares.timed(node, asked).await
+            }
+        };
         self.note_outcome(node, &newest);
         (node, newest)
     }
@@ -138,16 +182,29 @@ impl Parts {
 }
 
 impl NewestRecord {
-    async fn add_all(&mut self, asking: &mut Calls<Response>) {
-        while let Some((node, answer)) = asking.next().await {
-            self.add(node, answer.ok().flatten());
+    /// Adds the first response of each pending owner.
+    async fn add_rest(
+        &mut self,
+        asking: &mut Calls<Response>,
+        pending: &mut Vec<NodeId>,
+        proposal: Option<&Verified>,
+    ) {
+        while !pending.is_empty()
+            && let Some((node, response)) = asking.next().await
+        {
+            if let (Ok(record), true) = (response, pending.contains(&node)) {
+                self.add(node, record, proposal);
+            }
+            pending.retain(|other| *other != node);
         }
     }
 
-    fn add(&mut self, node: NodeId, record: Option<Verified>) {
+    fn add(&mut self, node: NodeId, record: Option<Verified>, proposal: Option<&Verified>) {
+        self.responses += 1;
         let Some(record) = record else { return };
-        let newest = self.newest.as_ref().map(Verified::digest);
-        let order = Some(record.digest().hash).cmp(&newest.map(|newest| newest.hash));
+        let (digest, newest) = (record.digest(), self.newest.as_ref().map(Verified::digest));
+        self.is_accepted |= proposal.is_some_and(|it| it.digest() == digest);
+        let order = Some(digest.hash).cmp(&newest.map(|newest| newest.hash));
         if order.is_gt() {
             self.newest = Some(record);
             self.holders.clear();

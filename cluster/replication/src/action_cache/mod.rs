@@ -10,6 +10,10 @@
 //!   put:  ask the owners ──► its version + 1 ──► write to W owners ──► answer
 //! ```
 //!
+//! [`ActionCache::put_optimistic`] joins the two rounds of a `put`: its question carries the record,
+//! numbered after this node's newest, and each owner that has no such version stores it. The second
+//! round is left for conflicts, and for owners that could not store it.
+//!
 //! A read asks the other owners only if those fail or are slow. Otherwise it renews their lease of
 //! the record later, together with those of other reads.
 //!
@@ -48,7 +52,10 @@ use weir_state::{
     placement::view::{self, View},
 };
 
-use self::{lookup::NewestRecord, quorum::JointQuorum};
+use self::{
+    lookup::{Ask, NewestRecord},
+    quorum::JointQuorum,
+};
 use crate::{
     gateway::{Calls, EpochRetry, Spares, VIEW_TIMEOUT, indeterminate_error, quorum_error},
     peer::{EpochFenced, Peers},
@@ -66,6 +73,24 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct ActionCache {
     parts: Arc<Parts>,
+}
+
+/// What a caller wants of the owners of an action.
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    Read,
+    Write(&'a [u8]),
+    /// A write whose first round carries the record.
+    Propose(&'a [u8]),
+}
+
+impl<'a> Request<'a> {
+    fn record(self) -> Option<&'a [u8]> {
+        match self {
+            Self::Read => None,
+            Self::Write(record) | Self::Propose(record) => Some(record),
+        }
+    }
 }
 
 struct Parts {
@@ -119,7 +144,8 @@ impl ActionCache {
     ///
     /// Fails if too few owners answer to be sure of it: that is a miss as well.
     pub async fn get(&self, space: Keyspace, action: ActionKey) -> Result<Option<Bytes>, Error> {
-        let newest = self.exchange(space.results(), action, None).await?;
+        let newest = self.exchange(space.results(), action, Request::Read);
+        let newest = newest.await?;
         Ok(newest.map(|record| record.into_bytes().slice(RECORD_HEAD_BYTES..)))
     }
 
@@ -130,13 +156,21 @@ impl ActionCache {
         action: ActionKey,
         record: Bytes,
     ) -> Result<(), Error> {
-        if record.len() > MAX_RECORD_BYTES {
-            return Err(Error::Invalid(format!(
-                "a record of {} bytes: expected at most {MAX_RECORD_BYTES}",
-                record.len()
-            )));
-        }
-        let stored = self.exchange(space.results(), action, Some(record));
+        let stored = self.exchange(space.results(), action, Request::Write(&record));
+        stored.await.map(drop)
+    }
+
+    /// As [`Self::put`], in one round unless it conflicts with another record.
+    ///
+    /// While it runs, readers may see its record, then that of a concurrent update, then its own
+    /// again. That does not matter for results, of which each is as good as the other.
+    pub async fn put_optimistic(
+        &self,
+        space: Keyspace,
+        action: ActionKey,
+        record: Bytes,
+    ) -> Result<(), Error> {
+        let stored = self.exchange(space.results(), action, Request::Propose(&record));
         stored.await.map(drop)
     }
 
@@ -145,8 +179,14 @@ impl ActionCache {
         &self,
         space: Keyspace,
         action: ActionKey,
-        new: Option<Bytes>,
+        request: Request<'_>,
     ) -> Result<Option<Verified>, Error> {
+        if let Some(record) = request.record().filter(|it| it.len() > MAX_RECORD_BYTES) {
+            return Err(Error::Invalid(format!(
+                "a record of {} bytes: expected at most {MAX_RECORD_BYTES}",
+                record.len()
+            )));
+        }
         let mut views = self.parts.view.clone();
         // A node that has just started has no placement yet.
         if !view::at_least(&mut views, Epoch(1), VIEW_TIMEOUT).await {
@@ -155,7 +195,7 @@ impl ActionCache {
         let mut view = views.borrow().clone();
         let mut retry = EpochRetry::default();
         loop {
-            match self.exchange_under(&view, space, action, &new).await {
+            match self.exchange_under(&view, space, action, request).await {
                 Err(stale @ Error::StaleEpoch { ours, .. }) => {
                     view = retry.next_view(&views, ours).await.ok_or(stale)?;
                 }
@@ -170,19 +210,20 @@ impl ActionCache {
         view: &View,
         space: Keyspace,
         action: ActionKey,
-        new: &Option<Bytes>,
+        request: Request<'_>,
     ) -> Result<Option<Verified>, Error> {
         let quorum = JointQuorum::of(view, action.slot());
-        let asking = self.ask(view, &quorum, space, action, new.is_some());
-        let found = if new.is_none() && self.parts.needs_unreachable(&quorum) {
-            let silence = |_| Err(quorum_error("read action result", 1, 0, Vec::new()));
-            let found = timeout(UNREACHABLE_TIMEOUT, asking).await;
-            found.unwrap_or_else(silence)?
-        } else {
-            asking.await?
+        let stored = match request.record() {
+            None => self.read(view, &quorum, space, action).await?,
+            Some(bytes) => {
+                // A node that is cut off would keep the records of updates that fail.
+                let proposes = matches!(request, Request::Propose(_))
+                    && !view.is_alone()
+                    && !self.parts.needs_unreachable(&quorum);
+                let update = self.update(view, &quorum, space, action, bytes, proposes);
+                Some(update.await?)
+            }
         };
-        let stored = self.settle(view, &quorum, space, action, found, new);
-        let stored = stored.await?;
         if quorum.write() < view.state().settings.write_quorum as usize {
             self.check_growth(view, &quorum, space, action).await?;
         }
@@ -204,30 +245,30 @@ impl ActionCache {
         }
         if !view.is_alone() {
             // Others may have heard of it before this node did.
-            self.ask(view, quorum, space, action, false).await?;
+            self.ask(view, quorum, space, action, Ask::Quorum).await?;
         }
         Ok(())
     }
 
-    /// Has W owners hold a newer record with these bytes; without any, copies the newest one to
-    /// as many as take it.
-    async fn settle(
+    /// Finds the newest record, and copies it to W owners, as far as they take it.
+    async fn read(
         &self,
         view: &View,
         quorum: &JointQuorum,
         space: Keyspace,
         action: ActionKey,
-        found: NewestRecord,
-        new: &Option<Bytes>,
     ) -> Result<Option<Verified>, Error> {
-        let NewestRecord { newest, holders } = found;
-        if let Some(bytes) = new {
-            let version = newest.map_or(0, |newest| version_of(&newest.digest()));
-            let record = record(space, action, version.saturating_add(1), bytes);
-            self.write(view, quorum, &record, Vec::new(), true).await?;
-            return Ok(Some(record));
-        }
-        if let Some(record) = &newest {
+        let asking = self.ask(view, quorum, space, action, Ask::Quorum);
+        let NewestRecord {
+            newest, holders, ..
+        } = if self.parts.needs_unreachable(quorum) {
+            let silence = |_| Err(quorum_error("read action result", 1, 0, Vec::new()));
+            let found = timeout(UNREACHABLE_TIMEOUT, asking).await;
+            found.unwrap_or_else(silence)?
+        } else {
+            asking.await?
+        };
+        if let Some(record) = newest.as_ref().filter(|_| !quorum.is_written_by(&holders)) {
             let copying = self.write(view, quorum, record, holders, false);
             match timeout(WRITE_BACK_TIMEOUT, copying).await {
                 Ok(Ok(())) => {}
@@ -238,7 +279,59 @@ impl ActionCache {
         Ok(newest)
     }
 
-    /// Writes a record to the owners beside those that hold it, until W have it.
+    /// Has W owners hold these bytes as a record that is newer than all before it.
+    async fn update(
+        &self,
+        view: &View,
+        quorum: &JointQuorum,
+        space: Keyspace,
+        action: ActionKey,
+        bytes: &[u8],
+        proposes: bool,
+    ) -> Result<Verified, Error> {
+        let after = |newest: Option<Verified>| {
+            let version = newest.map_or(0, |newest| version_of(&newest.digest()));
+            record(space, action, version.saturating_add(1), bytes)
+        };
+        let proposal = match proposes {
+            true => Some(after(
+                self.parts
+                    .local
+                    .newest_result(space, action)
+                    .await
+                    .unwrap_or(None),
+            )),
+            false => None,
+        };
+        let ask = Ask::All(proposal.as_ref());
+        let found = self.ask(view, quorum, space, action, ask).await?;
+        let is_proposal =
+            |record: &Verified| proposal.as_ref().map(Verified::digest) == Some(record.digest());
+        let (record, holders) = match found.newest {
+            Some(newest) if is_proposal(&newest) => (newest, found.holders),
+            newest => (after(newest), Vec::new()),
+        };
+        let is_settled = found.responses == holders.len() && quorum.is_written_by(&holders);
+        if is_settled {
+            return Ok(record);
+        }
+        match self.write(view, quorum, &record, holders, true).await {
+            Ok(()) => Ok(record),
+            // Not a rejection: a later read may find the proposal (promise P12).
+            Err(full @ Error::Exhausted(_)) if found.is_accepted => {
+                let causes = vec![(self.parts.me, full)];
+                Err(indeterminate_error(
+                    "write action result",
+                    quorum.write(),
+                    0,
+                    causes,
+                ))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a record to the owners beside those that hold it, and returns when W have it.
     async fn write(
         &self,
         view: &View,
@@ -247,9 +340,6 @@ impl ActionCache {
         mut holders: Vec<NodeId>,
         is_update: bool,
     ) -> Result<(), Error> {
-        if quorum.is_written_by(&holders) {
-            return Ok(());
-        }
         let epoch = view.epoch();
         let owners = quorum.nodes().into_iter();
         let mut writing = Calls::new();
@@ -268,17 +358,17 @@ impl ActionCache {
             });
         }
         let mut causes = Vec::new();
-        while let Some((node, answer)) = writing.next().await {
+        while !quorum.is_written_by(&holders)
+            && let Some((node, answer)) = writing.next().await
+        {
             match answer {
-                Ok(()) => {
-                    holders.push(node);
-                    if quorum.is_written_by(&holders) {
-                        return Ok(());
-                    }
-                }
+                Ok(()) => holders.push(node),
                 Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
                 Err(error) => causes.push((node, error)),
             }
+        }
+        if quorum.is_written_by(&holders) {
+            return Ok(());
         }
         let (needed, got) = (quorum.write(), holders.len());
         // One owner with room is enough for a later read to find the update (promise P12).

@@ -202,8 +202,15 @@ async fn run(seed: u64) {
         let calls = (0..rng.random_range(1..=3)).map(|call| {
             let cache = cache(&network, rng.random_range(1..=5));
             let record = Bytes::from(format!("{step} {call}"));
-            let new = rng.random_bool(0.5).then_some(record);
-            async move { (new.is_some(), cache.exchange(space, ACTION, new).await) }
+            let kind = rng.random_range(0..4);
+            async move {
+                let request = match kind {
+                    0 => Request::Write(&record),
+                    1 => Request::Propose(&record),
+                    _ => Request::Read,
+                };
+                (kind < 2, cache.exchange(space, ACTION, request).await)
+            }
         });
         let mut seen = Vec::new();
         for (is_update, outcome) in join_all(calls.collect::<Vec<_>>()).await {
@@ -239,6 +246,88 @@ async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
     cache.put(space, ACTION, new.clone()).await.unwrap();
     network.down(node(2));
     assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
+}
+
+/// Calls that nodes 2 and 3 have received, once all have ended.
+async fn peer_calls(network: &Network) -> [(usize, usize); 2] {
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let calls = |id, verb| network.peers.calls(node(id), verb) as usize;
+    let calls = [2, 3].map(|id| (calls(id, Verb::NewestResult), calls(id, Verb::PutBatch)));
+    network.peers.reset_calls();
+    calls
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_optimistic_update_takes_one_call_to_each_owner() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    for bytes in ["first", "second"] {
+        cache
+            .put_optimistic(space, ACTION, bytes.into())
+            .await
+            .unwrap();
+        assert_eq!(peer_calls(&network).await, [(1, 0); 2]);
+        for store in network.stores.values() {
+            let newest = store.newest_result(space.results(), ACTION).await.unwrap();
+            assert!(newest.unwrap().bytes().ends_with(bytes.as_bytes()));
+        }
+    }
+}
+
+/// The gateway has missed updates, or an owner alone has a record left, and responds last.
+#[tokio::test(start_paused = true)]
+async fn an_optimistic_update_replaces_records_that_its_gateway_does_not_know() {
+    let space = Keyspace::SHARED;
+    for (holders, version) in [(&[2, 3][..], 1), (&[2, 3], 7), (&[3], 1), (&[3], 7)] {
+        for new in 0..8 {
+            let network = Network::new(&["a", "b", "c"]);
+            let old = record(space.results(), ACTION, version, b"old");
+            for id in holders {
+                network.stores[&node(*id)]
+                    .put_batch(vec![old.clone()])
+                    .await;
+            }
+            let last = Faults {
+                delay: Duration::from_millis(20),
+                ..Faults::default()
+            };
+            network.fault(node(3), last);
+            let (cache, new) = (cache(&network, 1), Bytes::from(vec![new]));
+            cache
+                .put_optimistic(space, ACTION, new.clone())
+                .await
+                .unwrap();
+            network.down(node(2));
+            assert_eq!(cache.get(space, ACTION).await.unwrap(), Some(new));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_stops_proposing() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    (2..=3).for_each(|id| network.down(node(id)));
+    for _ in 0..5 {
+        let failed = cache.put_optimistic(space, ACTION, "lost".into()).await;
+        assert!(matches!(failed, Err(Error::NoQuorum(_))), "{failed:?}");
+    }
+    let newest = network.stores[&node(1)].newest_result(space.results(), ACTION);
+    assert_eq!(version_of(&newest.await.unwrap().unwrap().digest()), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_optimistic_update_is_rejected_only_if_no_owner_had_room() {
+    let network = Network::new(&["a", "b", "c"]);
+    let (cache, space) = (cache(&network, 1), Keyspace::SHARED);
+    let limit = |id, bytes| network.stores[&node(id)].set_limit(bytes);
+    (1..=3).for_each(|id| limit(id, Some(0)));
+    let rejected = cache.put_optimistic(space, ACTION, "a".into()).await;
+    assert!(matches!(rejected, Err(Error::Exhausted(_))), "{rejected:?}");
+    limit(2, None);
+    assert_eq!(cache.get(space, ACTION).await.unwrap(), None);
+    let failed = cache.put_optimistic(space, ACTION, "b".into()).await;
+    assert!(matches!(failed, Err(Error::NoQuorum(_))), "{failed:?}");
 }
 
 /// A page has thousands of results, and each record up to a megabyte.

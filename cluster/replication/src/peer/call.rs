@@ -6,7 +6,6 @@
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -14,7 +13,7 @@ use tonic::{Request, Status, Streaming};
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId,
     blob::{Frame, FrameStream, Lease, Verified},
-    types::{digest::pack, key::ActionKey},
+    types::digest::pack,
 };
 use weir_proto::cluster::{
     GetBatchRequest, GetRequest, get_batch_response::Item, peer_client::PeerClient,
@@ -32,7 +31,7 @@ use super::{
     dial::{Channel, Dial},
     identity::{RemovalNotice, is_misdirected, stamp},
     link::{Connection, Link},
-    results::Target,
+    results::{CallKey, Query, Reply},
 };
 
 /// Kind of traffic of a call, which decides its connection.
@@ -72,8 +71,8 @@ pub struct GrpcPeers {
     /// Questions for presence; the answer is `true` for a missing blob.
     pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,
     pub(super) writes: Arc<Writes>,
-    /// Lookups of action results; the response is `None` if the peer left the action out.
-    pub(super) results: Arc<Coalescer<Target, ActionKey, Option<Bytes>>>,
+    /// Lookups and proposals of action results.
+    pub(super) results: Arc<Coalescer<CallKey, Query, Reply>>,
 }
 
 impl GrpcPeers {

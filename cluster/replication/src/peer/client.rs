@@ -86,7 +86,18 @@ impl Peers for GrpcPeers {
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
-        self.newest_record((to, epoch, space), action).await
+        self.newest_record((to, epoch, space), (action, None)).await
+    }
+
+    async fn propose_result(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        action: ActionKey,
+        record: Verified,
+    ) -> Result<Option<Verified>, Error> {
+        let target = (to, epoch, record.digest().space);
+        self.newest_record(target, (action, Some(record))).await
     }
 
     async fn find_results(

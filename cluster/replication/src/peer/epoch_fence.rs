@@ -40,7 +40,10 @@ use weir_core::{
     },
     types::key::ActionKey,
 };
-use weir_state::placement::view::{self, View};
+use weir_state::{
+    action_records::version_of,
+    placement::view::{self, View},
+};
 
 /// Wait for this node's view if a request comes under a newer epoch.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -236,6 +239,24 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         Ok(newest)
     }
 
+    /// As [`Peers::propose_result`](super::Peers::propose_result). If the record cannot be stored,
+    /// the write that follows reports why.
+    pub(crate) async fn propose_result(
+        &self,
+        action: ActionKey,
+        record: Verified,
+    ) -> Result<Option<Verified>, Error> {
+        let space = record.digest().space;
+        let newest = self.newest_result(space, action).await?;
+        if !replaces(&record, space, action, newest.as_ref()) {
+            return Ok(newest);
+        }
+        Ok(match self.put_batch(vec![record.clone()]).await.pop() {
+            Some(Ok(())) => Some(record),
+            _ => newest,
+        })
+    }
+
     /// Summaries of all slots; `None` if nothing has changed since the version `known`.
     pub(crate) async fn summaries(
         &self,
@@ -265,6 +286,19 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         };
         Ok(offered.iter().zip(here).map(verdict).collect())
     }
+}
+
+/// `true` if `proposal` is a record of the action with a later version than `newest`.
+pub(super) fn replaces(
+    proposal: &Verified,
+    space: Keyspace,
+    action: ActionKey,
+    newest: Option<&Verified>,
+) -> bool {
+    let digest = proposal.digest();
+    digest.space == space
+        && digest.hash.starts_with(&action.0)
+        && newest.is_none_or(|newest| version_of(&newest.digest()) < version_of(&digest))
 }
 
 #[cfg(test)]

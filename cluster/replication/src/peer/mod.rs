@@ -102,6 +102,19 @@ pub trait Peers: Send + Sync + 'static {
         action: ActionKey,
     ) -> Result<Option<Verified>, Error>;
 
+    /// As [`Self::newest_result`], but the node may first store `record`, if that has a later version
+    /// than all that it holds. It then returns `record`, which is durable.
+    async fn propose_result(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        action: ActionKey,
+        record: Verified,
+    ) -> Result<Option<Verified>, Error> {
+        let space = record.digest().space;
+        self.newest_result(to, epoch, space, action).await
+    }
+
     /// As [`action_records::find`](weir_state::action_records::find).
     async fn find_results(
         &self,

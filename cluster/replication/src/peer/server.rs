@@ -357,7 +357,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<NewestResultResponse>, Status> {
         let request = self.authorize(request)?;
         self.foreground.bump();
-        let response = results::respond(&self.store(request.epoch), &request).await;
+        let response = results::respond(&self.store(request.epoch), request).await;
         Ok(Response::new(response.map_err(|error| status_of(&error))?))
     }
 

@@ -367,6 +367,17 @@ impl Peers for FaultyPeers {
         self.answer(to, store.newest_result(space, action).await?)
     }
 
+    async fn propose_result(
+        &self,
+        to: NodeId,
+        epoch: Epoch,
+        action: ActionKey,
+        record: Verified,
+    ) -> Result<Option<Verified>, Error> {
+        let store = self.call(to, Verb::NewestResult, epoch).await?;
+        self.answer(to, store.propose_result(action, record).await?)
+    }
+
     async fn find_results(
         &self,
         to: NodeId,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
-use weir_core::{Keyspace, types::key::ActionKey};
+use weir_core::{Keyspace, blob::Inventory, types::key::ActionKey};
 use weir_proto::cluster::{NewestResultRequest, NewestResultResponse};
 
 use super::*;
@@ -42,6 +42,39 @@ async fn results_that_a_response_leaves_out_are_requested_again() {
     assert_eq!(calls_for_results(200 << 10).await, 10);
 }
 
+#[tokio::test]
+async fn proposals_share_a_call_and_replace_only_earlier_versions() {
+    let (nodes, _states) = start().await;
+    let space = Keyspace::SHARED.results();
+    let record = |key: u8, version: u32, text: &str| {
+        let bytes = [&[key; 16][..], &version.to_be_bytes(), text.as_bytes()].concat();
+        Verified::of_within(bytes.into(), space)
+    };
+    let store = &nodes[&2].store;
+    store
+        .put_batch((1..=3).map(|key| record(key, key.into(), "old")).collect())
+        .await;
+    let peers = &nodes[&1].peers;
+    let propose = |key| {
+        peers.propose_result(
+            NodeId(2),
+            Epoch(1),
+            ActionKey([key; 16]),
+            record(key, 2, "new"),
+        )
+    };
+    for (key, found) in (0..).zip(join_all((0..=3).map(propose)).await) {
+        let expected = match key {
+            0 | 1 => record(key, 2, "new").digest(),
+            _ => record(key, key.into(), "old").digest(),
+        };
+        assert_eq!(found.unwrap().unwrap().digest(), expected);
+        let stored = store.newest_result(space, ActionKey([key; 16])).await;
+        assert_eq!(stored.unwrap().unwrap().digest(), expected);
+    }
+    assert_eq!(nodes[&2].served.requests(), 1);
+}
+
 #[test]
 fn further_results_are_appended_to_the_messages_of_earlier_releases() {
     let bytes = |byte| Bytes::from(vec![byte]);
@@ -50,6 +83,7 @@ fn further_results_are_appended_to_the_messages_of_earlier_releases() {
         action: bytes(8),
         epoch: 1,
         further_actions: vec![bytes(9)],
+        ..NewestResultRequest::default()
     };
     assert_eq!(
         request.encode_to_vec(),
@@ -58,6 +92,7 @@ fn further_results_are_appended_to_the_messages_of_earlier_releases() {
     let response = NewestResultResponse {
         record: bytes(7),
         further_records: vec![Bytes::new(), bytes(8)],
+        accepted: Vec::new(),
     };
     assert_eq!(response.encode_to_vec(), [10, 1, 7, 18, 0, 18, 1, 8]);
 }
