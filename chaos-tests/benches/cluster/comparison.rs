@@ -33,7 +33,7 @@ const GROUPS: [(Deployment, &[Deployment], &str); 2] = [
 ];
 
 impl Deployment {
-    fn heading(self) -> &'static str {
+    pub(super) fn heading(self) -> &'static str {
         match self {
             Weir => "Weir, 1 node",
             Buildbarn => "Buildbarn",
@@ -44,8 +44,8 @@ impl Deployment {
         }
     }
 
-    /// `None` for a peer whose program was not given.
-    fn start(self, bench: &Bench<'_>) -> Option<Result<Server>> {
+    /// `None` for a peer whose program was not given. bazel-remote compresses only for real files.
+    pub(super) fn start(self, bench: &Bench<'_>, has_real_files: bool) -> Option<Result<Server>> {
         let (arguments, peer) = (bench.arguments, || Peer::like(bench.weir));
         Some(match self {
             Weir => bench.weir.start(1),
@@ -57,7 +57,7 @@ impl Deployment {
             }
             BazelRemote => {
                 let program = arguments.bazel_remote.as_ref()?;
-                peer().and_then(|peer| peer.bazel_remote(program))
+                peer().and_then(|peer| peer.bazel_remote(program, has_real_files))
             }
             Casd => {
                 let program = arguments.casd.as_ref()?;
@@ -87,7 +87,7 @@ impl Comparison {
             let turns = deployments.iter().cycle().skip(round);
             for &deployment in turns.take(deployments.len()) {
                 let turn = format!("round {}, {}", round + 1, deployment.heading());
-                let Some(started) = deployment.start(bench) else {
+                let Some(started) = deployment.start(bench, false) else {
                     continue;
                 };
                 let Some(server) = bench.report(&turn, started) else {

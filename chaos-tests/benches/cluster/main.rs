@@ -10,6 +10,7 @@ mod blobs;
 mod buildstream;
 mod client;
 mod comparison;
+mod files;
 #[path = "../common/imported_tree.rs"]
 mod imported_tree;
 mod lines;
@@ -44,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// absolute paths: cargo runs benchmarks in the package's directory
 #[derive(Parser)]
 struct Arguments {
-    /// Tables to make; both by default
+    /// Tables to make; all by default
     tables: Vec<Topic>,
     /// Measure only the lines whose name contains this text, in any case; repeatable
     #[arg(long, value_name = "WORD")]
@@ -73,7 +74,7 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Also push and pull this directory with BuildStream
+    /// Real files, for BuildStream to push and pull, and for the table `files`
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
     /// Put the tables into docs/performance.md
@@ -98,6 +99,8 @@ enum Topic {
     /// Weir alone
     #[value(aliases = ["latency", "tls"])]
     Alone,
+    /// The cost of the files in --tree until the servers are idle; one round
+    Files,
 }
 
 /// One run of the benchmark.
@@ -123,6 +126,7 @@ fn main() -> ExitCode {
                 program: &program,
                 tls: !arguments.plaintext,
                 directory: "weir",
+                settings: &[],
             },
             failed: RefCell::default(),
         };
@@ -146,8 +150,18 @@ impl Bench<'_> {
         let wants = |topic| tables.is_empty() || tables.contains(&topic);
         let (peers, alone) = (wants(Topic::Peers), wants(Topic::Alone));
         let mut deployments = Deployment::value_variants().to_vec();
-        deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
         deployments.retain(|it| chosen.is_empty() || chosen.contains(it));
+        let mut rows = 0;
+        match &self.arguments.tree {
+            Some(tree) if wants(Topic::Files) && self.selects("files") => {
+                rows += self.publish(Topic::Files, &files::table(self, tree, &deployments)?);
+            }
+            tree => ensure!(
+                tree.is_some() || !tables.contains(&Topic::Files),
+                "the table `files` needs --tree"
+            ),
+        }
+        deployments.retain(|it| peers || matches!(it, Deployment::Weir | Deployment::Weir3));
         // The second table derives some of its rows from lines of the first.
         let is_needed = |line: &Line| {
             let derived = alone::replication_row(*line);
@@ -157,7 +171,6 @@ impl Bench<'_> {
         let lines = Vec::from_iter(LINES.into_iter().filter(is_needed));
         let artifact = peers.then(|| comparison::artifact(self)).flatten();
         let comparison = Comparison::measure(self, &deployments, &lines, artifact.as_ref());
-        let mut rows = 0;
         if peers {
             rows += self.publish(Topic::Peers, &comparison.table(&lines));
         }

@@ -70,13 +70,16 @@ impl<'a> Peer<'a> {
         })
     }
 
-    /// Stores blobs uncompressed, which is faster than its default.
-    pub(super) fn bazel_remote(mut self, program: &Path) -> Result<Server> {
+    /// It is faster without compression, which is on by default.
+    pub(super) fn bazel_remote(mut self, program: &Path, compresses: bool) -> Result<Server> {
         let [grpc, http] = ports::free()?;
         let mut arguments = vec![
             format!("--dir={}", self.directory.0.join("data").display()),
             format!("--max_size={CAPACITY_GIB}"),
-            "--storage_mode=uncompressed".into(),
+            format!(
+                "--storage_mode={}",
+                if compresses { "zstd" } else { "uncompressed" }
+            ),
             "--access_log_level=none".into(),
             format!("--grpc_address={grpc}"),
             format!("--http_address={http}"),
@@ -237,7 +240,7 @@ impl<'a> Peer<'a> {
             pids: self.processes.iter().map(Process::pid).collect(),
             logs: self.logs,
             _processes: Box::new((self.processes, self.parent)),
-            _directory: self.directory,
+            directory: self.directory,
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Server {
     pub(super) logs: Vec<PathBuf>,
     // Dropped in this order: the processes, then their files.
     pub(super) _processes: Box<dyn Any>,
-    pub(super) _directory: Directory,
+    pub(super) directory: Directory,
 }
 
 impl Server {
@@ -68,6 +68,7 @@ pub(super) struct Weir<'a> {
     pub(super) tls: bool,
     /// Must differ between deployments that run at the same time.
     pub(super) directory: &'static str,
+    pub(super) settings: &'static [&'static str],
 }
 
 impl Weir<'_> {
@@ -105,6 +106,9 @@ impl Weir<'_> {
             program: Some(self.program.into()),
             ..Options::plain()
         };
+        options
+            .settings
+            .extend(self.settings.iter().map(|it| (*it).into()));
         if !self.tls {
             options.settings.push("tls.peer=off".into());
         }
@@ -123,7 +127,7 @@ impl Weir<'_> {
             pids: fleet.pids()(),
             logs: fleet.nodes().iter().map(|node| node.log()).collect(),
             _processes: Box::new(fleet),
-            _directory: directory,
+            directory,
         })
     }
 }
