@@ -80,6 +80,50 @@ fn a_junction_that_was_built_through_a_mirror_outlives_the_upstream() {
 }
 
 #[test]
+fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks() {
+    Trial::run("upstream-chunks", LIMIT, |trial| {
+        let origin = single_node(trial, "origin", false)?;
+        let mirror = single_node(trial, "mirror", false)?;
+        add_upstream(&mirror, &origin.node(0).client, &[])?;
+        let (far, near) = (
+            BlockingClient::of(origin.node(0))?,
+            BlockingClient::of(mirror.node(0))?,
+        );
+        // Returns the bytes from the upstream, in percent of the size.
+        let mirror_blob = |bytes: Vec<u8>| {
+            let (size, before) = (bytes.len() as u64, total(&mirror, "bytes")?);
+            let blob = far.write(bytes.into())?;
+            near.read(blob)?;
+            until("the blob to be stored", STEP_LIMIT, || {
+                Ok(near.find_missing(&[blob])?.is_empty().then_some(()))
+            })?;
+            let percent = (total(&mirror, "bytes")? - before) * 100 / size;
+            trial.step(format!("{percent}% of {size} bytes were fetched"));
+            anyhow::Ok(percent)
+        };
+        let mut packages: Vec<_> = (0..40)
+            .map(|seed| random::compressible(seed, 500_000))
+            .collect();
+        for new in [
+            random::compressible(50, 100_000),
+            random::compressible(51, 900_000),
+            packages.concat(),
+        ] {
+            ensure!(
+                (45..70).contains(&mirror_blob(new)?),
+                "it is not compressed"
+            );
+        }
+        packages[17] = random::compressible(52, 501_001);
+        ensure!(
+            mirror_blob(packages.concat())? < 5,
+            "known chunks were fetched"
+        );
+        Ok(())
+    });
+}
+
+#[test]
 fn artifacts_that_were_pulled_from_buildbox_casd_outlive_it() {
     Trial::run("upstream-casd", LIMIT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;

@@ -1,4 +1,5 @@
-//! Compression on the network: gzip for a real BuildStream, and zstd between nodes.
+//! Compression on the network: gzip for a real BuildStream, and zstd between nodes and for
+//! `weir import` and `weir ref export`.
 
 use std::{
     io::{Read, Write},
@@ -18,6 +19,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         ports,
+        support::one_node,
     },
     workloads::{
         buildstream::{BuildStream, Deps, Machine, Project, Release, Remotes},
@@ -27,20 +29,24 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Starts a relay to a port of a node. Returns its URL, and its count of downloaded bytes.
+/// Starts a relay to a port of a node. Returns its URL, and its count of bytes in both directions.
 fn counting_relay(node: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", listener.local_addr()?);
-    let downloaded = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&downloaded);
+    let relayed = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&relayed);
     thread::spawn(move || -> Result<()> {
         loop {
             let (client, server) = (listener.accept()?.0, TcpStream::connect(node)?);
-            forward(client.try_clone()?, server.try_clone()?, Arc::default());
+            forward(
+                client.try_clone()?,
+                server.try_clone()?,
+                Arc::clone(&counter),
+            );
             forward(server, client, Arc::clone(&counter));
         }
     });
-    Ok((url, downloaded))
+    Ok((url, relayed))
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>) {
@@ -92,6 +98,38 @@ fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip() {
         ensure!(plain > 1_400_000, "{plain} bytes without gzip");
         ensure!(gzip < plain / 4, "{gzip} bytes with gzip, {plain} without");
         Ok(())
+    });
+}
+
+#[test]
+fn export_and_import_transfer_compressed_bytes() {
+    Trial::run("export-zstd", LIMIT, |trial| {
+        let elsewhere = Options {
+            folder: "elsewhere",
+            ..one_node(false)
+        };
+        let from = Fleet::on_loopback(trial, one_node(false))?;
+        let to = Fleet::on_loopback(trial, elsewhere)?;
+        let (client, mut blobs) = (BlockingClient::of(from.node(0))?, Vec::new());
+        // One for a batch, and one for a stream of several messages.
+        for lines in [150_000, 500_000] {
+            blobs.push(client.write("weir\n".repeat(lines).into())?);
+            client.push(&format!("urn:{lines}"), blobs[blobs.len() - 1])?;
+        }
+        let relay = |url: &str| counting_relay(url.split_once("://").context("no URL")?.1.parse()?);
+        let dir = trial.dir().join("export").display().to_string();
+        let (admin, exported) = relay(&from.node(0).admin)?;
+        from.weir(
+            0,
+            &["ref", "export", &dir, "urn:*", "--node", &admin],
+            LIMIT,
+        )?;
+        let (url, imported) = relay(&to.node(0).client)?;
+        to.weir(0, &["import", &dir, &url], LIMIT)?;
+        for bytes in [exported, imported].map(|it| it.load(Ordering::SeqCst)) {
+            ensure!((1..100_000).contains(&bytes), "{bytes} bytes");
+        }
+        BlockingClient::of(to.node(0))?.read_all(&blobs)
     });
 }
 

@@ -122,7 +122,13 @@ impl Browse for BrowseService {
 }
 
 async fn pieces(instance: &Instance, blobs: &[Digest]) -> Result<Pieces, inspect::Error> {
-    let piece = |data, ends| Ok(ReadBlobsResponse { data, ends });
+    let piece = |data, ends| {
+        Ok(ReadBlobsResponse {
+            data,
+            ends,
+            uncompressed_bytes: 0,
+        })
+    };
     if let [blob] = blobs {
         let content = instance.open(*blob).await?.err_into();
         let content = content.and_then(move |data| async move { piece(data, false) });

@@ -394,7 +394,7 @@ impl AdminApi for AdminService {
         request: Request<ReadBlobsRequest>,
     ) -> Result<Response<Self::ReadBlobsStream>, Status> {
         operator(&request, Permission::Admin)?;
-        let read = self.admin.refs.read_blobs(request.into_inner().blobs)?;
+        let read = self.admin.refs.read_blobs(&request.into_inner())?;
         Ok(Response::new(Box::pin(read)))
     }
 

@@ -5,7 +5,7 @@
 //! table   "weirpack", version u8, id u64, number of entries u32
 //!         entry: digest [46], stored length u32
 //!         list:  digest [46], number of pieces u32, and for each: hash [32], size u64
-//! body    the entries in order; one that is shorter than its blob is a zstd frame
+//! body    the entries in order; one that is shorter than its blob is zstd frames
 //! ```
 //!
 //! The name proves the table, and the table proves every entry, so there are no other checksums.
@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use weir_core::{
     Digest,
-    blob::{SMALL_BLOB_BYTES, Verified},
+    blob::{Frame, SMALL_BLOB_BYTES, Verified},
     types::digest::{NAME_BYTES, PACKED_BYTES},
 };
 use weir_state::archive::PackId;
@@ -133,12 +133,21 @@ impl List {
     }
 }
 
-/// Compresses blobs for a pack. One that does not shrink stays as it is.
+/// Compresses blobs for a pack, unless the nodes have. One that does not shrink stays as it is.
 pub(super) fn encode(blobs: Vec<Verified>) -> std::io::Result<Vec<(Digest, Bytes)>> {
     let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
     let mut encoded = Vec::with_capacity(blobs.len());
     for blob in blobs {
-        let compressed = compressor.compress(blob.bytes())?;
+        let mut compressed = Vec::new();
+        for frame in blob.frames() {
+            match frame {
+                Frame::Zstd { bytes, .. } => compressed.extend_from_slice(bytes),
+                Frame::Plain(bytes) => compressed.extend(compressor.compress(bytes)?),
+            }
+        }
+        if compressed.is_empty() {
+            compressed = compressor.compress(blob.bytes())?;
+        }
         let stored = match compressed.len() < blob.bytes().len() {
             true => &compressed[..],
             false => blob.bytes(),
@@ -272,6 +281,8 @@ fn digest(rest: &mut &[u8]) -> anyhow::Result<Digest> {
 
 #[cfg(test)]
 mod tests {
+    use weir_core::{blob::FRAME_BYTES, testing::sample};
+
     use super::*;
 
     fn small_pack() -> (PackFile, Verified) {
@@ -334,6 +345,25 @@ mod tests {
             };
             assert!(Table::parse(&renamed, bytes).is_err(), "cut at {len}");
         }
+    }
+
+    #[test]
+    fn the_frames_of_the_nodes_are_stored_as_they_are() {
+        let text = "weir ".repeat(FRAME_BYTES / 5 + 1);
+        let bytes = Bytes::from([&text.as_bytes()[..FRAME_BYTES], &sample(1, 1_000)].concat());
+        let frames = Frame::compress_all(&bytes, -5);
+        let read = Verified::check_all_frames(&[Ok((Digest::of(&bytes), frames.clone()))]);
+        let (blob, stored) = encode(read.into_iter().flatten().collect())
+            .unwrap()
+            .remove(0);
+        assert!(stored.starts_with(frames[0].encoded()) && !frames[1].is_compressed());
+        let entry = Entry {
+            blob,
+            offset: 0,
+            len: stored.len() as u32,
+            number: 0,
+        };
+        assert_eq!(entry.decode(stored), Some(bytes));
     }
 
     #[test]

@@ -13,10 +13,10 @@ use object_store::memory::InMemory;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use weir_core::{
     Digest, Keyspace,
-    blob::put_bytes,
+    blob::{ClusterBlobs, Put, put_bytes},
     testing::{MemoryStore, sample},
 };
-use weir_replication::testing::TestCluster;
+use weir_replication::{chunking::Chunked, testing::TestCluster};
 use weir_state::{
     Command, ContentHash, Pin, RefKind, RefValue, Settings,
     archive::{ArchiveConfig, ArchiveProgress, ArchiveStep},
@@ -40,6 +40,7 @@ struct Node {
     archive: Arc<Archive>,
     archiver: Archiver,
     store: MemoryStore,
+    chunked: Chunked,
     bucket: Bucket,
     config: ArchiveConfig,
 }
@@ -63,10 +64,11 @@ impl Node {
     async fn on(bucket: Bucket, grace_seconds: u32) -> Self {
         let (me, cluster) = (NodeId(1), TestCluster::new(1, Settings::default()));
         let store = cluster.stores[&me].clone();
+        let chunked = cluster.node(me).blobs;
         let archive = Archive::new(ArchiveParts {
             me,
             consensus: cluster.consensus.clone(),
-            blobs: Arc::new(cluster.node(me).blobs),
+            blobs: Arc::new(chunked.clone()),
             spool: Spool::default(),
             memory_bytes: MEMORY_BYTES,
         });
@@ -87,6 +89,7 @@ impl Node {
             archiver: Archiver::new(Arc::clone(&archive)),
             archive,
             store,
+            chunked,
             bucket,
             config,
         }
@@ -203,6 +206,40 @@ async fn blobs_of_every_size_are_compressed_and_written_once() {
     assert!(node.has(&second).await);
     assert_eq!(node.findings().await, []);
     assert_eq!(node.progress().archived_refs, 2);
+}
+
+#[tokio::test]
+async fn of_a_chunked_blob_only_the_chunks_that_are_new_are_read() {
+    let mut node = Node::start(0).await;
+    let first = sample(1, 6 << 20);
+    let second = Bytes::from([&first[..], &sample(2, 1 << 20)].concat());
+    let mut known = Vec::new();
+    for (name, file) in [("first", &first), ("second", &second)] {
+        node.release(name, std::slice::from_ref(file)).await;
+        let blob = Digest::of(file);
+        node.store.remove(blob);
+        let Ok(Put::Upload(mut upload)) = node.chunked.put_chunked(blob).await else {
+            panic!("the blob is present");
+        };
+        upload.write(file.clone()).await.unwrap();
+        upload.commit().await.unwrap();
+        // Without these, the whole blob cannot be read.
+        assert!(
+            known
+                .iter()
+                .rev()
+                .skip(1)
+                .all(|chunk| node.store.remove(*chunk))
+        );
+        node.sync().await;
+        assert!(node.is_archived(name));
+        known = node.chunked.stored_as(&[blob]).await.unwrap()[&blob]
+            .chunks()
+            .to_vec();
+    }
+    node.store.clear();
+    assert!(node.has(&[first, second]).await);
+    assert_eq!(node.findings().await, []);
 }
 
 #[tokio::test]

@@ -3,7 +3,11 @@
 //! Bytes come from the nodes, or else from a copy in the archive that must not be relied on any
 //! more. So one writer serves archiving, healing, and the rewriting of packs.
 
-use std::{collections::HashSet, mem, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    mem,
+    sync::Arc,
+};
 
 use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
@@ -119,7 +123,9 @@ impl PackWriter {
             let read = self.read_small(&small, &mut gaps).await?;
             self.append(read).await?;
             for blob in large {
-                self.add_large(blob, &mut gaps).await?;
+                if !self.add_chunked(blob).await? {
+                    self.add_large(blob, &mut gaps).await?;
+                }
             }
         }
         Ok(gaps)
@@ -168,6 +174,24 @@ impl PackWriter {
 
     /// Reads blobs in this order, and notes those that it omits.
     async fn read_small(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
+        let stored = self.blobs.peek_frames_batch(blobs).await;
+        let stored: Vec<_> = stored.into_iter().map(Ok).collect();
+        let checked = blocking(move || Verified::check_all_frames(&stored)).await?;
+        let by_digest = |blob: Verified| (blob.digest(), blob);
+        let mut read: HashMap<_, _> = checked.into_iter().flatten().map(by_digest).collect();
+        let rest: Vec<_> = blobs
+            .iter()
+            .copied()
+            .filter(|it| !read.contains_key(it))
+            .collect();
+        if !rest.is_empty() {
+            read.extend(self.search(&rest, gaps).await?.into_iter().map(by_digest));
+        }
+        Ok(blobs.iter().filter_map(|blob| read.remove(blob)).collect())
+    }
+
+    /// Reads small blobs from any node or from the bucket, and notes those that it omits.
+    async fn search(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
         let mut read = self.blobs.peek_batch(blobs).await;
         let rest = blobs.iter().filter(|blob| !read.contains_key(*blob));
         let archived = self.catalog.read(&Vec::from_iter(rest.copied())).await?;
@@ -198,6 +222,30 @@ impl PackWriter {
             }
         }
         Ok(())
+    }
+
+    /// Adds the new chunks and the list of a blob that the nodes store as chunks, without reading
+    /// the others. `false` if it has to be read whole.
+    async fn add_chunked(&mut self, blob: Digest) -> anyhow::Result<bool> {
+        let lists = self.blobs.stored_as(&[blob]).await;
+        let Some(list) = lists.ok().and_then(|mut lists| lists.remove(&blob)) else {
+            return Ok(false);
+        };
+        let pieces = list.chunks().to_vec();
+        if pieces.iter().any(|piece| self.is_purged(*piece)) {
+            return Ok(false);
+        }
+        let mut gaps = Gaps::default();
+        for batch in batches_by_size(&pieces, BATCH_BYTES) {
+            let new = self.missing(batch).await?;
+            let read = self.read_small(&new, &mut gaps).await?;
+            if !gaps.is_empty() {
+                return Ok(false);
+            }
+            self.append(read).await?;
+        }
+        self.add_list(&List { blob, pieces }).await?;
+        Ok(true)
     }
 
     /// Cuts a blob into pieces, and adds the new ones and the list.

@@ -24,8 +24,9 @@ use weir_proto::{
     reapi::{
         self, ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest,
         FindMissingBlobsRequest, GetActionResultRequest, GetCapabilitiesRequest,
-        ServerCapabilities, action_cache_client::ActionCacheClient, batch_update_blobs_request,
-        capabilities_client::CapabilitiesClient, compressor::Value as Compressor,
+        ServerCapabilities, SplitBlobRequest, action_cache_client::ActionCacheClient,
+        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
+        chunking_function::Value as ChunkingFunction, compressor::Value as Compressor,
         content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
     },
     rpc,
@@ -186,11 +187,23 @@ impl Client {
         &self,
         blobs: &[(Digest, Bytes)],
     ) -> Result<HashMap<Digest, Result<(), Status>>, Status> {
-        let digests: Vec<_> = blobs.iter().map(|(blob, _)| *blob).collect();
-        let entry = |(blob, data): &(Digest, Bytes)| batch_update_blobs_request::Request {
-            digest: Some(to_wire(*blob)),
-            data: data.clone(),
-            compressor: Compressor::Identity.into(),
+        let plain = |(blob, data): &(Digest, Bytes)| (*blob, data.clone(), Compressor::Identity);
+        self.write_encoded(&Vec::from_iter(blobs.iter().map(plain)))
+            .await
+    }
+
+    /// As [`Self::write_batch`], for blobs of which some are compressed.
+    pub async fn write_encoded(
+        &self,
+        blobs: &[(Digest, Bytes, Compressor)],
+    ) -> Result<HashMap<Digest, Result<(), Status>>, Status> {
+        let digests: Vec<_> = blobs.iter().map(|(blob, ..)| *blob).collect();
+        let entry = |(blob, data, compressor): &(Digest, Bytes, Compressor)| {
+            batch_update_blobs_request::Request {
+                digest: Some(to_wire(*blob)),
+                data: data.clone(),
+                compressor: (*compressor).into(),
+            }
         };
         let attempt = || async {
             let request = BatchUpdateBlobsRequest {
@@ -213,9 +226,19 @@ impl Client {
 
     /// Starts to read a blob at an offset.
     pub async fn read(&self, blob: Digest, offset: u64) -> Result<Streaming<ReadResponse>, Status> {
+        self.read_encoded(blob, offset, Compressor::Identity).await
+    }
+
+    /// The same with compression. The offset counts uncompressed bytes.
+    pub async fn read_encoded(
+        &self,
+        blob: Digest,
+        offset: u64,
+        compressor: Compressor,
+    ) -> Result<Streaming<ReadResponse>, Status> {
         let response = self.call(|transport| async move {
             let request = ReadRequest {
-                resource_name: self.resource_name("blobs", blob),
+                resource_name: self.resource_name(&collection(compressor), blob),
                 read_offset: offset.try_into().unwrap_or(i64::MAX),
                 read_limit: 0,
             };
@@ -229,7 +252,33 @@ impl Client {
     /// The resource name for a new upload.
     #[must_use]
     pub fn upload_name(&self, blob: Digest) -> String {
-        self.resource_name(&format!("uploads/{:x}/blobs", rand::random::<u64>()), blob)
+        self.encoded_upload_name(blob, Compressor::Identity)
+    }
+
+    /// The same with compression.
+    #[must_use]
+    pub fn encoded_upload_name(&self, blob: Digest, compressor: Compressor) -> String {
+        let (id, collection) = (rand::random::<u64>(), collection(compressor));
+        self.resource_name(&format!("uploads/{id:x}/{collection}"), blob)
+    }
+
+    /// The chunks of a blob, in its keyspace. They add up to its size.
+    pub async fn split(&self, blob: Digest) -> Result<Vec<Digest>, Status> {
+        let response = self.call(|transport| async move {
+            let request = SplitBlobRequest {
+                instance_name: self.instance.clone(),
+                blob_digest: Some(to_wire(blob)),
+                digest_function: self.digest_function(),
+                chunking_function: ChunkingFunction::FastCdc2020.into(),
+            };
+            CasClient::new(transport).split_blob(request).await
+        });
+        let chunks = response.await?.into_inner().chunk_digests;
+        let chunk = |wire| Some(crate::digest::parse(wire).ok()?.within(blob.space));
+        let chunks: Option<Vec<_>> = chunks.iter().map(chunk).collect();
+        let size = |chunks: &[Digest]| chunks.iter().map(|it| u128::from(it.size)).sum::<u128>();
+        let chunks = chunks.filter(|chunks| size(chunks) == u128::from(blob.size));
+        chunks.ok_or_else(|| Status::data_loss("malformed response: chunks of another blob"))
     }
 
     /// Uploads a blob as a stream. Only the caller can repeat that.
@@ -313,6 +362,14 @@ impl Client {
 /// `true` if the result is a failure that another attempt may not have.
 pub fn is_interrupted<T>(result: &Result<T, Status>) -> bool {
     result.as_ref().is_err_and(|it| is_interruption(it.code()))
+}
+
+/// The part of a resource name before the digest.
+fn collection(compressor: Compressor) -> String {
+    match compressor {
+        Compressor::Identity => "blobs".into(),
+        other => format!("compressed-blobs/{}", other.as_str_name().to_lowercase()),
+    }
 }
 
 fn outcome(status: Option<rpc::Status>) -> Result<(), Status> {

@@ -35,7 +35,8 @@ const PIECE_BYTES: usize = 128 << 10;
 const EXTRA_INPUT_BYTES: u64 = 1 << 20;
 
 /// Memory of the decoder of a blob. No more of the window is ever used than the blob has bytes.
-pub(super) fn decoder_bytes(size: u64) -> u64 {
+#[must_use]
+pub fn decoder_bytes(size: u64) -> u64 {
     size.min(1 << WINDOW_LOG) + DECODER_BYTES
 }
 
@@ -92,7 +93,8 @@ impl Decoder {
         Self::with_pieces(digest, PIECE_BYTES)
     }
 
-    fn with_pieces(digest: Digest, piece_bytes: usize) -> Result<Self, Error> {
+    /// A decoder whose pieces have at most so many bytes.
+    pub fn with_pieces(digest: Digest, piece_bytes: usize) -> Result<Self, Error> {
         let mut context = raw::Decoder::new().map_err(internal)?;
         let window = DParameter::WindowLogMax(WINDOW_LOG);
         context.set_parameter(window).map_err(internal)?;

@@ -50,6 +50,11 @@ pub trait BlobSource: Send + Sync + 'static {
     /// Reads a whole blob of any size.
     async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError>;
 
+    /// The chunks of a large blob, which can be read as blobs; none if they are not known.
+    async fn chunks(&self, _blob: Digest) -> Option<Vec<Digest>> {
+        None
+    }
+
     /// Those of the blobs that the source does not have.
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError>;
 

@@ -21,6 +21,7 @@ use serde_json::json;
 use tonic::Code;
 use weir_core::{
     Digest,
+    blob::Frame,
     types::{hasher::Hasher, units::display::bytes_text},
 };
 use weir_proto::cluster::{ReadBlobsRequest, RefRow};
@@ -190,6 +191,7 @@ impl Export {
         }
         let request = ReadBlobsRequest {
             blobs: missing.iter().map(Digest::key).collect(),
+            accepts_zstd: true,
         };
         let response = self.admin.read_blobs(request).await;
         let mut parts = response.map_err(admin_client::explain)?.into_inner();
@@ -199,6 +201,7 @@ impl Export {
             fs::create_dir_all(directory)?;
             let temporary = path.with_extension("part");
             let mut file = BufWriter::new(File::create(&temporary)?);
+            let damaged = || format!("the bytes of its blob {blob} are damaged");
             let mut sum = Hasher::new(blob.space.function);
             loop {
                 let part = parts.message().await;
@@ -207,17 +210,22 @@ impl Export {
                     _ => admin_client::explain(status),
                 })?;
                 let part = part.context("the response ended early")?;
-                sum.update(&part.data);
-                file.write_all(&part.data)?;
+                let frame = match part.uncompressed_bytes {
+                    0 => Frame::Plain(part.data),
+                    len => Frame::Zstd {
+                        bytes: part.data,
+                        len,
+                    },
+                };
+                let data = frame.decompress().with_context(damaged)?;
+                sum.update(&data);
+                file.write_all(&data)?;
                 if part.ends {
                     break;
                 }
             }
             file.into_inner()?.sync_data()?;
-            ensure!(
-                sum.finish() == blob.hash,
-                "the bytes of its blob {blob} are damaged"
-            );
+            ensure!(sum.finish() == blob.hash, damaged());
             fs::rename(temporary, path)?;
             self.intact.insert(blob);
             self.blobs += 1;

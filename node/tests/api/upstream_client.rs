@@ -21,10 +21,13 @@ use weir_cluster::{
 use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, Qualifier, fetch_client::FetchClient},
     bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient},
-    reapi::{GetCapabilitiesRequest, capabilities_client::CapabilitiesClient},
+    reapi::{
+        CacheCapabilities, GetCapabilitiesRequest, ServerCapabilities, SplitBlobResponse,
+        capabilities_client::CapabilitiesClient, compressor::Value as Compressor,
+    },
 };
 
-use crate::support::{Server, code, wire};
+use crate::support::{Server, code, sample, wire};
 
 /// The messages and the status of a response; none to hang.
 type Reply = Option<(Vec<Vec<u8>>, Code)>;
@@ -206,6 +209,98 @@ async fn an_interrupted_read_resumes_at_its_offset() {
     });
     let server = upstream.await.mirror(|_| {}).await;
     assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
+}
+
+/// The capabilities of an upstream with zstd and SplitBlob.
+fn capable() -> Reply {
+    let cache = CacheCapabilities {
+        supported_compressors: vec![Compressor::Zstd.into()],
+        split_blob_support: true,
+        ..Default::default()
+    };
+    let response = ServerCapabilities {
+        cache_capabilities: Some(cache),
+        ..Default::default()
+    };
+    Some((vec![response.encode_to_vec()], Code::Ok))
+}
+
+#[tokio::test]
+async fn a_compressed_read_resumes_at_its_uncompressed_offset() {
+    let bytes = sample(1, 3 << 20);
+    let served = bytes.clone();
+    let upstream = Scripted::start(move |method, request| {
+        if method != "Read" {
+            return capable();
+        }
+        let request = ReadRequest::decode(request).unwrap();
+        assert!(request.resource_name.starts_with("compressed-blobs/zstd/"));
+        let rest = zstd::encode_all(&served[request.read_offset as usize..], 1).unwrap();
+        Some(match rest.get(..1_700_000) {
+            Some(beginning) => (vec![data(beginning)], Code::Unavailable),
+            None => (vec![data(&rest)], Code::Ok),
+        })
+    });
+    let server = upstream.await.mirror(|_| {}).await;
+    assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
+}
+
+#[tokio::test]
+async fn a_compressed_stream_that_is_not_the_blob_is_never_served() {
+    let bytes = vec![7; 2 << 20];
+    let zstd = |len| zstd::encode_all(&vec![7; len][..], 1).unwrap();
+    for sent in [zstd(64 << 20), zstd(bytes.len() - 1), b"not zstd".to_vec()] {
+        let upstream = Scripted::start(move |method, _| match method {
+            "Read" => Some((vec![data(&sent)], Code::Ok)),
+            _ => capable(),
+        });
+        let server = upstream.await.mirror(|_| {}).await;
+        assert!(read(&server, Digest::of(&bytes)).await.is_err());
+    }
+}
+
+/// It rejects the compression that it announces, and lists a chunk that it does not have.
+#[tokio::test]
+async fn a_blob_is_read_whole_and_plain_if_nothing_else_works() {
+    let bytes = sample(1, 17 << 20);
+    let chunks: Vec<_> = bytes
+        .chunks(1 << 20)
+        .map(|it| bytes.slice_ref(it))
+        .collect();
+    let chunk_digests = chunks.iter().map(|it| wire(Digest::of(it))).collect();
+    let list = SplitBlobResponse {
+        chunk_digests,
+        ..Default::default()
+    };
+    let (served, list) = (chunks.clone(), list.encode_to_vec());
+    let upstream = Scripted::start(move |method, request| match method {
+        "GetCapabilities" => capable(),
+        "SplitBlob" => Some((vec![list.clone()], Code::Ok)),
+        "Read"
+            if ReadRequest::decode(request)
+                .unwrap()
+                .resource_name
+                .starts_with("blobs/") =>
+        {
+            Some((served.iter().map(|chunk| data(chunk)).collect(), Code::Ok))
+        }
+        _ => Some((vec![], Code::Unimplemented)),
+    })
+    .await;
+    let server = upstream.mirror(|_| {}).await;
+    for chunk in &chunks[..5] {
+        server.put(chunk.clone()).await;
+    }
+    assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
+    let absent = Digest::of(&chunks[5]).hash_hex();
+    let asks_for_it = |request: &Bytes| String::from_utf8_lossy(request).contains(&absent);
+    assert!(
+        upstream
+            .requests
+            .lock()
+            .iter()
+            .any(|(_, it)| asks_for_it(it))
+    );
 }
 
 #[tokio::test]

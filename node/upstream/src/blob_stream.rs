@@ -1,17 +1,22 @@
-//! ByteStream reads from an upstream, which resume after an interruption.
+//! ByteStream reads from an upstream, which are compressed if possible, and resume after an
+//! interruption.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::{sync::OwnedSemaphorePermit, task::yield_now};
 use tonic::Streaming;
-use weir_core::Digest;
+use weir_core::{Digest, blob::FRAME_BYTES, memory};
 use weir_net::retry::Retries;
-use weir_proto::bytestream::ReadResponse;
-use weir_service::sources::{SourceError, SourceStream};
+use weir_proto::{bytestream::ReadResponse, reapi::compressor::Value as Compressor};
+use weir_service::{
+    compression::{Decoder, decoder_bytes},
+    sources::{SourceError, SourceStream},
+};
 
 use super::{
+    client::Client,
     failure::{Failure, Kind},
     instance::RemoteInstance,
 };
@@ -22,6 +27,16 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Most consecutive messages without data. An endless series of them would never stall.
 const MAX_EMPTY_MESSAGES: usize = 16;
 
+/// Memory for the decoders of one upstream, in MiB. A stream that finds none left is read
+/// uncompressed.
+pub(super) fn decoder_mib() -> usize {
+    memory::scaled(128).max(mib_to_decode(u64::MAX) as usize)
+}
+
+fn mib_to_decode(size: u64) -> u32 {
+    decoder_bytes(size).div_ceil(1 << 20) as u32
+}
+
 /// Starts a read, and waits for its first bytes: only they show that the blob exists.
 pub(super) async fn open(
     remote: RemoteInstance,
@@ -30,17 +45,35 @@ pub(super) async fn open(
     if blob.size == 0 {
         return Ok(stream::empty().boxed());
     }
+    let has_zstd = remote.features().await?.has_zstd;
     let turn = Arc::clone(&remote.client.streams).acquire_owned().await;
     let turn = turn.expect("the semaphore is never closed");
-    let started = remote.use_storage(start(&remote, blob, None)).await;
-    let (messages, first) = started.map_err(|failure| failure.for_blob(blob))?;
+    let memory = Arc::clone(&remote.client.decoder_mib);
+    let mut memory = has_zstd
+        .then(|| memory.try_acquire_many_owned(mib_to_decode(blob.size)).ok())
+        .flatten();
+    let mut started = remote
+        .use_storage(Call::start(&remote, blob, None, memory.is_some()))
+        .await;
+    if started
+        .as_ref()
+        .is_err_and(|it| it.kind == Kind::Unsupported)
+        && memory.take().is_some()
+    {
+        remote.forget_features();
+        started = remote
+            .use_storage(Call::start(&remote, blob, None, false))
+            .await;
+    }
+    let (call, first) = started.map_err(|failure| failure.for_blob(blob))?;
     let reader = Reader {
         remote,
         blob,
-        messages,
+        call,
         unread: first,
         offset: 0,
         resumes: Retries::STANDARD,
+        decoder_memory: memory,
         _turn: turn,
     };
     let buffers = stream::try_unfold(reader, |mut reader| async move {
@@ -56,11 +89,13 @@ pub(super) async fn open(
 struct Reader {
     remote: RemoteInstance,
     blob: Digest,
-    messages: Streaming<ReadResponse>,
+    call: Call,
     /// Bytes that have been received and not returned, and their offset in the blob.
     unread: Bytes,
     offset: u64,
     resumes: Retries,
+    /// None if the blob is read uncompressed.
+    decoder_memory: Option<OwnedSemaphorePermit>,
     _turn: OwnedSemaphorePermit,
 }
 
@@ -73,21 +108,19 @@ impl Reader {
             self.unread = self.receive_or_resume().await?;
         }
         let buffer = self.unread.split_to(self.unread.len().min(BUFFER_BYTES));
-        let (client, size) = (&self.remote.client, buffer.len() as u64);
-        self.offset += size;
-        client.counts.bytes.inc_by(size);
-        client.rate.admit(size).await;
+        self.offset += buffer.len() as u64;
         Ok(Some(buffer))
     }
 
     async fn receive_or_resume(&mut self) -> Result<Bytes, Failure> {
-        let mut received = receive(&mut self.messages, self.blob.size - self.offset).await;
+        let mut received = self.call.receive(&self.remote.client).await;
         while matches!(&received, Err(failure) if failure.kind == Kind::Interrupted)
             && self.resumes.pause().await
         {
-            let started = start(&self.remote, self.blob, Some(self.offset)).await;
-            received = started.map(|(messages, first)| {
-                self.messages = messages;
+            let is_compressed = self.decoder_memory.is_some();
+            let started = Call::start(&self.remote, self.blob, Some(self.offset), is_compressed);
+            received = started.await.map(|(call, first)| {
+                self.call = call;
                 first
             });
         }
@@ -95,46 +128,103 @@ impl Reader {
     }
 }
 
-/// Calls Read, from the start or to resume at an offset, and returns the stream with its first bytes.
-async fn start(
-    remote: &RemoteInstance,
-    blob: Digest,
-    resume_at: Option<u64>,
-) -> Result<(Streaming<ReadResponse>, Bytes), Failure> {
-    let offset = resume_at.unwrap_or(0);
-    remote.client.counts.blob_requests.inc();
-    let call = remote
-        .client
-        .storage
-        .call(remote, blob.space, |client| async move {
-            match resume_at {
-                // The reader has retries of its own.
-                Some(_) => client.without_retries().read(blob, offset).await,
-                None => client.read(blob, offset).await,
-            }
+/// One call of Read.
+struct Call {
+    messages: Streaming<ReadResponse>,
+    /// Bytes of the blob after which it has to end.
+    remaining: u64,
+    /// For a compressed stream, with the input that it has not used yet.
+    decoder: Option<(Decoder, Bytes)>,
+}
+
+impl Call {
+    /// Reads from the start or resumes at an offset, and returns the call with its first bytes.
+    async fn start(
+        remote: &RemoteInstance,
+        blob: Digest,
+        resume_at: Option<u64>,
+        is_compressed: bool,
+    ) -> Result<(Self, Bytes), Failure> {
+        let offset = resume_at.unwrap_or(0);
+        let remaining = blob.size - offset;
+        let (compressor, decoder) = if is_compressed {
+            let rest = Digest {
+                size: remaining,
+                ..blob
+            };
+            let decoder = Decoder::with_pieces(rest, FRAME_BYTES).map_err(Failure::malformed)?;
+            (Compressor::Zstd, Some((decoder, Bytes::new())))
+        } else {
+            (Compressor::Identity, None)
+        };
+        remote.client.counts.blob_requests.inc();
+        let storage = &remote.client.storage;
+        let messages = storage.call(remote, blob.space, |client| async move {
+            // The reader has retries of its own.
+            let client = match resume_at {
+                Some(_) => client.without_retries(),
+                None => client,
+            };
+            client.read_encoded(blob, offset, compressor).await
         });
-    let mut messages = call.await?;
-    let first = receive(&mut messages, blob.size - offset).await?;
-    Ok((messages, first))
-}
-
-/// The next bytes of a stream that has to end after exactly `remaining` more.
-async fn receive(messages: &mut Streaming<ReadResponse>, remaining: u64) -> Result<Bytes, Failure> {
-    let data = next_data(messages).await?;
-    let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest has"))?;
-    let size = data.len() as u64;
-    // An error after the last byte does no harm, since the caller verifies the hash.
-    if size > remaining || (size == remaining && matches!(next_data(messages).await, Ok(Some(_)))) {
-        return Err(Failure::malformed("more bytes than the digest has"));
+        let mut call = Self {
+            messages: messages.await?,
+            remaining,
+            decoder,
+        };
+        let first = call.receive(&remote.client).await?;
+        Ok((call, first))
     }
-    Ok(data)
+
+    /// The next bytes of the blob.
+    async fn receive(&mut self, client: &Client) -> Result<Bytes, Failure> {
+        let data = self.next_plain(client).await?;
+        let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest has"))?;
+        let too_long = || Failure::malformed("more bytes than the digest has");
+        self.remaining = self
+            .remaining
+            .checked_sub(data.len() as u64)
+            .ok_or_else(too_long)?;
+        // An error after the last byte does no harm, since the caller verifies the hash.
+        if self.remaining == 0 && matches!(self.next_plain(client).await, Ok(Some(_))) {
+            return Err(too_long());
+        }
+        Ok(data)
+    }
+
+    async fn next_plain(&mut self, client: &Client) -> Result<Option<Bytes>, Failure> {
+        let Some((decoder, input)) = &mut self.decoder else {
+            return next_data(&mut self.messages, client).await;
+        };
+        loop {
+            if let Some(piece) = decoder.next(input).map_err(Failure::malformed)? {
+                yield_now().await;
+                return Ok(Some(piece));
+            }
+            match next_data(&mut self.messages, client).await? {
+                Some(data) => *input = data,
+                None => break,
+            }
+        }
+        let last = self.decoder.take().map(|(decoder, _)| decoder.finish());
+        let last = last.transpose().map_err(Failure::malformed)?;
+        Ok(last.filter(|last| !last.is_empty()))
+    }
 }
 
-async fn next_data(messages: &mut Streaming<ReadResponse>) -> Result<Option<Bytes>, Failure> {
+/// The data of the next message, once the rate limit admits it.
+async fn next_data(
+    messages: &mut Streaming<ReadResponse>,
+    client: &Client,
+) -> Result<Option<Bytes>, Failure> {
     for _ in 0..=MAX_EMPTY_MESSAGES {
-        match messages.message().await? {
-            Some(message) if message.data.is_empty() => {}
-            message => return Ok(message.map(|message| message.data)),
+        let Some(ReadResponse { data }) = messages.message().await? else {
+            return Ok(None);
+        };
+        if !data.is_empty() {
+            client.counts.bytes.inc_by(data.len() as u64);
+            client.rate.admit(data.len() as u64).await;
+            return Ok(Some(data));
         }
     }
     Err(Failure::malformed("messages without data"))

@@ -1,28 +1,24 @@
 //! Batch reads and presence checks of an upstream's blobs.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::atomic::Ordering::Relaxed,
-};
+use std::collections::{HashMap, HashSet};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Response, Status};
-use weir_core::Digest;
-use weir_proto::reapi::ServerCapabilities;
+use weir_core::{Digest, task::spawn_blocking};
+use weir_proto::reapi::{ServerCapabilities, compressor::Value as Compressor};
 use weir_reapi::client::{MAX_CALL_DIGESTS, ReadBlob};
 use weir_service::sources::{BlobSource, SourceError, SourceStream};
+use zstd::bulk::Decompressor;
 
 use super::{
     blob_stream,
     failure::{Failure, Kind},
+    features::Features,
     instance::RemoteInstance,
     link::Link,
 };
-
-/// gRPC's default limit of a message, which servers and proxies may apply to responses too.
-const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// Bytes of a batch response for each blob, besides its data.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
@@ -35,12 +31,12 @@ type Blobs = HashMap<Digest, Result<Bytes, SourceError>>;
 #[async_trait]
 impl BlobSource for RemoteInstance {
     async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>> {
-        let limit = match self.batch_bytes().await {
-            Ok(limit) => limit,
+        let features = match self.features().await {
+            Ok(features) => features,
             Err(failure) => return vec![Err(failure.into()); blobs.len()],
         };
-        let read: Vec<Blobs> = stream::iter(split(blobs, limit))
-            .map(|batch| self.read_part(batch, limit))
+        let read: Vec<Blobs> = stream::iter(split(blobs, features.batch_bytes))
+            .map(|batch| self.read_part(batch, features))
             .buffer_unordered(CONCURRENT_CALLS)
             .collect()
             .await;
@@ -54,6 +50,18 @@ impl BlobSource for RemoteInstance {
 
     async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError> {
         blob_stream::open(self.clone(), blob).await
+    }
+
+    async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>> {
+        if !self.features().await.ok()?.has_split {
+            return None;
+        }
+        // Not behind the breaker: whatever fails here, the blob may still be read whole.
+        let storage = &self.client.storage;
+        let split = storage.call(self, blob.space, |client| async move {
+            client.split(blob).await
+        });
+        storage.rejection().is_none().then_some(split)?.await.ok()
     }
 
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
@@ -102,38 +110,19 @@ impl RemoteInstance {
         .await
     }
 
-    /// The size limit of a batch, for which the upstream is asked once.
-    async fn batch_bytes(&self) -> Result<u64, Failure> {
-        if let known @ 1.. = self.client.batch_bytes.load(Relaxed) {
-            return Ok(known);
-        }
-        let announced = self.use_storage(async {
-            match self.capabilities(&self.client.storage).await {
-                Ok(response) => Ok(response.into_inner().cache_capabilities),
-                Err(failure) if failure.is_outage() => Err(failure),
-                Err(_) => Ok(None),
-            }
-        });
-        let limit = match announced.await?.map(|it| it.max_batch_total_size_bytes) {
-            Some(bytes @ 1..) => MESSAGE_BYTES.min(bytes.unsigned_abs()),
-            _ => MESSAGE_BYTES,
-        };
-        self.client.batch_bytes.store(limit, Relaxed);
-        Ok(limit)
-    }
-
     /// Reads one of the parts that [`split`] returns. The result has each of its blobs.
-    async fn read_part(&self, blobs: Vec<Digest>, limit: u64) -> Blobs {
+    async fn read_part(&self, blobs: Vec<Digest>, features: Features) -> Blobs {
         if let [blob] = blobs[..]
-            && cost(&blob) > limit
+            && cost(&blob) > features.batch_bytes
         {
             return [(blob, self.read_whole(blob).await)].into();
         }
-        let read = self.use_storage(self.batch_read_call(&blobs)).await;
+        let read = self
+            .use_storage(self.batch_read_call(&blobs, features.has_zstd))
+            .await;
         read.unwrap_or_else(|failure| {
             if failure.kind == Kind::Unsupported {
-                // The upstream may have lowered its limit.
-                self.client.batch_bytes.store(0, Relaxed);
+                self.forget_features();
             }
             let fail = |blob: &Digest| (*blob, Err(failure.for_blob(*blob)));
             blobs.iter().map(fail).collect()
@@ -145,26 +134,56 @@ impl RemoteInstance {
         Ok(buffers.concat().into())
     }
 
-    async fn batch_read_call(&self, blobs: &[Digest]) -> Result<Blobs, Failure> {
+    async fn batch_read_call(&self, blobs: &[Digest], has_zstd: bool) -> Result<Blobs, Failure> {
         let (client, space) = (&self.client, blobs[0].space);
-        let bytes = blobs.iter().map(|blob| blob.size).sum();
-        client.rate.admit(bytes).await;
+        let compressor = has_zstd.then_some(Compressor::Zstd);
+        // Pays for the uncompressed size, and gets back what was saved.
+        let size = blobs.iter().map(|blob| blob.size).sum();
+        client.rate.admit(size).await;
         client.counts.blob_requests.inc();
         let call = client.storage.call(self, space, |client| async move {
-            client.read_batch(blobs, None).await
+            client.read_batch(blobs, compressor).await
         });
-        let read = |(blob, entry)| (blob, self.data_of(blob, entry));
-        Ok(call.await?.into_iter().map(read).collect())
+        let entries = call.await?;
+        let received = entries.values().flatten();
+        let bytes = received.clone().map(|it| it.data.len() as u64).sum();
+        let is_compressed = { received }.any(|it| it.compressor != 0);
+        client.counts.bytes.inc_by(bytes);
+        client.rate.refund(size.saturating_sub(bytes));
+        let this = self.clone();
+        let decode = move || {
+            let mut decoder = None;
+            let read = |(blob, entry)| (blob, this.data_of(blob, entry, &mut decoder));
+            entries.into_iter().map(read).collect()
+        };
+        match is_compressed {
+            true => spawn_blocking(decode)
+                .await
+                .map_err(|error| Failure::new(Kind::Interrupted, error)),
+            false => Ok(decode()),
+        }
     }
 
-    fn data_of(&self, blob: Digest, entry: Result<ReadBlob, Status>) -> Result<Bytes, SourceError> {
+    fn data_of(
+        &self,
+        blob: Digest,
+        entry: Result<ReadBlob, Status>,
+        decoder: &mut Option<Decompressor<'static>>,
+    ) -> Result<Bytes, SourceError> {
         let entry = entry.map_err(|status| Failure::from(status).for_blob(blob))?;
-        let size = entry.data.len() as u64;
-        self.client.counts.bytes.inc_by(size);
-        match size == blob.size && entry.compressor == 0 {
-            true => Ok(entry.data),
-            false => Err(self.report_bad_blob(blob, "the size does not match the digest")),
-        }
+        let data = match Compressor::try_from(entry.compressor) {
+            Ok(Compressor::Identity) => Some(entry.data),
+            Ok(Compressor::Zstd) => {
+                let mut data = Vec::with_capacity(blob.size as usize);
+                let decoded = decoder
+                    .get_or_insert_default()
+                    .decompress_to_buffer(&entry.data, &mut data);
+                decoded.ok().map(|_| data.into())
+            }
+            _ => None,
+        };
+        let data = data.filter(|data| data.len() as u64 == blob.size);
+        data.ok_or_else(|| self.report_bad_blob(blob, "the size does not match the digest"))
     }
 
     pub(super) async fn find_missing_call(

@@ -1,12 +1,13 @@
 //! A node's state for one upstream, which all requests share.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
 use weir_state::upstreams::Upstream;
 
-use super::{link::Link, rate::RateLimit, transport::MAX_STREAMS};
+use super::{blob_stream, features::Features, link::Link, rate::RateLimit, transport::MAX_STREAMS};
 
 pub struct Client {
     pub name: String,
@@ -17,8 +18,10 @@ pub struct Client {
     pub(super) storage: Link,
     pub(super) rate: RateLimit,
     pub(super) streams: Arc<Semaphore>,
-    /// The size limit of a batch; 0 until the upstream has been asked.
-    pub(super) batch_bytes: AtomicU64,
+    /// One permit for each MiB that the decoders of compressed streams may take.
+    pub(super) decoder_mib: Arc<Semaphore>,
+    /// None until the upstream has been asked. A blocking mutex: held to copy the value.
+    pub(super) features: Mutex<Option<Features>>,
 }
 
 /// Counts since the start of the node.
@@ -29,7 +32,7 @@ pub struct Counts {
     pub misses: Counter,
     /// Requests of any kind, including those that an open breaker rejected.
     pub failures: Counter,
-    /// Calls that read blobs, and the bytes that they returned.
+    /// Calls that read blobs, and the bytes that they returned, compressed or not.
     pub blob_requests: Counter,
     pub bytes: Counter,
 }
@@ -45,7 +48,8 @@ impl Client {
             storage: Link::new(name, storage_url, config),
             rate: RateLimit::new(config.bytes_per_second),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
-            batch_bytes: AtomicU64::new(0),
+            decoder_mib: Arc::new(Semaphore::new(blob_stream::decoder_mib())),
+            features: Mutex::default(),
         })
     }
 

@@ -23,6 +23,7 @@ mod check;
 mod client;
 mod credentials;
 mod failure;
+mod features;
 mod instance;
 mod link;
 mod lookups;

@@ -1,6 +1,9 @@
 //! Limit of the bytes per second that a node reads from an upstream.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -14,6 +17,8 @@ pub(super) struct RateLimit {
     bytes_per_second: u64,
     started: Instant,
     rate: Mutex<ByteRate>,
+    /// Bytes that are deducted from the next calls.
+    refunded: AtomicU64,
 }
 
 impl RateLimit {
@@ -22,11 +27,13 @@ impl RateLimit {
             bytes_per_second,
             started: Instant::now(),
             rate: Mutex::default(),
+            refunded: AtomicU64::new(0),
         }
     }
 
     /// Waits for the turn of these bytes, in the order of calls.
     pub(super) async fn admit(&self, bytes: u64) {
+        let bytes = bytes.saturating_sub(self.refunded.swap(0, Relaxed));
         let wait = {
             let (mut rate, now) = (self.rate.lock(), self.started.elapsed());
             let earlier_calls = rate.debt(now);
@@ -36,6 +43,11 @@ impl RateLimit {
         if !wait.is_zero() {
             sleep(wait).await;
         }
+    }
+
+    /// Returns admitted bytes that were not read after all.
+    pub(super) fn refund(&self, bytes: u64) {
+        self.refunded.fetch_add(bytes, Relaxed);
     }
 }
 

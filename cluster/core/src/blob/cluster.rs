@@ -73,6 +73,13 @@ pub trait ClusterBlobs: BlobStore {
     /// Reads blobs into memory with few messages. Best effort: a blob that is omitted from the
     /// result may still be readable with [`Self::peek_whole`].
     async fn peek_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Bytes>;
+
+    /// As [`Self::peek_batch`] for small blobs, with the frames as they are stored, unchecked.
+    async fn peek_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<super::Frame>> {
+        let read = self.peek_batch(blobs).await.into_iter();
+        read.map(|(blob, bytes)| (blob, vec![super::Frame::Plain(bytes)]))
+            .collect()
+    }
 }
 
 /// Result of [`ClusterBlobs::mark`].

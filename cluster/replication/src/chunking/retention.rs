@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStream, ClusterBlobs, CopyStatus, MarkOutcome, Presence, collect},
+    blob::{BlobStream, ClusterBlobs, CopyStatus, Frame, MarkOutcome, Presence, collect},
     types::error::QuorumError,
 };
 
@@ -206,5 +206,9 @@ impl ClusterBlobs for Chunked {
             }
         }
         read
+    }
+
+    async fn peek_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<Frame>> {
+        self.inner.peek_frames_batch(blobs).await
     }
 }

@@ -295,4 +295,8 @@ impl ClusterBlobs for Replicated {
     async fn peek_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Bytes> {
         peek::peek_batch(&self.gateway, blobs).await
     }
+
+    async fn peek_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<Frame>> {
+        peek::peek_frames_batch(&self.gateway, blobs).await
+    }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use weir_core::{
     Digest, Error, NodeId,
-    blob::{BlobStream, SMALL_BLOB_BYTES, batches_by_size, collect},
+    blob::{BlobStream, Frame, SMALL_BLOB_BYTES, batches_by_size, collect},
 };
 use weir_state::placement::view::View;
 
@@ -37,6 +37,31 @@ pub(super) async fn peek_batch(gateway: &GatewayState, blobs: &[Digest]) -> Hash
         missing.retain(|blob| !read.contains_key(blob));
         for (node, blobs) in by_node(&missing, source) {
             read_batch_on(gateway, node, &blobs, &mut read).await;
+        }
+    }
+    read
+}
+
+/// Reads each small blob from its nearest owner only.
+pub(super) async fn peek_frames_batch(
+    gateway: &GatewayState,
+    blobs: &[Digest],
+) -> HashMap<Digest, Vec<Frame>> {
+    let view = gateway.view();
+    let source = |blob| Vec::from_iter(owners_self_first(gateway.me, &view, blob).first().copied());
+    let mut read = HashMap::new();
+    for (node, blobs) in by_node(blobs, source) {
+        for batch in batches_by_size(&blobs, SMALL_BLOB_BYTES) {
+            let results = match node == gateway.me {
+                true => gateway.local.read_frames_batch(batch).await,
+                false => gateway
+                    .peers
+                    .read_frames_batch(node, batch)
+                    .await
+                    .unwrap_or_default(),
+            };
+            let results = batch.iter().zip(results);
+            read.extend(results.filter_map(|(blob, frames)| Some((*blob, frames.ok()?))));
         }
     }
     read

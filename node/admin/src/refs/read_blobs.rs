@@ -8,28 +8,54 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tonic::Status;
-use weir_core::{Digest, Error};
-use weir_proto::cluster::ReadBlobsResponse;
+use weir_core::{Digest, Error, blob::Frame, task::spawn_blocking};
+use weir_proto::cluster::{ReadBlobsRequest, ReadBlobsResponse};
 use weir_service::sources::{BlobSource, SourceError};
 use weir_state::refs::rows::digest;
 
 use crate::{refs::Refs, to_status};
 
+const ZSTD_LEVEL: i32 = 1;
+
+/// The messages that carry a part of a blob.
+async fn messages(data: Bytes, compresses: bool) -> Result<Vec<ReadBlobsResponse>, Status> {
+    let frames = match compresses {
+        true => {
+            let frames = spawn_blocking(move || Frame::compress_all(&data, ZSTD_LEVEL)).await;
+            frames.map_err(|error| Status::internal(error.to_string()))?
+        }
+        false => vec![Frame::Plain(data)],
+    };
+    let message = |frame| {
+        let (data, uncompressed_bytes) = match frame {
+            Frame::Plain(bytes) => (bytes, 0),
+            Frame::Zstd { bytes, len } => (bytes, len),
+        };
+        ReadBlobsResponse {
+            data,
+            ends: false,
+            uncompressed_bytes,
+        }
+    };
+    Ok(frames.into_iter().map(message).collect())
+}
+
 impl Refs {
     /// The bytes of blobs, one after the other. Reading them is no use of them.
     pub(crate) fn read_blobs(
         self: &Arc<Self>,
-        blobs: Vec<String>,
+        request: &ReadBlobsRequest,
     ) -> Result<impl Stream<Item = Result<ReadBlobsResponse, Status>> + use<>, Status> {
-        let blobs = blobs.iter().map(|key| digest(key));
+        let blobs = request.blobs.iter().map(|key| digest(key));
         let blobs: Result<Vec<Digest>, String> = blobs.collect();
         let blobs = blobs.map_err(Status::invalid_argument)?;
-        let job = Arc::clone(self);
+        let (job, compresses) = (Arc::clone(self), request.accepts_zstd);
         let read = stream::iter(blobs).then(move |blob| {
             let job = Arc::clone(&job);
             async move {
                 let bytes = job.read_blob(blob).await?;
-                let bytes = bytes.map_ok(|data| ReadBlobsResponse { data, ends: false });
+                let bytes = bytes.and_then(move |data| messages(data, compresses));
+                let bytes = bytes.map_ok(|it| stream::iter(it).map(Ok)).try_flatten();
                 let end = ReadBlobsResponse {
                     ends: true,
                     ..ReadBlobsResponse::default()

@@ -61,7 +61,7 @@ impl Transfers {
         range: Range<u64>,
     ) -> Result<SourceStream, SourceError> {
         let Some(mut transfer) = self.join_large(source, blob, true).await? else {
-            let mut buffers = slice(verify::read(source, blob).await?, range);
+            let mut buffers = slice(self.read_verified(source, blob).await?, range);
             let first = buffers.try_next().await?;
             return Ok(stream::iter(first.map(Ok)).chain(buffers).boxed());
         };
@@ -75,10 +75,22 @@ impl Transfers {
         blob: Digest,
     ) -> Result<(), SourceError> {
         let Some(mut transfer) = self.join_large(source, blob, false).await? else {
-            return self.upload(blob, verify::read(source, blob)).await;
+            return self.upload(blob, self.read_verified(source, blob)).await;
         };
         let outcome = wait_for(&mut transfer, |it| it.outcome.clone()).await;
         outcome.ok_or_else(aborted)?
+    }
+
+    async fn read_verified(
+        &self,
+        source: &Source,
+        blob: Digest,
+    ) -> Result<SourceStream, SourceError> {
+        Ok(verify::checked(
+            source,
+            blob,
+            self.open(source, blob).await?,
+        ))
     }
 
     /// Joins or starts the transfer of a blob; `None` if the spool is full.
@@ -130,7 +142,7 @@ impl Transfers {
         for_client: bool,
     ) -> Result<(), SourceError> {
         let file = Arc::clone(&progress.borrow().file);
-        let mut buffers = verify::read(source, blob).await?;
+        let mut buffers = self.read_verified(source, blob).await?;
         loop {
             // For one buffer at a time, so that a long download keeps no batch waiting.
             let _memory = self.reserve(BUFFER_BYTES).await?;

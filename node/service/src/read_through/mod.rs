@@ -12,6 +12,7 @@
 //! No task waits for `Limits::transfers` while it holds some of it.
 
 mod activity;
+mod chunks;
 mod large;
 mod small;
 mod store;
@@ -126,6 +127,8 @@ pub struct Shared {
     /// Size of `Limits::transfers`.
     budget_bytes: u64,
     max_blob_bytes: u64,
+    /// Size above which this node stores blobs as chunks.
+    chunk_above_bytes: Option<u64>,
 }
 
 impl Deref for Transfers {
@@ -157,6 +160,7 @@ impl Transfers {
             uploads: Semaphore::new(large::uploads_at_once(budget_bytes)),
             budget_bytes,
             max_blob_bytes: config.max_blob_bytes,
+            chunk_above_bytes: config.chunking.then_some(config.chunk_above_bytes),
         }))
     }
 

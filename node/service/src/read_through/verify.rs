@@ -40,9 +40,8 @@ pub(super) async fn read_batch(
     checked.unwrap_or_else(|error| vec![Err(error); count])
 }
 
-/// Reads a blob as a stream that yields its last buffer only if the hash matches.
-pub(super) async fn read(source: &Source, blob: Digest) -> Result<SourceStream, SourceError> {
-    let buffers = source.blobs.read(blob).await?;
+/// Passes on the bytes of a blob, the last buffer only if the hash matches.
+pub(super) fn checked(source: &Source, blob: Digest, buffers: SourceStream) -> SourceStream {
     let verifier = Verifier {
         source: source.clone(),
         blob,
@@ -55,7 +54,7 @@ pub(super) async fn read(source: &Source, blob: Digest) -> Result<SourceStream, 
             None => Ok(None),
         }
     };
-    Ok(stream::try_unfold(Some(verifier), next).boxed())
+    stream::try_unfold(Some(verifier), next).boxed()
 }
 
 struct Verifier {

@@ -70,10 +70,8 @@ impl Import {
     async fn import(&self) -> anyhow::Result<Imported> {
         let dir = &self.dir;
         fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-        let uploader = Uploader {
-            client: Client::new(self.client.connect(&self.url).await?, &self.client.instance),
-            url: self.url.clone(),
-        };
+        let client = Client::new(self.client.connect(&self.url).await?, &self.client.instance);
+        let uploader = Uploader::new(client, self.url.clone()).await;
         let mut imported = Imported::default();
         let refs = match dir.join(export::REFS).exists() {
             true => self.upload_export(&uploader, &mut imported).await?,

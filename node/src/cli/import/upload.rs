@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use weir_core::{Digest, task::spawn_blocking};
-use weir_proto::bytestream::WriteRequest;
+use weir_proto::{bytestream::WriteRequest, reapi::compressor::Value as Compressor};
 use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
 
 use super::{layout::BlobFile, totals::Sum};
@@ -33,6 +33,9 @@ const GROUPS: usize = 8;
 
 /// Bytes of a message of an upload.
 const MESSAGE_BYTES: usize = 1 << 20;
+
+/// The fastest regular level, so that a near cluster does not wait for it.
+const ZSTD_LEVEL: i32 = 1;
 
 /// Blobs that are uploaded together: many small ones, or a large one.
 struct Groups<I: Iterator> {
@@ -75,9 +78,29 @@ type Outcome = Option<Result<(), Status>>;
 pub(super) struct Uploader {
     pub(super) client: Client,
     pub(super) url: Address,
+    /// The compression that the server accepts in batches, and in streams.
+    batches: Compressor,
+    streams: Compressor,
 }
 
 impl Uploader {
+    pub(super) async fn new(client: Client, url: Address) -> Self {
+        // The first real call explains a failure.
+        let announced = client.clone().without_retries().capabilities().await.ok();
+        let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
+        let announced = announced.unwrap_or_default();
+        let choose = |offered: &[i32]| match offered.contains(&Compressor::Zstd.into()) {
+            true => Compressor::Zstd,
+            false => Compressor::Identity,
+        };
+        Self {
+            client,
+            url,
+            batches: choose(&announced.supported_batch_update_compressors),
+            streams: choose(&announced.supported_compressors),
+        }
+    }
+
     /// Uploads the blobs that the cluster lacks, and adds them to the sum.
     pub(super) async fn upload_all(
         &self,
@@ -143,19 +166,27 @@ impl Uploader {
     }
 
     async fn batch(&self, group: &[BlobFile]) -> anyhow::Result<Vec<Outcome>> {
-        let blobs = group.to_vec();
+        let (blobs, compressor) = (group.to_vec(), self.batches);
         let reading = spawn_blocking(move || {
+            let mut encoder = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+            let mut encode = |digest, data: Vec<u8>| {
+                let zstd = (compressor == Compressor::Zstd).then(|| encoder.compress(&data));
+                Ok(match zstd.transpose()?.filter(|it| it.len() < data.len()) {
+                    Some(smaller) => (digest, smaller.into(), compressor),
+                    None => (digest, data.into(), Compressor::Identity),
+                })
+            };
             let requests = blobs.iter().filter_map(|blob| {
                 let mut data = Vec::new();
                 match blob.open().and_then(|mut file| file.read_to_end(&mut data)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => None,
                     Err(error) => Some(Err(error)),
-                    Ok(_) => Some(Ok((blob.digest, Bytes::from(data)))),
+                    Ok(_) => Some(encode(blob.digest, data)),
                 }
             });
             requests.collect::<io::Result<Vec<_>>>()
         });
-        let written = self.client.write_batch(&reading.await??).await;
+        let written = self.client.write_encoded(&reading.await??).await;
         let mut outcomes = written.map_err(admin_client::explain)?;
         Ok(group.iter().map(|it| outcomes.remove(&it.digest)).collect())
     }
@@ -170,10 +201,11 @@ impl Uploader {
     }
 
     async fn stream_once(&self, blob: &BlobFile) -> anyhow::Result<Outcome> {
-        let name = self.client.upload_name(blob.digest);
+        let compressor = self.streams;
+        let name = self.client.encoded_upload_name(blob.digest, compressor);
         let (messages, received) = mpsc::channel(2);
         let blob = blob.clone();
-        let reading = spawn_blocking(move || send(&blob, &name, &messages));
+        let reading = spawn_blocking(move || send(&blob, &name, compressor, &messages));
         let written = self.client.write(ReceiverStream::new(received)).await;
         match reading.await? {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -209,17 +241,28 @@ impl<R: Read> Read for UntilDamage<R> {
 }
 
 /// Sends the messages of an upload.
-fn send(blob: &BlobFile, name: &str, messages: &mpsc::Sender<WriteRequest>) -> io::Result<()> {
+fn send(
+    blob: &BlobFile,
+    name: &str,
+    compressor: Compressor,
+    messages: &mpsc::Sender<WriteRequest>,
+) -> io::Result<()> {
     let mut file = blob.open()?;
-    let (mut offset, mut is_first) = (0, true);
+    let mut encoder = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+    let (mut offset, mut sent_bytes, mut is_first) = (0, 0, true);
     while is_first || offset < blob.digest.size {
         let mut data = Vec::with_capacity(MESSAGE_BYTES);
         let read = Read::by_ref(&mut file).take(MESSAGE_BYTES as u64);
         let count = { read }.read_to_end(&mut data)? as u64;
         let end = offset + count;
+        if compressor == Compressor::Zstd {
+            data = encoder.compress(&data)?;
+        }
+        let write_offset = sent_bytes;
+        sent_bytes += data.len() as i64;
         let message = WriteRequest {
             resource_name: if is_first { name.into() } else { String::new() },
-            write_offset: offset as i64,
+            write_offset,
             // A file that is too short ends here, and is rejected.
             finish_write: end >= blob.digest.size || count == 0,
             data: Bytes::from(data),

@@ -1,0 +1,63 @@
+//! What the storage of an upstream supports, by its capabilities.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weir_proto::reapi::{CacheCapabilities, compressor::Value as Compressor};
+
+use super::{failure::Failure, instance::RemoteInstance};
+
+/// gRPC's default limit of a message, which servers and proxies may apply to responses too.
+const MESSAGE_BYTES: u64 = 4 << 20;
+
+/// Age at which the upstream is asked again, since it may have been upgraded.
+const MAX_AGE: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Copy)]
+pub(super) struct Features {
+    /// The size limit of a batch.
+    pub(super) batch_bytes: u64,
+    pub(super) has_zstd: bool,
+    pub(super) has_split: bool,
+    asked_at: Instant,
+}
+
+impl Features {
+    fn of(announced: &CacheCapabilities) -> Self {
+        Self {
+            batch_bytes: match announced.max_batch_total_size_bytes {
+                bytes @ 1.. => MESSAGE_BYTES.min(bytes.unsigned_abs()),
+                _ => MESSAGE_BYTES,
+            },
+            has_zstd: announced
+                .supported_compressors
+                .contains(&Compressor::Zstd.into()),
+            has_split: announced.split_blob_support,
+            asked_at: Instant::now(),
+        }
+    }
+}
+
+impl RemoteInstance {
+    pub(super) async fn features(&self) -> Result<Features, Failure> {
+        let known = *self.client.features.lock();
+        if let Some(known) = known.filter(|it| it.asked_at.elapsed() < MAX_AGE) {
+            return Ok(known);
+        }
+        let announced = self.use_storage(async {
+            match self.capabilities(&self.client.storage).await {
+                Ok(response) => Ok(response.into_inner().cache_capabilities),
+                Err(failure) if failure.is_outage() => Err(failure),
+                Err(_) => Ok(None),
+            }
+        });
+        let features = Features::of(&announced.await?.unwrap_or_default());
+        *self.client.features.lock() = Some(features);
+        Ok(features)
+    }
+
+    /// For an upstream that rejects what it has announced: its configuration may have changed.
+    pub(super) fn forget_features(&self) {
+        *self.client.features.lock() = None;
+    }
+}
