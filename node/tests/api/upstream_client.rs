@@ -247,7 +247,7 @@ async fn a_compressed_read_resumes_at_its_uncompressed_offset() {
 
 #[tokio::test]
 async fn a_compressed_stream_that_is_not_the_blob_is_never_served() {
-    let bytes = vec![7; 2 << 20];
+    let bytes = vec![7; 2_000_000];
     let zstd = |len| zstd::encode_all(&vec![7; len][..], 1).unwrap();
     for sent in [zstd(64 << 20), zstd(bytes.len() - 1), b"not zstd".to_vec()] {
         let upstream = Scripted::start(move |method, _| match method {

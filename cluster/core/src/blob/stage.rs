@@ -181,7 +181,7 @@ impl Staged {
 mod tests {
     use super::*;
     use crate::{
-        DigestFunction,
+        DigestFunction, Keyspace,
         testing::{frames::compressible, sample},
     };
 

@@ -67,6 +67,17 @@ struct Pair {
     declined: bool,
 }
 
+impl Pair {
+    /// A lower bound of the declined blobs that the member still holds, by the present summaries.
+    fn declined_blobs(&self, theirs: Summary, ours: Summary) -> u32 {
+        let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
+        match self.declined {
+            true => excess(theirs, ours).min(excess(self.theirs, self.ours)),
+            false => 0,
+        }
+    }
+}
+
 impl ComparisonCache {
     /// `true` if the slot was compared when both held the same as now.
     pub(super) fn is_unchanged(
@@ -102,10 +113,7 @@ impl ComparisonCache {
             declined,
         };
         self.pairs.insert((member, slot), pair);
-        self.ever
-            .entry(member)
-            .or_insert_with(SlotSet::new)
-            .insert(slot);
+        self.ever.entry(member).or_default().insert(slot);
     }
 
     /// Forgets the comparisons that later changes have made useless. While clients write, every
@@ -115,7 +123,8 @@ impl ComparisonCache {
             let theirs = others
                 .get(member)
                 .map_or(pair.theirs, |held| held.summary(*slot));
-            pair.declined || (pair.theirs, pair.ours) == (theirs, own.summary(*slot))
+            let ours = own.summary(*slot);
+            (pair.theirs, pair.ours) == (theirs, ours) || pair.declined_blobs(theirs, ours) > 0
         });
         self.pairs.shrink_to(2 * self.pairs.len());
     }
@@ -127,13 +136,12 @@ impl ComparisonCache {
         own: &SparseSummaries,
         others: &PeerSummaries,
     ) -> HashMap<Slot, u64> {
-        let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
         let mut declined = HashMap::new();
         for ((member, slot), pair) in self.pairs.iter().filter(|(_, pair)| pair.declined) {
             let theirs = others.get(member).map(|held| held.summary(*slot));
-            let now = excess(theirs.unwrap_or(pair.theirs), own.summary(*slot));
+            let blobs = pair.declined_blobs(theirs.unwrap_or(pair.theirs), own.summary(*slot));
             let most: &mut u64 = declined.entry(*slot).or_default();
-            *most = (*most).max(now.min(excess(pair.theirs, pair.ours)).into());
+            *most = (*most).max(blobs.into());
         }
         declined
     }
@@ -180,23 +188,23 @@ mod tests {
 
     #[test]
     fn only_comparisons_that_can_still_spare_work_take_memory() {
-        let slots: Vec<_> = Slot::all().take(4).collect();
+        let slots: Vec<_> = Slot::all().take(5).collect();
         let summary = |blobs| Summary {
             blobs,
             ..Summary::default()
         };
-        let held = |blobs: [u32; 4]| SparseSummaries {
+        let held = |blobs: [u32; 5]| SparseSummaries {
             version: Version::default(),
             slots: slots.iter().copied().zip(blobs.map(summary)).collect(),
         };
         let (member, silent) = (NodeId(2), NodeId(3));
         let mut cache = ComparisonCache::default();
-        for (slot, declined) in slots.iter().zip([false, false, false, true]) {
+        for (slot, declined) in slots.iter().zip([false, false, false, true, true]) {
             cache.record(member, *slot, [summary(2), summary(1)], declined);
         }
         cache.record(silent, slots[0], [summary(2), summary(1)], false);
-        let others = PeerSummaries::from([(member, Arc::new(held([2, 3, 2, 3])))]);
-        cache.forget_changed(&held([1, 1, 2, 1]), &others);
+        let others = PeerSummaries::from([(member, Arc::new(held([2, 3, 2, 3, 0])))]);
+        cache.forget_changed(&held([1, 1, 2, 1, 1]), &others);
         assert_eq!(
             BTreeSet::from_iter(cache.pairs.keys().copied()),
             [(member, slots[0]), (member, slots[3]), (silent, slots[0])].into()
