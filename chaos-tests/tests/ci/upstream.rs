@@ -93,7 +93,7 @@ fn a_mirror_of_weir_fetches_compressed_bytes_and_only_the_chunks_that_it_lacks()
         let mirror_blob = |bytes: Vec<u8>| {
             let (size, before) = (bytes.len() as u64, total(&mirror, "bytes")?);
             let blob = far.write(bytes.into())?;
-            near.read(blob)?;
+            ensure!(Digest::of(&near.download(blob)?) == blob);
             until("the blob to be stored", STEP_LIMIT, || {
                 Ok(near.find_missing(&[blob])?.is_empty().then_some(()))
             })?;
