@@ -53,10 +53,12 @@ fn datagrams(
     count: u32,
     gap: Duration,
 ) -> Result<Vec<(u32, Duration)>> {
-    let address: SocketAddr = (testbed.address(to), PORT).into();
+    // A free port: a process that another test forks holds the last socket until its `exec`.
+    let address: SocketAddr = (testbed.address(to), 0).into();
     let receiver = testbed
         .namespace(to)
         .run(move || UdpSocket::bind(address))??;
+    let address = receiver.local_addr()?;
     let sender = testbed
         .namespace(from)
         .run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
@@ -85,10 +87,11 @@ fn datagrams(
 
 /// Duration of a transfer of `bytes` from one namespace to another.
 fn transfer(testbed: &Testbed, from: usize, to: usize, bytes: usize) -> Result<Duration> {
-    let address: SocketAddr = (testbed.address(to), PORT).into();
+    let address: SocketAddr = (testbed.address(to), 0).into();
     let listener = testbed
         .namespace(to)
         .run(move || TcpListener::bind(address))??;
+    let address = listener.local_addr()?;
     let mut sender = testbed
         .namespace(from)
         .run(move || TcpStream::connect(address))??;

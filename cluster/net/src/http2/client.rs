@@ -17,6 +17,7 @@ use super::{
     incoming::{self, status_of},
     keepalive::Keepalive,
     outgoing::{self, Data},
+    prefixes::prefixes_apart,
     receiving::Receiving,
     tuner::Tuner,
 };
@@ -83,7 +84,7 @@ impl Client {
         let is_sent = is_empty || (&mut sending).now_or_never().is_some();
         let task = (!is_sent).then(|| AbortOnDrop(spawn(sending)));
         let (head, stream) = response.await.map_err(status_of)?.into_parts();
-        let mut body = incoming::body(&head.headers, stream, &self.receiving);
+        let mut body = prefixes_apart(incoming::body(&head.headers, stream, &self.receiving));
         if let Some(task) = task {
             body = Body::new(body.map_err(move |error| {
                 let _held = &task;

@@ -15,6 +15,7 @@ mod client_link;
 mod incoming;
 mod keepalive;
 mod outgoing;
+mod prefixes;
 mod receiving;
 mod server;
 mod socket;
@@ -30,6 +31,7 @@ use std::time::Duration;
 pub use self::{
     client::Client,
     client_link::{ClientLink, SocketProgress},
+    prefixes::prefixes_apart,
     server::serve_client,
     socket::prepare_for_client,
 };

@@ -39,6 +39,11 @@ use super::{
 };
 use crate::tls::PeerTlsMode;
 
+/// Size of TLS records: a little below the limit, so that it is no multiple of a page. Otherwise each
+/// record of a long frame is copied to a place a few bytes further on in its page, which takes many
+/// times as long on AMD's EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
+const RECORD_BYTES: usize = (16 << 10) - 192;
+
 /// Time that a removed node keeps its connections: if it leads, the others need its
 /// messages until they vote in its place.
 const LEAVE_TIME: Duration = Duration::from_secs(5);
@@ -273,6 +278,8 @@ impl Configuration {
                 PrivateKeyDer::from_pem_slice(issued.key.as_bytes())?,
             )?;
         client.alpn_protocols = server.alpn_protocols.clone();
+        server.max_fragment_size = Some(RECORD_BYTES);
+        client.max_fragment_size = Some(RECORD_BYTES);
         // All nodes have one server name, and a resumed session would skip the check of the URI.
         client.resumption = Resumption::disabled();
         Ok(Self {

@@ -52,6 +52,9 @@ impl Protocols {
         let (connection, link) = (stream.connection().clone(), stream.link.clone());
         let respond = |mut request: Request<Body>| {
             let mut connection = connection.clone();
+            if connection.port == Port::Peer {
+                request = request.map(http2::prefixes_apart);
+            }
             self.proxies.resolve(&mut connection, request.headers());
             request.extensions_mut().insert(connection);
             after_request_end(request, |request| with_deadline(request, &self.respond))

@@ -8,8 +8,9 @@
 //! that are next to it in the order of last use and at most twice its size. A record that is copied
 //! again thus ends up in a segment at least 1.5 times as large, and few short ones remain.
 
-use std::{path::Path, sync::Arc};
+use std::{mem, path::Path, sync::Arc};
 
+use bytes::Bytes;
 use weir_core::{
     Digest, Error,
     blob::{FRAME_BYTES, Frame},
@@ -33,6 +34,12 @@ const SHORT: u64 = 4;
 
 /// The factor on [`MIN_SAVING`] for compressed blobs that a rewrite would only copy.
 const COPY_COST: u64 = 4;
+
+/// Bytes of the blobs that are hashed together.
+const GROUP_BYTES: u64 = 1 << 20;
+
+/// A record and its bytes.
+type Encoded = (NewRecord, Bytes);
 
 /// A segment that is being written. It gets its number when it is complete.
 struct NewSegment<'a> {
@@ -154,9 +161,50 @@ impl Compressor {
         new: &mut NewSegment<'_>,
         throttle: &mut Throttle<'_>,
     ) -> Result<(), Abort> {
-        for blob in self.segments.blobs_in(&self.index, &segment) {
+        let blobs = self.segments.blobs_in(&self.index, &segment);
+        let (mut group, mut group_bytes) = (Vec::new(), 0);
+        for (place, blob) in blobs.iter().enumerate() {
             throttle.pace()?;
-            let Some((record, bytes)) = self.rewrite_record(&segment, &blob)? else {
+            let stored = (&blob.digest(), blob.extent);
+            if let Some(body) = self.remover.read_to_move(&segment, stored, |_| true)? {
+                let is_backlog = blob.footprint().backlog > 0;
+                let body = if is_backlog { compress(body) } else { body };
+                group.push((blob, self.encode(blob, body)));
+                group_bytes += blob.digest().size;
+            }
+            if group_bytes >= GROUP_BYTES || place + 1 == blobs.len() {
+                self.append_verified(&segment, mem::take(&mut group), new)?;
+                group_bytes = 0;
+            }
+        }
+        new.replaces.push(segment);
+        Ok(())
+    }
+
+    fn encode(&self, blob: &SmallEntry, body: Body) -> Encoded {
+        let (now, lease_state) = (self.clock.now(), blob.lease_state.load());
+        let record = NewRecord::copy(blob.digest(), body, now, lease_state);
+        let bytes = record.to_vec().into();
+        (record, bytes)
+    }
+
+    /// Appends the new records of blobs, which are hashed together.
+    fn append_verified(
+        &self,
+        segment: &Arc<Segment>,
+        group: Vec<(&SmallEntry, Encoded)>,
+        new: &mut NewSegment<'_>,
+    ) -> Result<(), Abort> {
+        let records = group
+            .iter()
+            .map(|(_, (it, bytes))| (bytes.clone(), it.digest));
+        let verified = record::verify_all(records);
+        for ((blob, encoded), is_verified) in group.into_iter().zip(verified) {
+            let encoded = match is_verified {
+                true => Some(encoded),
+                false => self.copy_unchanged(segment, blob)?,
+            };
+            let Some((record, bytes)) = encoded else {
                 continue;
             };
             let to = record.extent(Location::at(0, new.output.len())).examined();
@@ -164,34 +212,24 @@ impl Compressor {
             new.moves.push((record.digest, blob.extent.location, to));
             new.output.append(&bytes)?;
         }
-        new.replaces.push(segment);
         Ok(())
     }
 
-    /// The new record of a blob and its verified bytes; `None` if the blob was quarantined.
-    fn rewrite_record(
+    /// The verified record of a blob in its stored form; `None` if the blob was quarantined. It
+    /// counts as damaged only if it fails in this form.
+    fn copy_unchanged(
         &self,
         segment: &Arc<Segment>,
         blob: &SmallEntry,
-    ) -> Result<Option<(NewRecord, Vec<u8>)>, Error> {
-        let (digest, mut rewritten) = (blob.digest(), None);
-        let encode = |body| {
-            let record = NewRecord::copy(digest, body, self.clock.now(), blob.lease_state.load());
-            let bytes = record.to_vec();
-            record::verify(&bytes, &digest).then_some((record, bytes))
-        };
+    ) -> Result<Option<Encoded>, Error> {
+        let (digest, mut copy) = (blob.digest(), None);
         self.remover
             .read_to_move(segment, (&digest, blob.extent), |body| {
-                if blob.footprint().backlog > 0 {
-                    rewritten = encode(compress(body.clone()));
-                }
-                // The stored blob counts as damaged only if it fails in the form that it has.
-                if rewritten.is_none() {
-                    rewritten = encode(body.clone());
-                }
-                rewritten.is_some()
+                let encoded = Some(self.encode(blob, body.clone()));
+                copy = encoded.filter(|(_, bytes)| record::verify(bytes, &digest));
+                copy.is_some()
             })?;
-        Ok(rewritten)
+        Ok(copy)
     }
 
     /// Gives the new segment its name, points the index to it, and removes those that it replaces.
