@@ -38,6 +38,7 @@ nav:
   - clients.md
   - buildstream.md
   - bazel.md
+  - remote-execution.md
   - key-value.md
   - http.md
   - browsing.md

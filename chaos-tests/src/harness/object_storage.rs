@@ -1,10 +1,11 @@
-//! An S3 server for one test: SeaweedFS from conda-forge, on loopback, with one bucket.
+//! An S3 server for one test: SeaweedFS from conda-forge, on loopback, with one bucket. With
+//! `WEIR_S3_SERVER=minio` it is MinIO.
 
 mod bucket;
 mod shared;
 
 use std::{
-    fs,
+    env, fs,
     net::SocketAddr,
     ops::Deref,
     path::{Path, PathBuf},
@@ -12,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -33,10 +34,31 @@ const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
 /// SeaweedFS delays writes for the first 15 s after each start.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
+/// A program.
+enum Server {
+    SeaweedFs(PathBuf),
+    Minio(PathBuf),
+}
+
+impl Server {
+    fn install(trial: &Trial) -> Result<Self> {
+        let prefix = |name: &str, package| conda::environment(trial, name, &[package], |_| Ok(()));
+        Ok(match env::var("WEIR_S3_SERVER").as_deref() {
+            Ok("minio") => Self::Minio(
+                prefix("minio-2025.01.20", "minio-server=2025.01.20.14.49.07")?.join("bin/minio"),
+            ),
+            Ok("seaweedfs" | "") | Err(_) => {
+                Self::SeaweedFs(prefix("seaweedfs-4.18", "seaweedfs=4.18")?.join("bin/weed"))
+            }
+            Ok(other) => bail!("WEIR_S3_SERVER is {other}; expected seaweedfs or minio"),
+        })
+    }
+}
+
 /// A running server. Dropping it kills the process. It dereferences to its [`Bucket`].
 pub struct ObjectStorage {
     trial: Trial,
-    weed: PathBuf,
+    server: Server,
     bucket: Bucket,
     dir: PathBuf,
     /// HTTP and gRPC for each of [`SERVERS`].
@@ -56,7 +78,7 @@ impl ObjectStorage {
     /// it can [`wait_ready`](Self::wait_ready).
     pub fn spawn(trial: &Trial) -> Result<Self> {
         let curl = require("curl", "curl")?;
-        let prefix = conda::environment(trial, "seaweedfs-4.18", &["seaweedfs=4.18"], |_| Ok(()))?;
+        let server = Server::install(trial)?;
         let ports = ports::free::<8>()?;
         let dir = trial.dir().join(format!("s3-{}", ports[0].port()));
         fs::create_dir_all(dir.join("data"))?;
@@ -68,7 +90,7 @@ impl ObjectStorage {
         fs::write(dir.join("s3.json"), identities.to_string())?;
         let mut storage = Self {
             trial: trial.clone(),
-            weed: prefix.join("bin/weed"),
+            server,
             bucket: Bucket::new(curl, ports[0], dir.clone()),
             dir,
             ports,
@@ -83,7 +105,7 @@ impl ObjectStorage {
     pub fn wait_ready(&mut self) -> Result<()> {
         // The very first write is exempt from the delay after a start, so it proves nothing.
         for _ in 0..2 {
-            until("SeaweedFS to accept writes", START_LIMIT, || {
+            until("the S3 server to accept writes", START_LIMIT, || {
                 self.running()?.still_runs()?;
                 // Fails if the bucket exists; any other cause also fails the write.
                 let _ = self.request("", &["--request", "PUT"]);
@@ -121,7 +143,32 @@ impl ObjectStorage {
     }
 
     fn launch(&mut self) -> Result<()> {
-        let mut command = Command::new(&self.weed);
+        let command = match &self.server {
+            Server::SeaweedFs(program) => self.seaweedfs(program),
+            Server::Minio(program) => self.minio(program),
+        };
+        let log = self.dir.join("server.log");
+        self.process = Some(Process::spawn(&self.trial, "S3 server", command, &log)?);
+        Ok(())
+    }
+
+    fn minio(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command.env_clear().env("HOME", &self.dir).envs([
+            ("MINIO_ROOT_USER", ACCESS_KEY),
+            ("MINIO_ROOT_PASSWORD", SECRET_KEY),
+            ("MINIO_BROWSER", "off"),
+            ("MINIO_UPDATE", "off"),
+            ("MINIO_CALLHOME_ENABLE", "off"),
+        ]);
+        command.args(["server", "--address", &self.ports[0].to_string()]);
+        command.args(["--console-address", &self.ports[1].to_string()]);
+        command.arg(self.dir.join("data"));
+        command
+    }
+
+    fn seaweedfs(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
         // Relative paths, since the path of a Unix socket has at most 107 bytes.
         command.current_dir(&self.dir).args([
             "server",
@@ -144,13 +191,11 @@ impl ObjectStorage {
             command.arg(format!("-{server}.port={}", ports[0].port()));
             command.arg(format!("-{server}.port.grpc={}", ports[1].port()));
         }
-        let log = self.dir.join("seaweedfs.log");
-        self.process = Some(Process::spawn(&self.trial, "SeaweedFS", command, &log)?);
-        Ok(())
+        command
     }
 
     fn running(&mut self) -> Result<&mut Process> {
-        self.process.as_mut().context("SeaweedFS was killed")
+        self.process.as_mut().context("the S3 server was killed")
     }
 }
 

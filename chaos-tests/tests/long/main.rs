@@ -15,6 +15,7 @@ mod memory;
 mod nemesis;
 mod oidc;
 mod outside_chaos;
+mod peers;
 mod pins;
 mod prometheus;
 mod purge;

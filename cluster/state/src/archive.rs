@@ -54,6 +54,52 @@ pub enum CredentialSource {
     File { path: String, profile: String },
     Environment,
     InstanceMetadata,
+    WebIdentity,
+    Container,
+}
+
+impl CredentialSource {
+    /// The sources that are not files, with their names in commands and reports.
+    pub const NAMED: [(&str, Self); 4] = [
+        ("environment", Self::Environment),
+        ("instance-metadata", Self::InstanceMetadata),
+        ("web-identity", Self::WebIdentity),
+        ("container", Self::Container),
+    ];
+
+    /// The source of this name, unless it is a path.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        let mut sources = Self::NAMED.into_iter();
+        sources.find_map(|(known, source)| (known == name).then_some(source))
+    }
+
+    /// Its name, or the path of its file.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        if let Self::File { path, .. } = self {
+            return path;
+        }
+        let found = Self::NAMED.into_iter().find(|(_, source)| source == self);
+        found.map_or("", |(name, _)| name)
+    }
+
+    #[must_use]
+    pub fn profile(&self) -> Option<&str> {
+        match self {
+            Self::File { profile, .. } => Some(profile),
+            _ => None,
+        }
+    }
+
+    /// The cluster version that has it.
+    #[must_use]
+    pub fn needs(&self) -> super::ClusterVersion {
+        match self {
+            Self::WebIdentity | Self::Container => super::ClusterVersion::CLOUD_ROLES,
+            _ => super::ClusterVersion::OUTSIDE_SOURCES,
+        }
+    }
 }
 
 /// The operator's choices for the archive.
@@ -284,7 +330,7 @@ impl BucketConfig {
     fn text_bytes(&self) -> usize {
         let credentials = match &self.credentials {
             CredentialSource::File { path, profile } => path.len() + profile.len(),
-            CredentialSource::Environment | CredentialSource::InstanceMetadata => 0,
+            _ => 0,
         };
         let texts = self.endpoint.iter().chain(&self.ca);
         let texts = texts.chain([&self.url, &self.region]);

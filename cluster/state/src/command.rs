@@ -269,6 +269,11 @@ impl Command {
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
+            Self::ChangeArchive {
+                step: ArchiveStep::Configure { config },
+            } if config.bucket.credentials.needs() == ClusterVersion::CLOUD_ROLES => {
+                ClusterVersion::CLOUD_ROLES
+            }
             Self::ChangeArchive { step } if step.needs_deletion_proofs() => {
                 ClusterVersion::DELETION_PROOFS
             }

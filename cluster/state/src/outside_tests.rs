@@ -2,7 +2,7 @@
 //! by a round that may rely on a retired pack.
 
 use super::{
-    archive::{ArchiveId, ArchiveStep, MAX_RETIRED_PACKS, PackId},
+    archive::{ArchiveId, ArchiveStep, CredentialSource, MAX_RETIRED_PACKS, PackId},
     tests::{Machine, key, value},
     upstreams::{MAX_CONFIG_BYTES, MAX_UPSTREAMS, Upstream, identity},
     *,
@@ -123,6 +123,13 @@ fn upstreams_and_the_archive_wait_for_finalize() {
         let rejection = state.check_version(&command).unwrap_err();
         assert!(rejection.contains("weir finalize"), "{rejection}");
     }
+    state.version = ClusterVersion(ClusterVersion::CLOUD_ROLES.0 - 1);
+    let is_accepted = CredentialSource::NAMED.map(|(_, credentials)| {
+        let mut config = archive_config(1);
+        config.bucket.credentials = credentials;
+        state.check_version(&set_archive(config)).is_ok()
+    });
+    assert_eq!(is_accepted, [true, true, false, false]);
 }
 
 #[test]

@@ -41,6 +41,9 @@ pub const MAX_CALL_DIGESTS: usize = 4_096;
 /// by an error message for each blob of a batch.
 const MAX_BLOB_MESSAGE_BYTES: usize = 5 << 20;
 
+/// Largest action result: the most that a node stores by default.
+const MAX_RESULT_BYTES: usize = 16 << 20;
+
 /// Largest response for a ref. It repeats the URI and the qualifiers.
 const MAX_REF_BYTES: usize = 256 << 10;
 
@@ -331,7 +334,7 @@ impl Client {
         .await
     }
 
-    /// Reads an action result of at most 4 MiB, which is what gRPC clients accept by default.
+    /// Reads an action result.
     pub async fn action_result(&self, action: Digest) -> Result<ActionResult, Status> {
         let response = self.call(|transport| async move {
             let request = GetActionResultRequest {
@@ -341,6 +344,7 @@ impl Client {
                 ..GetActionResultRequest::default()
             };
             ActionCacheClient::new(transport)
+                .max_decoding_message_size(MAX_RESULT_BYTES)
                 .get_action_result(request)
                 .await
         });

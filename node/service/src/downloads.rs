@@ -13,7 +13,7 @@ use weir_server::{
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup},
 };
-use weir_state::consensus::Consensus;
+use weir_state::{RefKind, consensus::Consensus};
 
 use self::{job::Job, queue::Queue};
 use super::{
@@ -23,16 +23,14 @@ use super::{
     refs::{Hit, RefFinder, RefLookup, RefNames},
     settings::ClusterSettings,
 };
-use crate::origin::{Download, Downloader, Failures};
+use crate::origin::{self, Download, Downloader, Failure, Failures};
 
 mod job;
 mod queue;
 mod request;
 
 pub(crate) use queue::Busy;
-pub use request::AssetRequest;
-pub use request::CANONICAL_ID;
-pub use request::is_header;
+pub use request::{AssetRequest, CANONICAL_ID, CHECKSUM, is_header, is_web_url};
 
 pub(crate) struct DownloadParts {
     pub(crate) downloader: Arc<Downloader>,
@@ -139,17 +137,24 @@ impl Downloads {
         None
     }
 
-    /// Finds a ref that was pushed, or kept by a download. Credentials never go to an upstream.
+    /// Finds a ref that was pushed, or kept by a download. Credentials and headers never go to an
+    /// upstream.
     pub async fn find_ref(
         &self,
         caller: &Caller,
         request: &AssetRequest<'_>,
     ) -> Result<RefLookup, Error> {
         let (finder, oldest) = (&self.parts.finder, request.oldest);
-        let mut found = match request.has_credentials() {
+        let depends_on_headers = request.depends_on_headers();
+        let mut found = match request.has_credentials() || depends_on_headers {
             true => finder.find_local(caller, &request.names, oldest).await?,
             false => finder.find(caller, &request.names, oldest).await?,
         };
+        if depends_on_headers
+            && matches!(&found, RefLookup::Hit(hit) if self.may_be_download(request, hit))
+        {
+            found = RefLookup::Miss;
+        }
         // Earlier releases made headers part of the key. The later push wins, as with one key.
         if let Some(names) = request.names_with_headers()
             && self.has_ref(caller, &names)
@@ -158,6 +163,7 @@ impl Downloads {
         {
             found = RefLookup::Hit(old);
         }
+        found = self.verified(caller, request, found).await;
         if !matches!(found, RefLookup::Hit(_)) && request.checksums().is_some() {
             let (uris, qualifiers) = (request.public_uris(), request.public_qualifiers());
             if uris != request.names.uris || qualifiers != request.names.qualifiers {
@@ -167,14 +173,48 @@ impl Downloads {
                     qualifiers,
                 };
                 found = finder.find(caller, &names, oldest).await?;
+                found = self.verified(caller, request, found).await;
             }
         }
         Ok(found)
     }
 
+    /// `true` unless a client has pushed the ref: it may be an origin's response to other headers.
+    fn may_be_download(&self, request: &AssetRequest<'_>, hit: &Hit) -> bool {
+        let (uri, state) = (&request.names.uris[hit.index], self.parts.consensus.state());
+        let is_allowed = origin::is_allowed(uri, &state.borrow().settings.downloads);
+        hit.value.upstream().is_some() || (is_allowed && request.names.kind == RefKind::Blob)
+    }
+
+    /// Turns a hit into a miss unless its file matches the request's checksum.
+    async fn verified(
+        &self,
+        caller: &Caller,
+        request: &AssetRequest<'_>,
+        found: RefLookup,
+    ) -> RefLookup {
+        let (RefLookup::Hit(hit), Some(checksums), RefKind::Blob) =
+            (&found, request.checksums(), request.names.kind)
+        else {
+            return found;
+        };
+        let (file, sources) = (hit.value.digest, &self.parts.blobs.sources);
+        let matches = if self.parts.settings.is_index_only(caller.instance()) {
+            // Another server has the file.
+            checksums.match_digest(file).unwrap_or(true)
+        } else {
+            let (checked, store) = (&sources.transfers.checked_assets, sources.store_for(caller));
+            checked
+                .matches(&**store, file, &checksums)
+                .await
+                .unwrap_or(false)
+        };
+        if matches { found } else { RefLookup::Miss }
+    }
+
     /// Downloads a blob. None if downloads are off, or the request is not for a plain file on the
     /// web. Equal requests share one download, which outlives its callers: a client whose deadline
-    /// has passed finds it running, or done, when it retries.
+    /// or `timeout` has passed finds it running, or done, when it retries.
     pub async fn download(
         &self,
         caller: &Caller,
@@ -192,13 +232,14 @@ impl Downloads {
         if checksums.is_none() && caller.check(Permission::Store)? == Permit::Skip {
             return Ok(None);
         }
-        let limit = Duration::from_secs(settings.timeout_seconds.into());
+        let timed_out = timeout.zip(locations.first());
+        let timed_out =
+            timed_out.map(|(limit, first)| Failures::of(first, Failure::TimedOut(limit)));
         let job = Job {
             download: Download {
                 locations,
                 checksums,
                 space: caller.keyspace(),
-                timeout: timeout.map_or(limit, |timeout| timeout.min(limit)),
             },
             instance: caller.instance().to_owned(),
             qualifiers: request.public_qualifiers(),
@@ -206,7 +247,14 @@ impl Downloads {
         };
         let (parts, caller) = (Arc::clone(&self.parts), caller.clone());
         let run = move |job: Arc<Job>| async move { job.run(&parts, &caller, &settings).await };
-        let outcome = self.queue.join(job, run).await;
+        let outcome = self.queue.join(job, run);
+        let outcome = match timeout.zip(timed_out) {
+            Some((limit, failures)) => {
+                let outcome = tokio::time::timeout(limit, outcome).await;
+                outcome.unwrap_or(Ok(Err(DownloadError::Origins(failures))))
+            }
+            None => outcome.await,
+        };
         Ok(Some(
             outcome.unwrap_or_else(|busy| Err(DownloadError::Busy(busy))),
         ))

@@ -32,7 +32,8 @@ const BACKOFF: [Duration; 3] = [
 /// The queue. Each job has a value that lookups can read until it ends. Dropping the queue cancels
 /// its jobs.
 pub(super) struct Jobs<K, V> {
-    flights: SingleFlight<K, V>,
+    /// Each with `true` while it pauses after a failed attempt.
+    flights: SingleFlight<K, (V, bool)>,
     capacity_bytes: usize,
     free_bytes: Arc<Semaphore>,
     running: Arc<Semaphore>,
@@ -70,13 +71,13 @@ where
 
     /// The value of the job with this key, if it has not ended.
     pub(super) fn pending(&self, key: &K) -> Option<V> {
-        Some(self.flights.join(key)?.borrow().clone())
+        Some(self.flights.join(key)?.borrow().0.clone())
     }
 
-    /// Waits until the job with this key, if any, has ended.
-    pub(super) async fn ended(&self, key: &K) {
+    /// Waits until the job with this key, if any, has ended or an attempt of it has failed.
+    pub(super) async fn attempted(&self, key: &K) {
         if let Some(mut flight) = self.flights.join(key) {
-            while flight.changed().await.is_ok() {}
+            let _ = flight.wait_for(|(_, is_pausing)| *is_pausing).await;
         }
     }
 
@@ -94,12 +95,12 @@ where
             tracing::debug!(subject, "the queue of background copies is full");
             return;
         };
-        let (_, Some(leader)) = self.flights.join_or_lead(key, value) else {
+        let (_, Some(leader)) = self.flights.join_or_lead(key, (value, false)) else {
             return;
         };
         let running = Arc::clone(&self.running);
         let work = async move {
-            let _held = (memory, leader);
+            let _memory = memory;
             delay.await;
             let mut backoff = BACKOFF.into_iter();
             loop {
@@ -107,7 +108,11 @@ where
                 let Err(error) = attempt().await else { return };
                 drop(turn);
                 match (&error, backoff.next()) {
-                    (CopyError::Transient(_), Some(pause)) => sleep(pause).await,
+                    (CopyError::Transient(_), Some(pause)) => {
+                        leader.send_modify(|(_, is_pausing)| *is_pausing = true);
+                        sleep(pause).await;
+                        leader.send_modify(|(_, is_pausing)| *is_pausing = false);
+                    }
                     _ => {
                         let error = error.to_string();
                         return tracing::warn!(subject, error, "a background copy failed");

@@ -53,6 +53,7 @@ mod admitted_upload;
 mod archived_refs;
 pub(crate) mod batches;
 pub mod blobs;
+mod checked_assets;
 mod checked_results;
 pub mod closure_builder;
 mod completeness;

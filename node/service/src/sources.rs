@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use tokio_util::sync::CancellationToken;
 use weir_core::{Digest, Error};
 use weir_proto::reapi::ActionResult;
 use weir_server::listen::caller::Caller;
@@ -71,6 +72,12 @@ pub trait BlobSource: Send + Sync + 'static {
 
     /// Sorts blobs into the order in which they are cheapest to read.
     async fn sort(&self, _blobs: &mut [Digest]) {}
+
+    /// Waits for a turn, and returns the source for one transfer of a background copy. That yields
+    /// to all others, until `unwanted` is cancelled. None if the source treats all alike.
+    async fn in_background(&self, _unwanted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
+        None
+    }
 }
 
 /// A ref of an upstream.
@@ -89,7 +96,7 @@ pub trait UpstreamCache: BlobSource {
     fn config(&self) -> &Upstream;
 
     /// Finds the ref of the first URI that has one. `oldest` is the Unix second of the earliest
-    /// push that the client accepts.
+    /// push that the client accepts. For a URL, this lasts as long as the upstream downloads it.
     async fn find_ref(
         &self,
         kind: RefKind,

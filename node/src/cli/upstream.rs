@@ -57,8 +57,9 @@ enum UpstreamCommand {
 /// Add an upstream
 ///
 /// The node that is asked first checks that the upstream responds and accepts the
-/// credentials. Each node reads the token and the client certificate from its own disk,
-/// and again when they change. Clients' credentials are never forwarded.
+/// credentials, and lists the services that it has found. Each node reads the token and
+/// the client certificate from its own disk, and again when they change. Clients'
+/// credentials are never forwarded.
 ///
 /// Examples:
 ///   weir upstream add sdk https://cache.example:11001 --rate 50MiB
@@ -77,13 +78,13 @@ struct Add {
     /// The name that replaces that prefix in requests to the upstream
     #[arg(long, value_name = "NAME")]
     upstream_instance: Option<String>,
-    /// Address of its blobs, if another server has them
+    /// Address of its blobs, if another server has them; it is asked for action results too
     #[arg(long, value_name = "URL")]
     storage_url: Option<String>,
-    /// CA of its certificate, instead of the system's; read now, on this machine
+    /// Its CA or its self-signed certificate, instead of the system's CAs; read now, on this machine
     #[arg(long, value_name = "FILE")]
     upstream_ca: Option<PathBuf>,
-    /// Absolute path of a file with a bearer token, on each node
+    /// Absolute path of a file on each node: a bearer token, `Basic USER:PASSWORD`, or `HEADER: VALUE`
     #[arg(long, value_name = "PATH")]
     upstream_token_file: Option<String>,
     /// Absolute path of a client certificate, on each node

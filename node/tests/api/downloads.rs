@@ -1,11 +1,13 @@
 //! Protects: the remote downloader serves only verified files from allowed origins, downloads each
 //! once, and keeps a client's secrets from other origins, other clients and refs.
 
-use std::future::ready;
+use std::{future::ready, io::Write, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use flate2::{Compression, write::GzEncoder};
+use prost::Message;
 use sha2::{Digest as _, Sha512};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, metadata::MetadataValue};
 use weir_cluster::{
     Digest, DigestFunction,
     raft::Consensus,
@@ -26,6 +28,7 @@ use crate::{
 };
 
 mod origin;
+mod through_upstreams;
 
 const SRI: &str = "checksum.sri";
 const TOKEN: (&str, &str) = ("http_header:Authorization", "Bearer secret");
@@ -200,7 +203,7 @@ async fn each_failure_has_its_status_and_names_its_cause() {
             PermissionDenied,
             &unlisted.base[..],
         ),
-        (origin.redirect("/loop", "/loop"), Aborted, "10 times"),
+        (origin.redirect("/loop", "/loop"), Aborted, "39 times"),
         (format!("{}/none", origin.base), NotFound, "404"),
         (
             origin.raw("/private", "403 Forbidden", b""),
@@ -409,4 +412,147 @@ async fn headers_leave_the_keys_of_pushes_and_older_refs_are_still_found() {
     server.consensus.propose(older).await.unwrap();
     assert_serves(&fetch(&server, asked).await, b"new");
     assert_serves(&fetch(&server, request(&["urn:b"], &[TOKEN])).await, b"old");
+}
+
+#[tokio::test]
+async fn bazel_gets_a_failure_as_the_status_of_the_call() {
+    let origin = Origin::start().await;
+    let server = server(&[&origin]).await;
+    let tool_details = Some(reapi::ToolDetails {
+        tool_name: "bazel".into(),
+        tool_version: "7.7.1".into(),
+    });
+    let metadata = reapi::RequestMetadata {
+        tool_details,
+        ..Default::default()
+    };
+    let mut request = Request::new(request(&[&origin.raw("/f", "403 Forbidden", b"")], &[]));
+    request.metadata_mut().insert_bin(
+        "build.bazel.remote.execution.v2.requestmetadata-bin",
+        MetadataValue::from_bytes(&metadata.encode_to_vec()),
+    );
+    let mut client = FetchClient::new(server.channel.clone());
+    let status = client.fetch_blob(request).await.unwrap_err();
+    assert!(
+        status.code() == Code::NotFound && status.message().contains("403"),
+        "{status:?}"
+    );
+}
+
+#[tokio::test]
+async fn gzip_is_removed_where_bazel_removes_it() {
+    let origin = Origin::start().await;
+    let server = server(&[&origin]).await;
+    let gzip = |bytes: &[u8]| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    };
+    let serve = |path, body: &[u8]| {
+        let head = format!(
+            "200 OK\r\ncontent-encoding: gzip\r\ncontent-length: {}",
+            body.len()
+        );
+        origin.raw(path, &head, body)
+    };
+    let plain = sample(1, 600_000).to_vec();
+    let coded = [gzip(&plain[..9]), gzip(&plain[9..])].concat();
+    for (path, has_checksum, expected) in [
+        ("/a", false, &plain),
+        ("/b.zip", true, &plain),
+        ("/c.tar.GZ", false, &coded),
+        ("/d", true, &coded),
+    ] {
+        let checksum = sha512(expected);
+        let qualifiers = Vec::from_iter(has_checksum.then_some((SRI, &checksum[..])));
+        assert_serves(
+            &fetch(&server, request(&[&serve(path, &coded)], &qualifiers)).await,
+            expected,
+        );
+    }
+    for (body, code, cause) in [
+        (&coded[..coded.len() - 1], Code::Aborted, "not valid gzip"),
+        (b"text", Code::Aborted, "not valid gzip"),
+        (&gzip(&vec![0; 5 << 20]), Code::ResourceExhausted, "4MiB"),
+    ] {
+        assert_fails(
+            fetch(&server, request(&[&serve("/e", body)], &[])).await,
+            code,
+            cause,
+        );
+    }
+}
+
+#[tokio::test]
+async fn headers_follow_a_redirect_and_credentials_do_not() {
+    let (origin, other) = (Origin::start().await, Origin::start().await);
+    let server = server(&[&origin, &other]).await;
+    let target = other.raw("/f", "206 Partial Content\r\ncontent-length: 2", b"fi");
+    let (url, range) = (
+        origin.redirect("/f", &target),
+        ("http_header:Range", "bytes=0-1"),
+    );
+    assert_serves(&fetch(&server, request(&[&url], &[range])).await, b"fi");
+    let unverified = fetch(&server, request(&[&url], &[range, TOKEN])).await;
+    assert_fails(unverified, Code::PermissionDenied, "give a checksum");
+    let verified = request(&[&url], &[range, TOKEN, (SRI, &sha512(b"fi"))]);
+    assert_serves(&fetch(&server, verified).await, b"fi");
+    let requests = other.requests();
+    assert!(
+        requests
+            .iter()
+            .all(|it| it.contains("bytes=0-1") && !it.contains("secret")),
+        "{requests:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_request_with_headers_does_not_get_the_file_of_one_without() {
+    let origin = Origin::start().await;
+    let server = server(&[&origin]).await;
+    let url = origin.file("/f", b"description");
+    assert_serves(&fetch(&server, request(&[&url], &[])).await, b"description");
+    origin.file("/f", b"file");
+    let accept = [("http_header:Accept", "application/octet-stream")];
+    assert_serves(&fetch(&server, request(&[&url], &accept)).await, b"file");
+    assert_serves(&fetch(&server, request(&[&url], &[])).await, b"description");
+}
+
+#[tokio::test]
+async fn a_download_outlives_the_timeout_of_its_request() {
+    let origin = Origin::start().await;
+    let server = server(&[&origin]).await;
+    let mut asked = request(&[&origin.file("/f", b"file")], &[(SRI, &sha256(b"file"))]);
+    asked.timeout = Duration::from_millis(10).try_into().ok();
+    let gate = origin.gate.write().await;
+    assert_fails(fetch(&server, asked).await, Code::DeadlineExceeded, "10ms");
+    drop(gate);
+    until("the file is stored", || {
+        ready(server.store.inner.contains(Digest::of(b"file")))
+    })
+    .await;
+}
+
+/// Pushes a file under a URL and a checksum, which nothing verifies then.
+async fn push_file(server: &Server, asked: &FetchBlobRequest, file: &'static str) {
+    let push = PushBlobRequest {
+        uris: asked.uris.clone(),
+        qualifiers: asked.qualifiers.clone(),
+        blob_digest: Some(wire(server.put(file).await)),
+        ..Default::default()
+    };
+    pusher(server).push_blob(push).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_ref_whose_file_does_not_match_its_checksum_is_a_miss() {
+    let server = server(&[]).await;
+    for checksum in [sha256(b"file"), sha512(b"file")] {
+        let asked = request(&["https://a.invalid/f"], &[(SRI, &checksum)]);
+        push_file(&server, &asked, "back soon").await;
+        assert_eq!(code(fetch_as(&server, "", asked).await), Code::NotFound);
+    }
+    let asked = request(&["https://a.invalid/f"], &[(SRI, &sha512(b"file"))]);
+    push_file(&server, &asked, "file").await;
+    assert_serves(&fetch(&server, asked).await, b"file");
 }

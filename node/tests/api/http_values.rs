@@ -301,3 +301,21 @@ mod slow {
         assert_eq!(get(&server, path).await.unwrap(), "again");
     }
 }
+
+#[tokio::test]
+async fn a_value_keeps_its_content_encoding() {
+    let server = Server::start().await;
+    let long = "gzip, ".repeat(30);
+    for (coding, status, kept) in [
+        ("gzip", 200, "gzip"),
+        (&long, 415, "gzip"),
+        ("identity", 200, ""),
+    ] {
+        let upload = Request::put("/kv/a/b").header("content-encoding", coding);
+        assert_eq!(server.http(upload, "bytes").await.status(), status);
+        for method in ["GET", "HEAD"] {
+            let response = server.http(request(method, "/kv/a/b"), "").await;
+            assert_eq!(header(&response, "content-encoding"), kept);
+        }
+    }
+}

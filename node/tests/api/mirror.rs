@@ -1,9 +1,10 @@
 //! Protects: what an upstream has is served at once, published only when it is complete, and then
 //! independent of the upstream; a local push, a pin and a purge take precedence.
 
-use std::future::ready;
+use std::{future::ready, time::Duration};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use prost::Message;
 use tonic::Code;
 use weir_cluster::{
@@ -225,4 +226,35 @@ async fn other_instances_do_not_see_the_upstream() {
     let pushed = push_artifact(&origin, "a", 1).await;
     assert_eq!(code(fetch(&mirror, &["a"]).await), Code::NotFound);
     assert_eq!(code(read(&mirror, pushed.target).await), Code::NotFound);
+}
+
+#[tokio::test]
+async fn clusters_that_are_each_others_upstream_miss_without_waiting_for_each_other() {
+    // A wait would last a lookup timeout, or five of them for a blob.
+    const TIMEOUT_MS: u32 = 60_000;
+    let (first, second) = pair(|it| it.timeout_ms = TIMEOUT_MS).await;
+    let back = Upstream {
+        timeout_ms: TIMEOUT_MS,
+        ..Upstream::new(second.endpoint.uri().to_string())
+    };
+    set_upstream(&first, back).await;
+    let miss = async |server: &Server, number: u64| {
+        let (small, large) = (
+            Digest::of(&sample(number, 10)),
+            Digest::of(&sample(number, 1_100_000)),
+        );
+        let mut results = client(server);
+        let (result, small, large) = tokio::join!(
+            results.get_action_result(asked(small)),
+            read(server, small),
+            read(server, large),
+        );
+        assert_eq!(
+            [code(result), code(small), code(large)],
+            [Code::NotFound; 3]
+        );
+    };
+    let misses = (0..40).flat_map(|number| [miss(&first, number), miss(&second, number)]);
+    let limit = Duration::from_millis(u64::from(TIMEOUT_MS) * 3 / 4);
+    tokio::time::timeout(limit, join_all(misses)).await.unwrap();
 }

@@ -1,7 +1,10 @@
 //! Protects: an upstream sees none of a client's credentials, one that misbehaves is a miss, and
 //! requests do not circulate between clusters.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use axum::{Router, body::Body, extract::Request, response::Response};
 use bytes::Bytes;
@@ -22,25 +25,32 @@ use weir_proto::{
     asset::{FetchBlobRequest, FetchBlobResponse, Qualifier, fetch_client::FetchClient},
     bytestream::{ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient},
     reapi::{
-        CacheCapabilities, GetCapabilitiesRequest, ServerCapabilities, SplitBlobResponse,
+        ActionResult, BatchReadBlobsRequest, BatchReadBlobsResponse, CacheCapabilities,
+        GetCapabilitiesRequest, ServerCapabilities, SplitBlobResponse, batch_read_blobs_response,
         capabilities_client::CapabilitiesClient, compressor::Value as Compressor,
+        content_addressable_storage_client::ContentAddressableStorageClient,
     },
 };
 
-use crate::support::{Server, code, sample, wire};
+use crate::{
+    action_cache::{asked, client},
+    support::{Server, code, sample, wire},
+};
 
 /// The messages and the status of a response; none to hang.
 type Reply = Option<(Vec<Vec<u8>>, Code)>;
 
 /// A gRPC server that records requests, and replies as a script says.
-struct Scripted {
+pub(crate) struct Scripted {
     url: String,
     requests: Arc<Mutex<Vec<(HeaderMap, Bytes)>>>,
 }
 
 impl Scripted {
     /// The script gets the name of the method and the request message.
-    async fn start(script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static) -> Self {
+    pub(crate) async fn start(
+        script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static,
+    ) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&requests);
         let respond = move |request: Request| async move {
@@ -58,7 +68,7 @@ impl Scripted {
         Self { url, requests }
     }
 
-    async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
+    pub(crate) async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
         let (server, mut upstream) = (Server::start().await, Upstream::new(&self.url));
         edit(&mut upstream);
         set_upstream(&server, upstream).await;
@@ -116,7 +126,7 @@ pub(crate) async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Statu
     Ok(bytes)
 }
 
-fn data(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn data(bytes: &[u8]) -> Vec<u8> {
     let data = Bytes::copy_from_slice(bytes);
     ReadResponse { data }.encode_to_vec()
 }
@@ -150,7 +160,7 @@ async fn an_upstream_gets_its_own_token_and_nothing_of_the_client() {
 }
 
 #[tokio::test]
-async fn a_hanging_or_lying_upstream_is_a_miss_and_is_soon_skipped() {
+async fn a_hanging_upstream_is_soon_skipped_and_a_lying_one_is_a_miss() {
     const LOOKUPS: usize = 30;
     let hit = |uri: &str, blob_digest| {
         let response = FetchBlobResponse {
@@ -165,21 +175,28 @@ async fn a_hanging_or_lying_upstream_is_a_miss_and_is_soon_skipped() {
         hit("urn:other", Some(wire(Digest::EMPTY))),
         hit("urn:a", None),
     ] {
+        let hangs = reply.is_none();
         let upstream = Scripted::start(move |_, _| reply.clone()).await;
-        let server = upstream.mirror(|it| it.timeout_ms = 100).await;
+        let server = upstream
+            .mirror(|it| it.timeout_ms = if hangs { 100 } else { 15_000 })
+            .await;
         for _ in 0..LOOKUPS {
             expect_miss(&server, fetch_request("urn:a")).await;
         }
-        assert!(upstream.requests.lock().len() < LOOKUPS / 2);
+        assert_eq!(upstream.requests.lock().len() < LOOKUPS / 2, hangs);
     }
 }
 
 #[tokio::test]
-async fn a_missing_service_or_instance_does_not_open_the_breaker() {
+async fn other_errors_than_outages_are_not_retried_and_do_not_open_the_breaker() {
     for code in [
         Code::Unimplemented,
         Code::InvalidArgument,
         Code::PermissionDenied,
+        Code::Unauthenticated,
+        Code::Internal,
+        Code::Unknown,
+        Code::ResourceExhausted,
     ] {
         let upstream = Scripted::start(move |_, _| Some((vec![], code))).await;
         let server = upstream.mirror(|_| {}).await;
@@ -188,6 +205,89 @@ async fn a_missing_service_or_instance_does_not_open_the_breaker() {
         }
         assert_eq!(upstream.requests.lock().len(), 10, "{code:?}");
     }
+}
+
+#[tokio::test]
+async fn lookups_and_reads_outlast_a_short_outage() {
+    const FAILURES: usize = 5;
+    let (bytes, calls) = (sample(1, 2 << 20), Arc::new(AtomicUsize::new(0)));
+    let served = bytes.clone();
+    let upstream = Scripted::start(move |method, _| {
+        Some(match method {
+            "GetCapabilities" => (vec![], Code::Unimplemented),
+            _ if calls.fetch_add(1, Relaxed) % (FAILURES + 1) < FAILURES => {
+                (vec![], Code::Unavailable)
+            }
+            "Read" => (vec![data(&served)], Code::Ok),
+            _ => (vec![ActionResult::default().encode_to_vec()], Code::Ok),
+        })
+    });
+    let server = upstream.await.mirror(|it| it.timeout_ms = 15_000).await;
+    client(&server)
+        .get_action_result(asked(Digest::of(b"action")))
+        .await
+        .unwrap();
+    assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
+}
+
+#[tokio::test]
+async fn action_results_come_from_the_storage_server_if_it_has_them() {
+    let assets = Scripted::start(|_, _| Some((vec![], Code::Unimplemented))).await;
+    let result = ActionResult::default().encode_to_vec();
+    let storage = Scripted::start(move |_, _| Some((vec![result.clone()], Code::Ok))).await;
+    let server = assets.mirror(|it| it.storage_url = Some(storage.url)).await;
+    client(&server)
+        .get_action_result(asked(Digest::of(b"action")))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn batches_shrink_to_a_limit_that_the_upstream_does_not_announce() {
+    let blobs: Vec<_> = (0..32).map(|seed| sample(seed, 10_000)).collect();
+    let (served, rejected) = (blobs.clone(), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&rejected);
+    let upstream = Scripted::start(move |method, request| {
+        if method != "BatchReadBlobs" {
+            return Some((vec![], Code::Unimplemented));
+        }
+        let digests = BatchReadBlobsRequest::decode(request).unwrap().digests;
+        if digests.len() > 5 {
+            counted.fetch_add(1, Relaxed);
+            return Some((vec![], Code::InvalidArgument));
+        }
+        let wanted = served
+            .iter()
+            .filter(|it| digests.contains(&wire(Digest::of(it))));
+        let responses = wanted.map(|data| batch_read_blobs_response::Response {
+            digest: Some(wire(Digest::of(data))),
+            data: data.clone(),
+            ..Default::default()
+        });
+        let response = BatchReadBlobsResponse {
+            responses: responses.collect(),
+        };
+        Some((vec![response.encode_to_vec()], Code::Ok))
+    });
+    let server = upstream.await.mirror(|_| {}).await;
+    let mut cas = ContentAddressableStorageClient::new(server.channel.clone());
+    let mut rejections = Vec::new();
+    for half in blobs.chunks(16) {
+        let digests = half.iter().map(|it| wire(Digest::of(it))).collect();
+        let request = BatchReadBlobsRequest {
+            digests,
+            ..Default::default()
+        };
+        let read = cas
+            .batch_read_blobs(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .responses;
+        assert!(read.iter().map(|it| &it.data).eq(half));
+        rejections.push(rejected.swap(0, Relaxed));
+    }
+    assert!(rejections[0] > 0 && rejections[1] == 0, "{rejections:?}");
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use futures::{StreamExt, stream};
 use tokio::{sync::OwnedSemaphorePermit, task::yield_now};
 use tonic::Streaming;
 use weir_core::{Digest, blob::FRAME_BYTES, memory};
-use weir_net::retry::Retries;
 use weir_proto::{bytestream::ReadResponse, reapi::compressor::Value as Compressor};
 use weir_service::{
     compression::{Decoder, decoder_bytes},
@@ -16,7 +15,7 @@ use weir_service::{
 };
 
 use super::{
-    client::Client,
+    breaker::Admission,
     failure::{Failure, Kind},
     instance::RemoteInstance,
 };
@@ -26,6 +25,9 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Most consecutive messages without data. An endless series of them would never stall.
 const MAX_EMPTY_MESSAGES: usize = 16;
+
+/// Most times that one read is resumed. Each has made progress.
+const MAX_RESUMES: usize = 32;
 
 /// Memory for the decoders of one upstream, in MiB. A stream that finds none left is read
 /// uncompressed.
@@ -52,18 +54,14 @@ pub(super) async fn open(
     let mut memory = has_zstd
         .then(|| memory.try_acquire_many_owned(mib_to_decode(blob.size)).ok())
         .flatten();
-    let mut started = remote
-        .use_storage(Call::start(&remote, blob, None, memory.is_some()))
-        .await;
+    let mut started = Call::start(&remote, blob, 0, memory.is_some()).await;
     if started
         .as_ref()
         .is_err_and(|it| it.kind == Kind::Unsupported)
         && memory.take().is_some()
     {
         remote.forget_features();
-        started = remote
-            .use_storage(Call::start(&remote, blob, None, false))
-            .await;
+        started = Call::start(&remote, blob, 0, false).await;
     }
     let (call, first) = started.map_err(|failure| failure.for_blob(blob))?;
     let reader = Reader {
@@ -72,15 +70,14 @@ pub(super) async fn open(
         call,
         unread: first,
         offset: 0,
-        resumes: Retries::STANDARD,
+        resumes: 0,
         decoder_memory: memory,
         _turn: turn,
     };
     let buffers = stream::try_unfold(reader, |mut reader| async move {
         match reader.next().await {
             Ok(buffer) => Ok(buffer.map(|buffer| (buffer, reader))),
-            Err(failure) if !failure.is_outage() => Err(failure.for_blob(reader.blob)),
-            Err(failure) => Err(reader.remote.report_bad_blob(reader.blob, &failure.cause)),
+            Err(failure) => Err(failure.for_blob(reader.blob)),
         }
     });
     Ok(buffers.boxed())
@@ -93,7 +90,7 @@ struct Reader {
     /// Bytes that have been received and not returned, and their offset in the blob.
     unread: Bytes,
     offset: u64,
-    resumes: Retries,
+    resumes: usize,
     /// None if the blob is read uncompressed.
     decoder_memory: Option<OwnedSemaphorePermit>,
     _turn: OwnedSemaphorePermit,
@@ -113,18 +110,24 @@ impl Reader {
     }
 
     async fn receive_or_resume(&mut self) -> Result<Bytes, Failure> {
-        let mut received = self.call.receive(&self.remote.client).await;
-        while matches!(&received, Err(failure) if failure.kind == Kind::Interrupted)
-            && self.resumes.pause().await
-        {
-            let is_compressed = self.decoder_memory.is_some();
-            let started = Call::start(&self.remote, self.blob, Some(self.offset), is_compressed);
-            received = started.await.map(|(call, first)| {
-                self.call = call;
-                first
-            });
+        let (remote, blob) = (&self.remote, &self.blob);
+        let failure = match self.call.receive(remote).await {
+            Ok(bytes) => return Ok(bytes),
+            Err(failure) => failure,
+        };
+        if failure.kind != Kind::Interrupted || self.resumes == MAX_RESUMES {
+            remote
+                .client
+                .storage
+                .record(Admission::Regular, Err(&failure));
+            remote.report_bad_blob(*blob, &failure.cause);
+            return Err(failure);
         }
-        received
+        self.resumes += 1;
+        let is_compressed = self.decoder_memory.is_some();
+        let (call, first) = Call::start(remote, *blob, self.offset, is_compressed).await?;
+        self.call = call;
+        Ok(first)
     }
 }
 
@@ -138,14 +141,23 @@ struct Call {
 }
 
 impl Call {
-    /// Reads from the start or resumes at an offset, and returns the call with its first bytes.
+    /// Reads from an offset, and returns the call with its first bytes.
     async fn start(
         remote: &RemoteInstance,
         blob: Digest,
-        resume_at: Option<u64>,
+        offset: u64,
         is_compressed: bool,
     ) -> Result<(Self, Bytes), Failure> {
-        let offset = resume_at.unwrap_or(0);
+        let attempt = || Self::attempt(remote, blob, offset, is_compressed);
+        remote.use_storage(attempt).await
+    }
+
+    async fn attempt(
+        remote: &RemoteInstance,
+        blob: Digest,
+        offset: u64,
+        is_compressed: bool,
+    ) -> Result<(Self, Bytes), Failure> {
         let remaining = blob.size - offset;
         let (compressor, decoder) = if is_compressed {
             let rest = Digest {
@@ -160,11 +172,6 @@ impl Call {
         remote.client.counts.blob_requests.inc();
         let storage = &remote.client.storage;
         let messages = storage.call(remote, blob.space, |client| async move {
-            // The reader has retries of its own.
-            let client = match resume_at {
-                Some(_) => client.without_retries(),
-                None => client,
-            };
             client.read_encoded(blob, offset, compressor).await
         });
         let mut call = Self {
@@ -172,13 +179,13 @@ impl Call {
             remaining,
             decoder,
         };
-        let first = call.receive(&remote.client).await?;
+        let first = call.receive(remote).await?;
         Ok((call, first))
     }
 
     /// The next bytes of the blob.
-    async fn receive(&mut self, client: &Client) -> Result<Bytes, Failure> {
-        let data = self.next_plain(client).await?;
+    async fn receive(&mut self, remote: &RemoteInstance) -> Result<Bytes, Failure> {
+        let data = self.next_plain(remote).await?;
         let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest has"))?;
         let too_long = || Failure::malformed("more bytes than the digest has");
         self.remaining = self
@@ -186,22 +193,22 @@ impl Call {
             .checked_sub(data.len() as u64)
             .ok_or_else(too_long)?;
         // An error after the last byte does no harm, since the caller verifies the hash.
-        if self.remaining == 0 && matches!(self.next_plain(client).await, Ok(Some(_))) {
+        if self.remaining == 0 && matches!(self.next_plain(remote).await, Ok(Some(_))) {
             return Err(too_long());
         }
         Ok(data)
     }
 
-    async fn next_plain(&mut self, client: &Client) -> Result<Option<Bytes>, Failure> {
+    async fn next_plain(&mut self, remote: &RemoteInstance) -> Result<Option<Bytes>, Failure> {
         let Some((decoder, input)) = &mut self.decoder else {
-            return next_data(&mut self.messages, client).await;
+            return next_data(&mut self.messages, remote).await;
         };
         loop {
             if let Some(piece) = decoder.next(input).map_err(Failure::malformed)? {
                 yield_now().await;
                 return Ok(Some(piece));
             }
-            match next_data(&mut self.messages, client).await? {
+            match next_data(&mut self.messages, remote).await? {
                 Some(data) => *input = data,
                 None => break,
             }
@@ -215,15 +222,15 @@ impl Call {
 /// The data of the next message, once the rate limit admits it.
 async fn next_data(
     messages: &mut Streaming<ReadResponse>,
-    client: &Client,
+    remote: &RemoteInstance,
 ) -> Result<Option<Bytes>, Failure> {
     for _ in 0..=MAX_EMPTY_MESSAGES {
         let Some(ReadResponse { data }) = messages.message().await? else {
             return Ok(None);
         };
         if !data.is_empty() {
-            client.counts.bytes.inc_by(data.len() as u64);
-            client.rate.admit(data.len() as u64).await;
+            remote.client.counts.bytes.inc_by(data.len() as u64);
+            remote.admit(data.len() as u64).await;
             return Ok(Some(data));
         }
     }

@@ -1,10 +1,14 @@
 //! Batch reads and presence checks of an upstream's blobs.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 use weir_core::{Digest, task::spawn_blocking};
 use weir_proto::reapi::{ServerCapabilities, compressor::Value as Compressor};
@@ -16,8 +20,8 @@ use super::{
     blob_stream,
     failure::{Failure, Kind},
     features::Features,
-    instance::RemoteInstance,
-    link::Link,
+    instance::{Background, RemoteInstance},
+    link::{Link, Patience},
 };
 
 /// Bytes of a batch response for each blob, besides its data.
@@ -66,7 +70,7 @@ impl BlobSource for RemoteInstance {
 
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
         let missing: Vec<HashSet<Digest>> = stream::iter(split(blobs, u64::MAX))
-            .map(|part| async move { self.use_storage(self.find_missing_call(&part)).await })
+            .map(|part| async move { self.use_storage(|| self.find_missing_call(&part)).await })
             .buffer_unordered(CONCURRENT_CALLS)
             .try_collect()
             .await?;
@@ -78,15 +82,27 @@ impl BlobSource for RemoteInstance {
     fn report_mismatch(&self, blob: Digest) {
         self.report_bad_blob(blob, "the bytes do not match the digest");
     }
+
+    async fn in_background(&self, unwanted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
+        let turn = Arc::clone(&self.client.background_transfers).acquire_owned();
+        let background = Background {
+            unwanted: unwanted.clone(),
+            _turn: turn.await.ok()?,
+        };
+        Some(Arc::new(Self {
+            background: Some(Arc::new(background)),
+            ..self.clone()
+        }))
+    }
 }
 
 impl RemoteInstance {
-    /// Runs `work` behind the breaker of the storage, and counts its failure.
-    pub(super) async fn use_storage<T>(
+    /// Makes a request behind the breaker of the storage, and counts its failure.
+    pub(super) async fn use_storage<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        work: impl Future<Output = Result<T, Failure>>,
+        attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let result = self.client.storage.guard(None, work).await;
+        let result = self.client.storage.guard(Patience::Blob, attempt).await;
         if matches!(&result, Err(failure) if failure.kind != Kind::NotFound) {
             self.client.counts.failures.inc();
         }
@@ -96,7 +112,11 @@ impl RemoteInstance {
     pub(super) fn report_bad_blob(&self, blob: Digest, fault: &str) -> SourceError {
         let cause = format!("blob {blob}: {fault}");
         self.client.counts.failures.inc();
-        self.client.storage.record_bad_blob(blob, &cause);
+        tracing::warn!(
+            upstream = self.client.name,
+            cause,
+            "an upstream has not delivered a blob"
+        );
         SourceError::Failed(cause)
     }
 
@@ -117,16 +137,42 @@ impl RemoteInstance {
         {
             return [(blob, self.read_whole(blob).await)].into();
         }
-        let read = self
-            .use_storage(self.batch_read_call(&blobs, features.has_zstd))
-            .await;
-        read.unwrap_or_else(|failure| {
-            if failure.kind == Kind::Unsupported {
-                self.forget_features();
+        match self.read_in_one_call(&blobs, features.has_zstd).await {
+            Ok(read) => read,
+            Err(failure) if matches!(failure.kind, Kind::Unsupported | Kind::Rejected) => {
+                Box::pin(self.read_in_halves(&blobs, features)).await
             }
-            let fail = |blob: &Digest| (*blob, Err(failure.for_blob(*blob)));
-            blobs.iter().map(fail).collect()
-        })
+            Err(failure) => {
+                let fail = |blob: &Digest| (*blob, Err(failure.for_blob(*blob)));
+                blobs.iter().map(fail).collect()
+            }
+        }
+    }
+
+    /// Reads a batch that was rejected, and learns from it. Servers and proxies have limits that
+    /// they do not announce, and each reports them with another code.
+    async fn read_in_halves(&self, blobs: &[Digest], mut features: Features) -> Blobs {
+        features.batch_bytes = blobs.iter().map(cost).sum::<u64>() / 2;
+        let (mut read, mut failure) = (Blobs::new(), None::<SourceError>);
+        for part in split(blobs, features.batch_bytes) {
+            if let Some(failure) = &failure {
+                read.extend(part.into_iter().map(|blob| (blob, Err(failure.clone()))));
+                continue;
+            }
+            let part = self.read_part(part, features).await;
+            if part
+                .values()
+                .all(|it| matches!(it, Err(SourceError::Failed(_))))
+            {
+                // The size was not the cause.
+                failure = part.values().find_map(|it| it.clone().err());
+            }
+            read.extend(part);
+        }
+        if read.values().any(Result::is_ok) {
+            self.limit_batches(features.batch_bytes);
+        }
+        read
     }
 
     async fn read_whole(&self, blob: Digest) -> Result<Bytes, SourceError> {
@@ -134,17 +180,30 @@ impl RemoteInstance {
         Ok(buffers.concat().into())
     }
 
-    async fn batch_read_call(&self, blobs: &[Digest], has_zstd: bool) -> Result<Blobs, Failure> {
+    async fn read_in_one_call(&self, blobs: &[Digest], has_zstd: bool) -> Result<Blobs, Failure> {
         let (client, space) = (&self.client, blobs[0].space);
         let compressor = has_zstd.then_some(Compressor::Zstd);
+        if let Some(cause) = client.storage.rejection() {
+            client.counts.failures.inc();
+            return Err(Failure::new(Kind::Unsent, cause));
+        }
         // Pays for the uncompressed size, and gets back what was saved.
         let size = blobs.iter().map(|blob| blob.size).sum();
-        client.rate.admit(size).await;
-        client.counts.blob_requests.inc();
-        let call = client.storage.call(self, space, |client| async move {
-            client.read_batch(blobs, compressor).await
+        self.admit(size).await;
+        let entries = self.use_storage(|| async {
+            client.counts.blob_requests.inc();
+            let call = client.storage.call(self, space, |client| async move {
+                client.read_batch(blobs, compressor).await
+            });
+            let entries = call.await?;
+            // A frontend reports the outage of its backend for each blob.
+            let errors = entries.values().filter_map(|entry| entry.as_ref().err());
+            let outage = errors.cloned().map(Failure::from).find(Failure::is_outage);
+            outage
+                .filter(|_| entries.values().all(Result::is_err))
+                .map_or(Ok(entries), Err)
         });
-        let entries = call.await?;
+        let entries = entries.await.inspect_err(|_| client.rate.refund(size))?;
         let received = entries.values().flatten();
         let bytes = received.clone().map(|it| it.data.len() as u64).sum();
         let is_compressed = { received }.any(|it| it.compressor != 0);
@@ -159,7 +218,7 @@ impl RemoteInstance {
         match is_compressed {
             true => spawn_blocking(decode)
                 .await
-                .map_err(|error| Failure::new(Kind::Interrupted, error)),
+                .map_err(|error| Failure::new(Kind::Unsent, error)),
             false => Ok(decode()),
         }
     }
@@ -186,10 +245,7 @@ impl RemoteInstance {
         data.ok_or_else(|| self.report_bad_blob(blob, "the size does not match the digest"))
     }
 
-    pub(super) async fn find_missing_call(
-        &self,
-        blobs: &[Digest],
-    ) -> Result<HashSet<Digest>, Failure> {
+    async fn find_missing_call(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Failure> {
         self.client
             .storage
             .call(self, blobs[0].space, |client| async move {

@@ -3,24 +3,22 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weir_core::Digest;
 
-/// Consecutive failures that open the breaker, and different bad blobs that do.
+/// Consecutive failures that open the breaker.
 const THRESHOLD: usize = 3;
 
 /// Pause before the first probe. It doubles with each probe that fails, up to the longest.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Time for which a bad blob counts, and the pause that bad blobs cause.
-const BAD_BLOB_MEMORY: Duration = Duration::from_secs(60);
-const BAD_BLOB_PAUSE: Duration = Duration::from_secs(10);
+/// Interruptions that are further apart belong to different outages.
+const OUTAGE_GAP: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Breaker {
     failures: usize,
-    /// Each follows a call that succeeded, so they cannot be counted as consecutive failures.
-    bad_blobs: Vec<(Digest, Instant)>,
+    /// The first and the last interrupted attempt since a response.
+    interrupted: Option<(Instant, Instant)>,
     open: Option<Open>,
 }
 
@@ -40,7 +38,8 @@ pub(super) enum Admission {
 
 #[derive(Clone, Copy)]
 pub(super) enum Outcome<'a> {
-    Success,
+    /// Of any kind.
+    Response,
     Failure(&'a str),
     Cancelled,
 }
@@ -70,16 +69,15 @@ impl Breaker {
 
     pub(super) fn record(&mut self, admission: Admission, outcome: Outcome<'_>, now: Instant) {
         match (&mut self.open, admission, outcome) {
-            (None, _, Outcome::Success) => self.failures = 0,
+            (_, _, Outcome::Response) => *self = Self::default(),
             (None, _, Outcome::Failure(cause)) => {
                 self.failures += 1;
                 if self.failures >= THRESHOLD {
                     self.open(cause, FIRST_PAUSE, now);
                 }
             }
-            // A request from before the breaker opened says nothing about the present.
+            // A request from before the breaker opened does not extend its pause.
             (None, _, Outcome::Cancelled) | (Some(_), Admission::Regular, _) => {}
-            (Some(_), Admission::Probe, Outcome::Success) => self.open = None,
             (Some(open), Admission::Probe, Outcome::Cancelled) => open.is_probing = false,
             (Some(open), Admission::Probe, Outcome::Failure(cause)) => {
                 let pause = LONGEST_PAUSE.min(open.pause * 2);
@@ -88,19 +86,14 @@ impl Breaker {
         }
     }
 
-    /// Records a blob that was wrong or never ended. One damaged blob does not open the breaker,
-    /// however often clients request it.
-    pub(super) fn record_bad_blob(&mut self, blob: Digest, cause: &str, now: Instant) {
-        if self.open.is_some() {
-            return;
-        }
-        let bad = &mut self.bad_blobs;
-        bad.retain(|(known, at)| *known != blob && now < *at + BAD_BLOB_MEMORY);
-        bad.push((blob, now));
-        if bad.len() >= THRESHOLD {
-            bad.remove(0);
-            self.open(cause, BAD_BLOB_PAUSE, now);
-        }
+    /// Notes an attempt that was interrupted, and returns the beginning of its outage.
+    pub(super) fn note_interruption(&mut self, now: Instant) -> Instant {
+        let ongoing = self
+            .interrupted
+            .filter(|(_, last)| now < *last + OUTAGE_GAP);
+        let first = ongoing.map_or(now, |(first, _)| first);
+        self.interrupted = Some((first, now));
+        first
     }
 
     fn open(&mut self, cause: &str, pause: Duration, since: Instant) {
@@ -118,7 +111,7 @@ impl Breaker {
 mod tests {
     use super::{
         Admission::{Probe, Regular},
-        Outcome::{Cancelled, Failure, Success},
+        Outcome::{Cancelled, Failure, Response},
         *,
     };
 
@@ -134,7 +127,7 @@ mod tests {
     #[test]
     fn only_consecutive_failures_open_it() {
         let (mut breaker, now) = (Breaker::default(), Instant::now());
-        for outcome in [Failure("a"), Failure("b"), Success].repeat(3) {
+        for outcome in [Failure("a"), Failure("b"), Response].repeat(3) {
             breaker.record(Regular, outcome, now);
             assert_eq!(breaker.cause(), None);
         }
@@ -145,12 +138,11 @@ mod tests {
     fn one_probe_at_a_time_decides_whether_it_closes() {
         let start = Instant::now();
         let (mut breaker, now) = (opened(start), start + FIRST_PAUSE);
-        breaker.record(Regular, Success, now);
         assert_eq!(breaker.admit(now), Ok(Probe));
         assert!(breaker.admit(now + LONGEST_PAUSE).is_err());
         breaker.record(Probe, Cancelled, now);
         assert_eq!(breaker.admit(now), Ok(Probe));
-        breaker.record(Probe, Success, now);
+        breaker.record(Probe, Response, now);
         assert_eq!(breaker.admit(now), Ok(Regular));
     }
 
@@ -167,15 +159,23 @@ mod tests {
     }
 
     #[test]
-    fn different_recent_bad_blobs_open_it_despite_successful_calls() {
+    fn any_response_closes_it() {
+        let now = Instant::now();
+        let mut breaker = opened(now);
+        breaker.record(Regular, Response, now);
+        assert_eq!(breaker.admit(now), Ok(Regular));
+    }
+
+    #[test]
+    fn an_outage_lasts_until_a_response_or_a_gap() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
-        breaker.record_bad_blob(Digest::of(b"old"), "wrong", start);
-        let now = start + BAD_BLOB_MEMORY;
-        for blob in [b"a", b"a", b"b", b"a", b"c"] {
-            assert_eq!(breaker.admit(now), Ok(Regular));
-            breaker.record(Regular, Success, now);
-            breaker.record_bad_blob(Digest::of(blob), "wrong", now);
-        }
-        assert_eq!(breaker.admit(now), Err("wrong".into()));
+        let later = |gaps: f64| start + OUTAGE_GAP.mul_f64(gaps);
+        let mut begins = |gaps| breaker.note_interruption(later(gaps));
+        assert_eq!(
+            [0.0, 0.9, 1.8, 3.0].map(&mut begins),
+            [0.0, 0.0, 0.0, 3.0].map(later)
+        );
+        breaker.record(Regular, Response, later(3.1));
+        assert_eq!(breaker.note_interruption(later(3.2)), later(3.2));
     }
 }

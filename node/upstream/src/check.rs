@@ -1,8 +1,9 @@
 //! An operator's test of an upstream, on new connections and with freshly read credentials.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use tokio::time::timeout;
+use futures::future::join_all;
+use tokio::time::Instant;
 use weir_core::{ClusterId, Digest, Keyspace};
 use weir_server::listen::via::{LOOP_KEY, Via};
 use weir_state::{RefKind, upstreams::Upstream};
@@ -11,11 +12,12 @@ use super::{
     Client,
     failure::{Failure, Kind},
     instance::RemoteInstance,
-    link::Link,
+    link::{Link, within},
+    lookups::fetch_request,
 };
 
-/// Time for all calls to one server.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time for each call. Those to one server take two turns.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The URI of a ref, and the contents of a blob, that no upstream is expected to have.
 const PROBE: &str = "urn:weir:upstream-check";
@@ -28,70 +30,136 @@ pub enum CheckError {
     Failed { url: String, cause: String },
 }
 
-/// Checks that the index and the storage respond, let this node read, and are not `cluster`.
-pub async fn check(name: &str, config: &Upstream, cluster: ClusterId) -> Result<(), CheckError> {
-    let (client, via) = (
-        Client::new(name, config, Arc::default()),
+/// The servers on which each service was found. It displays as a line for each service.
+pub struct Services {
+    assets: Found,
+    results: Vec<Found>,
+    blobs: Found,
+}
+
+/// The URL of a server, and why it does not provide a service, if it does not.
+struct Found {
+    url: String,
+    failure: Option<Failure>,
+}
+
+/// Checks that the servers respond and are not `cluster`, and that this node can read blobs. An
+/// upstream needs neither Remote Asset nor an action cache, but may not deny all that it has.
+pub async fn check(
+    name: &str,
+    config: &Upstream,
+    cluster: ClusterId,
+) -> Result<Services, CheckError> {
+    let client = Client::new(name, config, Arc::default());
+    let remote = &RemoteInstance::new(
+        client,
+        &config.instance,
+        Keyspace::SHARED,
         Via::last_hop(cluster),
     );
-    let remote = RemoteInstance::new(client, &config.instance, Keyspace::SHARED, via);
-    let blobs = [Digest::of(PROBE.as_bytes())];
-    let read_index = async {
-        let uris = [PROBE.to_owned()];
-        tolerate_miss(remote.fetch(RefKind::Blob, &uris, &[], None).await)?;
-        tolerate_miss(remote.get_result(blobs[0]).await)
-    };
-    let read_storage = async { remote.find_missing_call(&blobs).await.map(drop) };
-    let (index, storage) = tokio::join!(
-        check_server(&remote, &remote.client.index, read_index),
-        check_server(&remote, &remote.client.storage, read_storage),
+    let Client { index, storage, .. } = &*remote.client;
+    let (at_index, at_storage) =
+        tokio::join!(check_server(remote, index), check_server(remote, storage));
+    at_index.and(at_storage)?;
+
+    let blob = Digest::of(PROBE.as_bytes());
+    let request = fetch_request(&[PROBE.to_owned()], &[], None);
+    let caches: Vec<_> = remote.client.action_caches().collect();
+    let mut results = Vec::new();
+    for link in caches {
+        results.push(probe(link, remote.get_result(link, blob)));
+    }
+    // Not FindMissingBlobs, which some servers deny to clients that only read.
+    let read = storage.call(remote, blob.space, |client| async move {
+        client.read(blob, 0).await?.message().await
+    });
+    let (assets, results, blobs) = tokio::join!(
+        probe(index, remote.fetch(RefKind::Blob, &request, CALL_TIMEOUT)),
+        join_all(results),
+        probe(storage, read),
     );
-    index.and(storage)
+    let at_index = [&assets, &results[0]];
+    let is_usable = at_index.iter().any(|it| it.failure.is_none());
+    let is_fatal = |it: &&Found| {
+        let failure = it.failure.as_ref();
+        failure.is_some_and(|it| it.is_silence() || !(is_usable || it.is_miss()))
+    };
+    let fatal = at_index.into_iter().find(is_fatal).unwrap_or(&blobs);
+    match &fatal.failure {
+        Some(failure) => Err(failed(remote, &fatal.url, failure)),
+        None => Ok(Services {
+            assets,
+            results,
+            blobs,
+        }),
+    }
 }
 
-async fn check_server(
-    remote: &RemoteInstance,
-    link: &Link,
-    read: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), CheckError> {
-    let is_loop = async {
-        match remote.capabilities(link).await {
-            Ok(response) if response.metadata().contains_key(LOOP_KEY) => Ok(true),
-            Err(failure) if failure.is_outage() => Err(failure),
-            _ => read.await.map(|()| false),
+async fn check_server(remote: &RemoteInstance, link: &Link) -> Result<(), CheckError> {
+    match within(Instant::now(), CALL_TIMEOUT, remote.capabilities(link)).await {
+        Ok(response) if response.metadata().contains_key(LOOP_KEY) => {
+            Err(CheckError::Loop(link.url.clone()))
         }
-    };
-    let url = link.url.clone();
-    let cause = match timeout(CHECK_TIMEOUT, is_loop).await {
-        Ok(Ok(false)) => return Ok(()),
-        Ok(Ok(true)) => return Err(CheckError::Loop(url)),
-        Ok(Err(failure)) => with_advice(&failure, &remote.instance),
-        Err(_) => format!("no response within {CHECK_TIMEOUT:?}"),
-    };
-    Err(CheckError::Failed { url, cause })
-}
-
-/// An upstream needs neither Remote Asset nor an action cache.
-fn tolerate_miss<T>(result: Result<T, Failure>) -> Result<(), Failure> {
-    match result {
-        Err(failure) if !matches!(failure.kind, Kind::NotFound | Kind::Unsupported) => Err(failure),
+        Err(failure) if failure.is_silence() => Err(failed(remote, &link.url, &failure)),
         _ => Ok(()),
     }
 }
 
-fn with_advice(failure: &Failure, instance: &str) -> String {
+/// A service is there if it reports that it lacks the probe.
+async fn probe<T>(link: &Link, call: impl Future<Output = Result<T, Failure>>) -> Found {
+    let failure = within(Instant::now(), CALL_TIMEOUT, call).await.err();
+    Found {
+        url: link.url.clone(),
+        failure: failure.filter(|failure| failure.kind != Kind::NotFound),
+    }
+}
+
+fn failed(remote: &RemoteInstance, url: &str, failure: &Failure) -> CheckError {
+    let instance = &remote.instance;
     let advice = match failure.kind {
         Kind::Denied => format!(
-            "reading instance {instance:?} needs --upstream-token-file or --upstream-cert with \
-             that permission"
+            " (reading instance {instance:?} needs --upstream-token-file or --upstream-cert with \
+             that permission; the file has a token, `Basic USER:PASSWORD` or `HEADER: VALUE`)"
         ),
         Kind::NotFound | Kind::Unsupported => format!(
-            "it serves no blobs for instance {instance:?}; check the port, --upstream-instance and \
-             --storage-url"
+            " (it serves no blobs for instance {instance:?}; check the port, --upstream-instance \
+             and --storage-url)"
         ),
-        _ if failure.cause.contains("UnknownIssuer") => "name its CA with --upstream-ca".into(),
-        Kind::Interrupted => "check the host, the port, and whether it uses TLS".into(),
-        Kind::Timeout | Kind::Unusable => return failure.to_string(),
+        _ if ["UnknownIssuer", "CaUsedAsEndEntity"]
+            .iter()
+            .any(|it| failure.cause.contains(it)) =>
+        {
+            " (name its CA, or its self-signed certificate, with --upstream-ca)".into()
+        }
+        Kind::Interrupted => " (check the host, the port, and whether it uses TLS)".into(),
+        Kind::Timeout | Kind::Rejected | Kind::Unsent => String::new(),
     };
-    format!("{failure} ({advice})")
+    CheckError::Failed {
+        url: url.into(),
+        cause: format!("{failure}{advice}"),
+    }
+}
+
+impl fmt::Display for Services {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let services = [
+            (
+                "assets (BuildStream, downloads)",
+                std::slice::from_ref(&self.assets),
+            ),
+            ("action cache", &self.results),
+            ("blobs", std::slice::from_ref(&self.blobs)),
+        ];
+        let lines = services.map(|(service, servers)| {
+            let found = servers.iter().filter(|it| it.failure.is_none());
+            let found: Vec<_> = found.map(|it| &*it.url).collect();
+            let mut failures = servers.iter().filter_map(|it| it.failure.as_ref());
+            match failures.find(|failure| !failure.is_miss()) {
+                _ if !found.is_empty() => format!("  {service}: {}", found.join(", ")),
+                Some(failure) => format!("  {service}: not usable ({failure})"),
+                None => format!("  {service}: not found"),
+            }
+        });
+        f.write_str(&lines.join("\n"))
+    }
 }

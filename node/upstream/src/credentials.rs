@@ -3,7 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, ensure};
-use http::HeaderValue;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use weir_auth::tls::read_identity;
 use weir_core::text_file;
@@ -13,10 +14,28 @@ use weir_state::upstreams::Upstream;
 /// Longest token. Servers limit all headers together to about as much.
 const TOKEN_BYTES: usize = 8 << 10;
 
+/// Beginnings of the names of headers that belong to the protocols.
+const RESERVED_HEADERS: [&str; 6] = [
+    "grpc-",
+    "content-",
+    "host",
+    "connection",
+    "transfer-",
+    "weir-",
+];
+
 /// Contents of the files that an upstream's configuration names. It has no `Debug`, on purpose.
 pub(super) struct Credentials {
-    token: Option<String>,
+    token: Option<Token>,
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+}
+
+/// The header that a token file describes.
+struct Token {
+    name: HeaderName,
+    value: HeaderValue,
+    /// The parts of the file and of the value that must not be shown.
+    secrets: Vec<String>,
 }
 
 impl Credentials {
@@ -39,19 +58,16 @@ impl Credentials {
         })
     }
 
-    pub(super) fn authorization(&self) -> Option<HeaderValue> {
-        let token = self.token.as_ref()?;
-        let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
-        value.set_sensitive(true);
-        Some(value)
+    pub(super) fn header(&self) -> Option<(&HeaderName, &HeaderValue)> {
+        self.token.as_ref().map(|token| (&token.name, &token.value))
     }
 
     /// Removes the token from an upstream's error message, which may quote it.
     pub(super) fn redact(&self, message: &str) -> String {
-        match &self.token {
-            Some(token) => message.replace(token, "[token]"),
-            None => message.into(),
-        }
+        let secrets = self.token.iter().flat_map(|token| &token.secrets);
+        secrets.fold(message.into(), |text: String, it| {
+            text.replace(it, "[token]")
+        })
     }
 
     /// The client certificate and its issuers.
@@ -73,19 +89,58 @@ fn check_regular(path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_token(path: &str) -> anyhow::Result<String> {
+fn read_token(path: &str) -> anyhow::Result<Token> {
     check_regular(path)?;
     parse_token(&text_file::read(Path::new(path))?)
 }
 
-/// Accepts one word only, so that a wrong path cannot send a key or a configuration file away.
-fn parse_token(text: &str) -> anyhow::Result<String> {
-    let token = clean_token(text)?;
+/// Reads `TOKEN`, `Basic USER:PASSWORD`, `Basic BASE64` or `HEADER: VALUE`. It accepts little else,
+/// so that a wrong path cannot send a key or a configuration file away.
+fn parse_token(text: &str) -> anyhow::Result<Token> {
+    const EXPECTED: &str = "expected a token of one word, `Basic USER:PASSWORD` or `HEADER: VALUE`";
+    let line = clean_token(text)?;
     ensure!(
-        token.len() <= TOKEN_BYTES && !token.contains(' '),
-        "expected one word of at most {TOKEN_BYTES} characters"
+        line.len() <= TOKEN_BYTES,
+        "it has more than {TOKEN_BYTES} characters"
     );
-    Ok(token)
+    let (name, value) = match line
+        .split_once(": ")
+        .filter(|(name, _)| !name.contains(' '))
+    {
+        Some((name, value)) => (
+            name.parse().ok().context(EXPECTED)?,
+            value.trim().to_owned(),
+        ),
+        None if line.contains(' ') => (AUTHORIZATION, line),
+        None => (AUTHORIZATION, format!("Bearer {line}")),
+    };
+    let is_reserved = RESERVED_HEADERS
+        .iter()
+        .any(|it| name.as_str().starts_with(it));
+    ensure!(
+        !is_reserved && name != "te",
+        "this header cannot carry a token"
+    );
+    let (scheme, secret) = value.split_once(' ').unwrap_or(("", &value));
+    let secret = secret.trim_start();
+    let (value, secrets) = match (&*scheme.to_ascii_lowercase(), secret.split_once(':')) {
+        ("basic", Some((_, password))) => {
+            let encoded = BASE64_STANDARD.encode(secret);
+            (format!("Basic {encoded}"), vec![encoded, password.into()])
+        }
+        ("" | "basic" | "bearer", _) if !secret.contains(' ') => {
+            (format!("{scheme} {secret}"), vec![secret.into()])
+        }
+        _ => anyhow::bail!(EXPECTED),
+    };
+    let mut value = HeaderValue::from_str(value.trim()).ok().context(EXPECTED)?;
+    value.set_sensitive(true);
+    let secrets = secrets.into_iter().filter(|it| !it.is_empty()).collect();
+    Ok(Token {
+        name,
+        value,
+        secrets,
+    })
 }
 
 #[cfg(test)]
@@ -93,18 +148,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_one_word_however_it_was_saved() {
-        for text in ["s3cret", " s3cret\r\n\r\n", "Bearer s3cret\n", "\"s3cret\""] {
-            assert_eq!(parse_token(text).unwrap(), "s3cret");
+    fn a_token_file_becomes_a_header_however_it_was_saved() {
+        let (bearer, basic) = (
+            "authorization: Bearer s3cret",
+            "authorization: Basic Y2k6czMgY3JldA==",
+        );
+        for (text, expected) in [
+            ("s3cret", bearer),
+            (" s3cret\r\n\r\n", bearer),
+            ("Bearer s3cret\n", bearer),
+            ("\"s3cret\"", bearer),
+            ("Authorization: Bearer  s3cret", bearer),
+            ("ci:s3cret", "authorization: Bearer ci:s3cret"),
+            ("\u{feff}basic ci:s3 cret\r\n", basic),
+            ("Basic Y2k6czMgY3JldA==", basic),
+            ("Authorization: Basic ci:s3 cret", basic),
+            ("X-Api-Key:  s3cret\n", "x-api-key: s3cret"),
+        ] {
+            let token = parse_token(text).unwrap();
+            let header = format!("{}: {}", token.name, token.value.to_str().unwrap());
+            assert_eq!(header, expected);
+            let (token, identity) = (Some(token), None);
+            assert!(
+                Credentials { token, identity }
+                    .redact(&header)
+                    .ends_with(" [token]")
+            );
         }
+    }
+
+    #[test]
+    fn other_files_are_rejected_without_being_quoted() {
         for text in [
             "\n",
             "s3cret\nb",
             "s3cret b",
             "s3creté",
+            "key: s3cret and more",
+            "s3cret(1): b",
+            "grpc-timeout: s3cret",
             &"s3cret".repeat(2_000),
         ] {
-            let error = parse_token(text).unwrap_err().to_string();
+            let error = parse_token(text).err().unwrap().to_string();
             assert!(!error.contains("s3cret"), "{error}");
         }
     }

@@ -4,7 +4,6 @@ use std::fmt::Display;
 
 use tonic::{Code, Status};
 use weir_core::{Digest, types::printable::printable};
-use weir_reapi::client::is_interruption;
 use weir_service::sources::SourceError;
 
 /// Most characters of an upstream's error message that are kept.
@@ -24,11 +23,13 @@ pub(super) enum Kind {
     Unsupported,
     /// It does not let this cluster read in this instance.
     Denied,
-    /// The connection or the server failed. Another attempt may succeed.
+    /// The connection failed, or the server is unavailable. Another attempt may succeed.
     Interrupted,
     Timeout,
-    /// A malformed response, unusable credentials, or an open breaker.
-    Unusable,
+    /// Any other error of the server, or a malformed response.
+    Rejected,
+    /// Nothing was sent: the credentials are unusable, or the breaker is open.
+    Unsent,
 }
 
 impl Failure {
@@ -39,13 +40,22 @@ impl Failure {
     }
 
     pub(super) fn malformed(fault: impl Display) -> Self {
-        Self::new(Kind::Unusable, format!("malformed response: {fault}"))
+        Self::new(Kind::Rejected, format!("malformed response: {fault}"))
     }
 
-    /// `true` if other requests would fail too. Clients choose instances and digest functions, so
-    /// a rejection of those must not open the breaker for everybody.
+    /// `true` if other requests would fail too. Clients choose what is asked, so no other response
+    /// may take the upstream away from everybody.
     pub(super) fn is_outage(&self) -> bool {
-        !matches!(self.kind, Kind::NotFound | Kind::Unsupported | Kind::Denied)
+        matches!(self.kind, Kind::Interrupted | Kind::Timeout)
+    }
+
+    /// `true` unless the server has responded.
+    pub(super) fn is_silence(&self) -> bool {
+        self.is_outage() || self.kind == Kind::Unsent
+    }
+
+    pub(super) fn is_miss(&self) -> bool {
+        matches!(self.kind, Kind::NotFound | Kind::Unsupported)
     }
 
     pub(super) fn for_blob(&self, blob: Digest) -> SourceError {
@@ -64,9 +74,9 @@ impl From<Status> for Failure {
                 Kind::Unsupported
             }
             Code::PermissionDenied | Code::Unauthenticated => Kind::Denied,
-            code if is_interruption(code) => Kind::Interrupted,
+            Code::Unavailable => Kind::Interrupted,
             Code::DeadlineExceeded => Kind::Timeout,
-            _ => Kind::Unusable,
+            _ => Kind::Rejected,
         };
         match status.message() {
             "" => Self::new(kind, format!("{:?}", status.code())),

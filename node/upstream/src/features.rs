@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weir_core::ClusterId;
 use weir_proto::reapi::{CacheCapabilities, compressor::Value as Compressor};
+use weir_server::listen::via::CLUSTER_KEY;
 
 use super::{failure::Failure, instance::RemoteInstance};
 
@@ -19,11 +21,13 @@ pub(super) struct Features {
     pub(super) batch_bytes: u64,
     pub(super) has_zstd: bool,
     pub(super) has_split: bool,
+    /// Its id, if it is a Weir.
+    pub(super) cluster: Option<ClusterId>,
     asked_at: Instant,
 }
 
 impl Features {
-    fn of(announced: &CacheCapabilities) -> Self {
+    fn of(announced: &CacheCapabilities, cluster: Option<ClusterId>) -> Self {
         Self {
             batch_bytes: match announced.max_batch_total_size_bytes {
                 bytes @ 1.. => MESSAGE_BYTES.min(bytes.unsigned_abs()),
@@ -33,6 +37,7 @@ impl Features {
                 .supported_compressors
                 .contains(&Compressor::Zstd.into()),
             has_split: announced.split_blob_support,
+            cluster,
             asked_at: Instant::now(),
         }
     }
@@ -44,16 +49,28 @@ impl RemoteInstance {
         if let Some(known) = known.filter(|it| it.asked_at.elapsed() < MAX_AGE) {
             return Ok(known);
         }
-        let announced = self.use_storage(async {
+        let announced = self.use_storage(|| async {
             match self.capabilities(&self.client.storage).await {
-                Ok(response) => Ok(response.into_inner().cache_capabilities),
-                Err(failure) if failure.is_outage() => Err(failure),
-                Err(_) => Ok(None),
+                Err(failure) if failure.is_silence() => Err(failure),
+                response => Ok(response.ok()),
             }
         });
-        let features = Features::of(&announced.await?.unwrap_or_default());
+        let response = announced.await?;
+        let cluster = response
+            .as_ref()
+            .and_then(|it| it.metadata().get(CLUSTER_KEY));
+        let cluster = cluster.and_then(|id| id.to_str().ok()?.parse().ok());
+        let announced = response.and_then(|it| it.into_inner().cache_capabilities);
+        let features = Features::of(&announced.unwrap_or_default(), cluster);
         *self.client.features.lock() = Some(features);
         Ok(features)
+    }
+
+    /// For an upstream whose limit is lower than it announces.
+    pub(super) fn limit_batches(&self, bytes: u64) {
+        if let Some(known) = &mut *self.client.features.lock() {
+            known.batch_bytes = known.batch_bytes.min(bytes);
+        }
     }
 
     /// For an upstream that rejects what it has announced: its configuration may have changed.

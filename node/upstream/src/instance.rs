@@ -1,8 +1,10 @@
 //! One instance of an upstream, as one caller's requests see it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use http::HeaderValue;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
 use weir_core::{Digest, Keyspace};
 use weir_proto::reapi;
 use weir_reapi::digest;
@@ -18,6 +20,16 @@ pub(super) struct RemoteInstance {
     /// The caller's keyspace, into which the digests of refs are taken.
     pub(super) space: Keyspace,
     pub(super) via: HeaderValue,
+    /// Longest wait for a response to begin; by default the stall timeout.
+    pub(super) response_timeout: Option<Duration>,
+    /// For one transfer of a background copy.
+    pub(super) background: Option<Arc<Background>>,
+}
+
+pub(super) struct Background {
+    /// Cancelled once a client waits for the transfer.
+    pub(super) unwanted: CancellationToken,
+    pub(super) _turn: OwnedSemaphorePermit,
 }
 
 impl RemoteInstance {
@@ -28,6 +40,17 @@ impl RemoteInstance {
             client,
             space,
             via,
+            response_timeout: None,
+            background: None,
+        }
+    }
+
+    /// Waits until the rate limit admits these bytes.
+    pub(super) async fn admit(&self, bytes: u64) {
+        let rate = &self.client.rate;
+        match &self.background {
+            Some(background) => rate.admit_last(bytes, &background.unwanted).await,
+            None => rate.admit(bytes).await,
         }
     }
 }

@@ -41,7 +41,7 @@ use weir_state::ClusterState;
 use self::instance::RemoteInstance;
 pub use self::{
     address::Address,
-    check::{CheckError, check},
+    check::{CheckError, Services, check},
     client::{Client, Counts},
 };
 
@@ -83,7 +83,12 @@ impl UpstreamClients {
 impl Upstreams for UpstreamClients {
     fn for_caller(&self, caller: &Caller) -> Vec<Arc<dyn UpstreamCache>> {
         let mut clients = self.current();
-        clients.retain(|client| client.config.covers(caller.instance()));
+        clients.retain(|client| {
+            // It would only miss again, and the transfers of both would hold each other up.
+            let cluster = client.features.lock().and_then(|it| it.cluster);
+            let has_asked = cluster.is_some_and(|cluster| caller.via().contains(cluster));
+            client.config.covers(caller.instance()) && !has_asked
+        });
         if clients.is_empty() {
             return Vec::new();
         }

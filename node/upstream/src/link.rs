@@ -1,4 +1,4 @@
-//! A node's link to the index or the storage of an upstream: a connection behind a circuit breaker.
+//! A node's link to a server of an upstream: a connection behind a circuit breaker.
 
 use std::{
     sync::{
@@ -10,9 +10,10 @@ use std::{
 
 use http::HeaderValue;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Status, transport::Channel};
-use weir_core::{Digest, Keyspace, task::spawn_blocking};
+use weir_core::{Keyspace, task::spawn_blocking};
+use weir_net::retry::Backoff;
 use weir_reapi::client::Client;
 use weir_state::upstreams::Upstream;
 
@@ -34,6 +35,21 @@ const IDLE_TIME: Duration = Duration::from_secs(120);
 /// fail a build.
 const STALL_FACTOR: u32 = 5;
 
+/// Longest pause between two attempts.
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+
+/// The time that a request has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// The lookup timeout. Retries end after two thirds, so that the last attempt has time, and a
+    /// cluster that mirrors this one gets its miss before it gives up.
+    Lookup,
+    /// As long as it makes progress, with the retries of a lookup.
+    Download,
+    /// As long as it makes progress, with retries for the stall timeout.
+    Blob,
+}
+
 pub(super) struct Link {
     upstream: String,
     pub(super) url: String,
@@ -44,6 +60,8 @@ pub(super) struct Link {
     session: tokio::sync::Mutex<Option<Session>>,
     /// `true` after a timeout, since the connection may be dead without being closed.
     must_reconnect: AtomicBool,
+    /// Why the last call could not use the credentials. A blocking mutex: held to copy the value.
+    credential_fault: Mutex<Option<String>>,
 }
 
 struct Session {
@@ -63,6 +81,7 @@ impl Link {
             breaker: Mutex::default(),
             session: tokio::sync::Mutex::default(),
             must_reconnect: AtomicBool::new(false),
+            credential_fault: Mutex::default(),
         }
     }
 
@@ -70,72 +89,122 @@ impl Link {
         Duration::from_millis(self.config.timeout_ms.into())
     }
 
-    /// The failure that keeps the breaker open; none if it is closed.
-    pub(super) fn outage(&self) -> Option<String> {
-        self.breaker.lock().cause().map(str::to_owned)
+    /// What an operator has to fix: the cause of an open breaker, or the credentials.
+    pub(super) fn fault(&self) -> Option<String> {
+        let outage = self.breaker.lock().cause().map(str::to_owned);
+        outage.or_else(|| self.credential_fault.lock().clone())
     }
 
-    /// The same, but none if a probe is due.
+    /// The cause of an open breaker; none if a probe is due.
     pub(super) fn rejection(&self) -> Option<String> {
         let breaker = self.breaker.lock();
         breaker.rejection(Instant::now()).map(str::to_owned)
     }
 
-    /// Runs `work` unless the breaker is open, and records its outcome there.
-    pub(super) async fn guard<T>(
+    /// Makes a request unless the breaker is open, and records its outcome there. Interrupted
+    /// attempts are repeated while the outage is short.
+    pub(super) async fn guard<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        limit: Option<Duration>,
-        work: impl Future<Output = Result<T, Failure>>,
+        patience: Patience,
+        attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let start = Instant::now();
+        let (start, limit) = (Instant::now(), self.lookup_timeout());
         let admission = self.breaker.lock().admit(start);
-        let mut attempt = Attempt {
+        let is_limited = patience == Patience::Lookup;
+        let mut request = Admitted {
             link: self,
-            admission: admission.map_err(|cause| Failure::new(Kind::Unusable, cause))?,
-            overdue_at: limit.map(|limit| start + limit / 2),
+            admission: admission.map_err(|cause| Failure::new(Kind::Unsent, cause))?,
+            overdue_at: is_limited.then(|| start + limit / 2),
             result: None,
         };
-        let result = match limit {
-            Some(limit) => timeout(limit, work).await.unwrap_or_else(|_| {
-                let cause = format!("no response within {limit:?}");
-                Err(Failure::new(Kind::Timeout, cause))
-            }),
-            None => work.await,
+        let retry_for = match (request.admission, patience) {
+            (Admission::Probe, _) => Duration::ZERO,
+            (_, Patience::Blob) => limit * STALL_FACTOR,
+            _ => limit * 2 / 3,
         };
-        attempt.result = Some(result.as_ref().map(drop).map_err(Failure::clone));
+        let attempts = self.retry(retry_for, attempt);
+        let result = match is_limited {
+            true => within(start, limit, attempts).await,
+            false => attempts.await,
+        };
+        request.result = Some(result.as_ref().map(drop).map_err(Failure::clone));
         result
     }
 
-    /// Makes a call to an instance. Retries leave half of the lookup timeout for the attempts.
+    /// Requests share the time for retries, so a long outage delays only the first of them.
+    async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        retry_for: Duration,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let (mut backoff, mut since) = (Backoff::up_to(LONGEST_PAUSE), None);
+        loop {
+            let failure = match attempt().await {
+                Err(failure) if failure.kind == Kind::Interrupted => failure,
+                result => return result,
+            };
+            let now = Instant::now();
+            let outage_began = self.breaker.lock().note_interruption(now);
+            let next = now + backoff.next_pause();
+            if next >= *since.get_or_insert(outage_began) + retry_for {
+                return Err(failure);
+            }
+            sleep_until(next).await;
+        }
+    }
+
+    /// Makes one attempt of a call to an instance.
     pub(super) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
         remote: &RemoteInstance,
         space: Keyspace,
         send: impl FnOnce(Client) -> F,
     ) -> Result<T, Failure> {
-        let transport = self.transport(&remote.via).await;
-        let transport =
-            transport.map_err(|error| Failure::new(Kind::Unusable, format!("{error:#}")))?;
+        let mut transport = self.transport(&remote.via).await.map_err(|error| {
+            let failure = Failure::new(Kind::Unsent, format!("{error:#}"));
+            self.set_credential_fault(Some(&failure));
+            failure
+        })?;
+        transport.response_timeout = remote.response_timeout;
         let credentials = Arc::clone(&transport.credentials);
-        let mut client = Client::new(transport, &remote.instance);
+        let mut client = Client::new(transport, &remote.instance).without_retries();
         client.function = Some(space.function);
-        client.retries = client.retries.within(self.lookup_timeout() / 2);
         let sent = send(client).await;
-        sent.map_err(|status| self.failure(&status, &credentials))
-    }
-
-    pub(super) fn record_bad_blob(&self, blob: Digest, cause: &str) {
-        self.update(|breaker| breaker.record_bad_blob(blob, cause, Instant::now()));
-    }
-
-    fn failure(&self, status: &Status, credentials: &Credentials) -> Failure {
-        let message = credentials.redact(status.message());
-        match status.code() {
-            // Unlike a missing permission, a rejected token concerns all instances.
-            Code::Unauthenticated if self.config.token_file.is_some() => {
-                Failure::new(Kind::Unusable, format!("the token is rejected: {message}"))
+        let code = sent.as_ref().err().map(Status::code);
+        let is_refused = code == Some(Code::Unauthenticated) && self.config.token_file.is_some();
+        let result = sent.map_err(|status| {
+            let message = credentials.redact(status.message());
+            match is_refused {
+                true => Failure::new(Kind::Denied, format!("the token is rejected: {message}")),
+                false => Status::new(status.code(), message).into(),
             }
-            code => Status::new(code, message).into(),
+        });
+        if !result.as_ref().is_err_and(Failure::is_outage) {
+            self.set_credential_fault(result.as_ref().err().filter(|_| is_refused));
+        }
+        result
+    }
+
+    /// Tells the breaker how a request has ended.
+    pub(super) fn record(&self, admission: Admission, result: Result<(), &Failure>) {
+        let outcome = match result {
+            Err(failure) if failure.is_outage() => {
+                let is_timeout = failure.kind == Kind::Timeout;
+                self.must_reconnect.fetch_or(is_timeout, Relaxed);
+                Outcome::Failure(&failure.cause)
+            }
+            Err(failure) if failure.kind == Kind::Unsent => Outcome::Cancelled,
+            _ => Outcome::Response,
+        };
+        self.update(|breaker| breaker.record(admission, outcome, Instant::now()));
+    }
+
+    fn set_credential_fault(&self, failure: Option<&Failure>) {
+        let cause = failure.map(|it| it.cause.clone());
+        let previous = std::mem::replace(&mut *self.credential_fault.lock(), cause);
+        if let (None, Some(Failure { cause, .. })) = (previous, failure) {
+            let (upstream, url) = (&self.upstream, &self.url);
+            tracing::warn!(upstream, url, cause, "an upstream is failing");
         }
     }
 
@@ -168,6 +237,7 @@ impl Link {
             credentials: Arc::clone(&session.credentials),
             via: via.clone(),
             stall_timeout: self.lookup_timeout() * STALL_FACTOR,
+            response_timeout: None,
         })
     }
 
@@ -205,8 +275,18 @@ impl Link {
     }
 }
 
+/// Limits the time of a request that began at `start`.
+pub(super) async fn within<T>(
+    start: Instant,
+    limit: Duration,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let silence = |_| Failure::new(Kind::Timeout, format!("no response within {limit:?}"));
+    timeout_at(start + limit, work).await.map_err(silence)?
+}
+
 /// An admitted request. It reports to the breaker when dropped, so a cancelled probe does too.
-struct Attempt<'a> {
+struct Admitted<'a> {
     link: &'a Link,
     admission: Admission,
     /// The time from which a cancellation counts as a timeout. A cluster that mirrors this one
@@ -215,23 +295,17 @@ struct Attempt<'a> {
     result: Option<Result<(), Failure>>,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        let now = Instant::now();
-        if self.result.is_none() && self.overdue_at.is_some_and(|overdue| now >= overdue) {
-            let failure = Failure::new(Kind::Timeout, "no response before the client gave up");
-            self.result = Some(Err(failure));
-        }
-        let outcome = match &self.result {
-            None => Outcome::Cancelled,
-            Some(Err(failure)) if failure.is_outage() => {
-                let is_timeout = failure.kind == Kind::Timeout;
-                self.link.must_reconnect.fetch_or(is_timeout, Relaxed);
-                Outcome::Failure(&failure.cause)
-            }
-            Some(_) => Outcome::Success,
-        };
-        let record = |breaker: &mut Breaker| breaker.record(self.admission, outcome, now);
-        self.link.update(record);
+        let result = self.result.take().unwrap_or_else(|| {
+            let is_overdue = self.overdue_at.is_some_and(|at| Instant::now() >= at);
+            let kind = if is_overdue {
+                Kind::Timeout
+            } else {
+                Kind::Unsent
+            };
+            Err(Failure::new(kind, "no response before the client gave up"))
+        });
+        self.link.record(self.admission, result.as_ref().copied());
     }
 }

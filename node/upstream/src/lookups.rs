@@ -1,18 +1,31 @@
 //! Lookups of refs and action results at an upstream.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
+use futures::{StreamExt, stream::FuturesOrdered};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 use weir_core::{Digest, DigestFunction};
 use weir_proto::{
     asset::{FetchBlobRequest, Qualifier},
     reapi::ActionResult,
 };
-use weir_service::sources::{SourceError, UpstreamCache, UpstreamRef};
+use weir_service::{
+    downloads::{CHECKSUM, is_web_url},
+    sources::{SourceError, UpstreamCache, UpstreamRef},
+};
 use weir_state::{RefKind, upstreams::Upstream};
 
 use super::{
+    breaker::Admission,
     failure::{Failure, Kind},
     instance::{RemoteInstance, parse_digest},
+    link::{Link, Patience, within},
 };
+
+/// Time that an upstream has to download a file from its origin.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[async_trait]
 impl UpstreamCache for RemoteInstance {
@@ -31,46 +44,103 @@ impl UpstreamCache for RemoteInstance {
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
     ) -> Result<Option<UpstreamRef>, SourceError> {
-        let fetch = self.fetch(kind, uris, qualifiers, oldest);
-        self.lookup(fetch).await
+        let request = &fetch_request(uris, qualifiers, oldest);
+        let (index, downloads) = (&self.client.index, &self.client.downloads);
+        let may_download = uris.iter().any(|uri| is_web_url(uri));
+        match may_download.then(|| downloads.try_acquire()) {
+            Some(Ok(_turn)) => {
+                let attempt = || self.await_download(kind, request);
+                self.lookup(index.guard(Patience::Download, attempt)).await
+            }
+            _ => {
+                let attempt = || self.fetch(kind, request, index.lookup_timeout());
+                self.lookup(index.guard(Patience::Lookup, attempt)).await
+            }
+        }
     }
 
     async fn find_result(&self, action: Digest) -> Result<Option<ActionResult>, SourceError> {
-        self.lookup(self.get_result(action)).await
+        self.lookup(self.first_result(action)).await
     }
 }
 
 impl RemoteInstance {
-    /// Runs a lookup within its timeout, and counts it.
+    /// Runs a lookup, and counts it.
     async fn lookup<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Option<T>, SourceError> {
-        let (index, counts) = (&self.client.index, &self.client.counts);
         let found = match self.client.storage.rejection() {
             // A hit whose blobs cannot be read is worse than a miss.
-            Some(cause) => Err(Failure::new(Kind::Unusable, cause)),
-            None => index.guard(Some(index.lookup_timeout()), work).await,
+            Some(cause) => Err(Failure::new(Kind::Unsent, cause)),
+            None => work.await,
         };
+        let counts = &self.client.counts;
         let (counter, found) = match found {
             Ok(found) => (&counts.hits, Ok(Some(found))),
-            Err(failure) => match failure.kind {
-                Kind::NotFound | Kind::Unsupported => (&counts.misses, Ok(None)),
-                _ => (&counts.failures, Err(failure.into())),
-            },
+            Err(failure) if failure.is_miss() => (&counts.misses, Ok(None)),
+            Err(failure) => (&counts.failures, Err(failure.into())),
         };
         counter.inc();
         found
     }
 
+    /// Asks all action caches at once, and returns the hit of the first in order.
+    async fn first_result(&self, action: Digest) -> Result<ActionResult, Failure> {
+        let mut lookups = FuturesOrdered::new();
+        for link in self.client.action_caches() {
+            lookups.push_back(link.guard(Patience::Lookup, move || self.get_result(link, action)));
+        }
+        let mut outcome = miss();
+        while let Some(found) = lookups.next().await {
+            match found {
+                Ok(result) => return Ok(result),
+                Err(failure) if outcome.is_miss() => outcome = failure,
+                Err(_) => {}
+            }
+        }
+        Err(outcome)
+    }
+
+    /// A fetch that may take as long as a download, provided that the server responds to other calls.
+    async fn await_download(
+        &self,
+        kind: RefKind,
+        request: &FetchBlobRequest,
+    ) -> Result<UpstreamRef, Failure> {
+        let (index, limit) = (&self.client.index, 2 * DOWNLOAD_TIMEOUT);
+        let silence = async {
+            loop {
+                sleep(index.lookup_timeout()).await;
+                let ping = self.capabilities(index);
+                match within(Instant::now(), index.lookup_timeout(), ping).await {
+                    Err(failure) if failure.is_silence() => return failure,
+                    _ => index.record(Admission::Regular, Ok(())),
+                }
+            }
+        };
+        let patient = Self {
+            response_timeout: Some(limit),
+            ..self.clone()
+        };
+        tokio::select! {
+            fetched = patient.fetch(kind, request, limit) => fetched,
+            failure = silence => Err(failure),
+        }
+    }
+
+    /// One attempt, for which the caller waits for `limit` at most.
     pub(super) async fn fetch(
         &self,
         kind: RefKind,
-        uris: &[String],
-        qualifiers: &[(String, String)],
-        oldest: Option<u64>,
+        request: &FetchBlobRequest,
+        limit: Duration,
     ) -> Result<UpstreamRef, Failure> {
-        let request = &self.fetch_request(uris, qualifiers, oldest);
+        let request = &FetchBlobRequest {
+            // A server that downloads the asset from its origin has to respond before that.
+            timeout: (limit / 2).try_into().ok(),
+            ..request.clone()
+        };
         let call = self
             .client
             .index
@@ -81,50 +151,56 @@ impl RemoteInstance {
         // A server that does not name the function predates all but SHA-256.
         let function = fetched.function.max(DigestFunction::Sha256 as i32);
         // A status within the response concerns the asset, and not the server.
-        let is_found = fetched.status.is_none_or(|status| status.code == 0);
-        if !is_found || function != self.space.function as i32 {
-            return Err(miss());
+        let status = fetched.status.unwrap_or_default();
+        match Code::from(status.code) {
+            Code::Ok if function == self.space.function as i32 => {}
+            // Unlike a miss, this is not remembered.
+            code @ (Code::DeadlineExceeded | Code::Unavailable | Code::ResourceExhausted) => {
+                let failure = Failure::from(Status::new(code, status.message));
+                return Err(Failure::new(Kind::Rejected, failure));
+            }
+            _ => return Err(miss()),
         }
-        let uri = match &request.uris[..] {
-            [only] if fetched.uri.is_empty() => only,
-            _ => &fetched.uri,
+        // bazel-remote names no URI if it finds the blob by its checksum, which all URIs share.
+        let has_checksum = request.qualifiers.iter().any(|it| it.name == CHECKSUM);
+        let index = match fetched.uri.is_empty() && (has_checksum || request.uris.len() == 1) {
+            true => Some(0),
+            false => request.uris.iter().position(|uri| *uri == fetched.uri),
         };
-        let index = uris.iter().position(|requested| requested == uri);
         Ok(UpstreamRef {
             index: index.ok_or_else(|| Failure::malformed("a URI that was not requested"))?,
             digest: parse_digest(fetched.digest.as_ref(), self.space)?,
         })
     }
 
-    fn fetch_request(
+    pub(super) async fn get_result(
         &self,
-        uris: &[String],
-        qualifiers: &[(String, String)],
-        oldest: Option<u64>,
-    ) -> FetchBlobRequest {
-        let qualifiers = qualifiers.iter().cloned();
-        FetchBlobRequest {
-            // A server that downloads the asset from its origin has to give up before this node.
-            timeout: (self.client.index.lookup_timeout() / 2).try_into().ok(),
-            oldest_content_accepted: oldest.map(|seconds| prost_types::Timestamp {
-                seconds: seconds.try_into().unwrap_or(i64::MAX),
-                nanos: 0,
-            }),
-            uris: uris.to_vec(),
-            qualifiers: qualifiers
-                .map(|(name, value)| Qualifier { name, value })
-                .collect(),
-            ..FetchBlobRequest::default()
-        }
+        link: &Link,
+        action: Digest,
+    ) -> Result<ActionResult, Failure> {
+        link.call(self, self.space, |client| async move {
+            client.action_result(action).await
+        })
+        .await
     }
+}
 
-    pub(super) async fn get_result(&self, action: Digest) -> Result<ActionResult, Failure> {
-        self.client
-            .index
-            .call(self, self.space, |client| async move {
-                client.action_result(action).await
-            })
-            .await
+pub(super) fn fetch_request(
+    uris: &[String],
+    qualifiers: &[(String, String)],
+    oldest: Option<u64>,
+) -> FetchBlobRequest {
+    let qualifiers = qualifiers.iter().cloned();
+    FetchBlobRequest {
+        oldest_content_accepted: oldest.map(|seconds| prost_types::Timestamp {
+            seconds: seconds.try_into().unwrap_or(i64::MAX),
+            nanos: 0,
+        }),
+        uris: uris.to_vec(),
+        qualifiers: qualifiers
+            .map(|(name, value)| Qualifier { name, value })
+            .collect(),
+        ..FetchBlobRequest::default()
     }
 }
 

@@ -7,10 +7,14 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use weir_core::throttle::ByteRate;
 
 /// Unused time that later reads may make up for. Without it, each late timer would lower the rate.
 const BURST: Duration = Duration::from_millis(100);
+
+/// Most refunded bytes that are kept: those of a few batches.
+const MAX_REFUND_BYTES: u64 = 16 << 20;
 
 pub(super) struct RateLimit {
     /// 0 for no limit.
@@ -19,6 +23,8 @@ pub(super) struct RateLimit {
     rate: Mutex<ByteRate>,
     /// Bytes that are deducted from the next calls.
     refunded: AtomicU64,
+    /// Held by the background transfer that is being admitted.
+    background: tokio::sync::Mutex<()>,
 }
 
 impl RateLimit {
@@ -28,12 +34,15 @@ impl RateLimit {
             started: Instant::now(),
             rate: Mutex::default(),
             refunded: AtomicU64::new(0),
+            background: tokio::sync::Mutex::default(),
         }
     }
 
     /// Waits for the turn of these bytes, in the order of calls.
     pub(super) async fn admit(&self, bytes: u64) {
-        let bytes = bytes.saturating_sub(self.refunded.swap(0, Relaxed));
+        let spend = |refunded: u64| Some(refunded.saturating_sub(bytes));
+        let (Ok(refunded) | Err(refunded)) = self.refunded.fetch_update(Relaxed, Relaxed, spend);
+        let bytes = bytes.saturating_sub(refunded);
         let wait = {
             let (mut rate, now) = (self.rate.lock(), self.started.elapsed());
             let earlier_calls = rate.debt(now);
@@ -45,9 +54,37 @@ impl RateLimit {
         }
     }
 
+    /// Waits until these bytes fit into what the callers of [`Self::admit`] leave. They are paid in
+    /// small steps, each of which delays those callers by [`BURST`] at most. Once `unwanted` is
+    /// cancelled, the rest takes its turn among them.
+    pub(super) async fn admit_last(&self, bytes: u64, unwanted: &CancellationToken) {
+        if self.bytes_per_second == 0 {
+            return;
+        }
+        let step = (self.bytes_per_second as f64 * BURST.as_secs_f64()).ceil() as u64;
+        let mut left = bytes;
+        let yielding = async {
+            let _turn = self.background.lock().await;
+            while left > 0 {
+                let debt = self.rate.lock().debt(self.started.elapsed());
+                if debt.is_zero() {
+                    let paid = left.min(step);
+                    left -= paid;
+                    self.admit(paid).await;
+                } else {
+                    sleep(debt).await;
+                }
+            }
+        };
+        if unwanted.run_until_cancelled(yielding).await.is_none() {
+            self.admit(left).await;
+        }
+    }
+
     /// Returns admitted bytes that were not read after all.
     pub(super) fn refund(&self, bytes: u64) {
-        self.refunded.fetch_add(bytes, Relaxed);
+        let add = |refunded: u64| Some(refunded.saturating_add(bytes).min(MAX_REFUND_BYTES));
+        let _ = self.refunded.fetch_update(Relaxed, Relaxed, add);
     }
 }
 
@@ -62,5 +99,25 @@ mod tests {
         let start = Instant::now();
         futures::future::join_all((0..11).map(|_| limit.admit(500))).await;
         assert_eq!((start.elapsed() + BURST).as_secs(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_go_before_background_transfers_unless_they_wait_for_one() {
+        let (limit, start) = (RateLimit::new(1_000), Instant::now());
+        let tokens = [(); 3].map(|()| CancellationToken::new());
+        let background = tokens.iter().map(async |unwanted| {
+            limit.admit_last(10_000, unwanted).await;
+            start.elapsed().as_secs()
+        });
+        let client = async {
+            sleep(Duration::from_secs(1)).await;
+            for _ in 0..5 {
+                limit.admit(500).await;
+            }
+            tokens[2].cancel();
+            start.elapsed().as_secs()
+        };
+        let (background, client) = tokio::join!(futures::future::join_all(background), client);
+        assert_eq!((client, background), (3, vec![22, 32, 3]));
     }
 }

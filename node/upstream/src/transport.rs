@@ -11,11 +11,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream};
-use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout};
-use tonic::{Status, body::Body, transport::Channel};
+use tonic::{Code, Status, body::Body, transport::Channel};
 use tower::{Service, ServiceExt};
 use weir_core::task::spawn_blocking;
 use weir_net::outbound::{Destination, Outbound, Socket, USER_AGENT};
@@ -80,6 +80,8 @@ pub(super) struct Transport {
     pub(super) via: HeaderValue,
     /// Longest wait for the next bytes of a response.
     pub(super) stall_timeout: Duration,
+    /// Longest wait for its beginning, if that differs.
+    pub(super) response_timeout: Option<Duration>,
 }
 
 impl Service<Request<Body>> for Transport {
@@ -93,18 +95,39 @@ impl Service<Request<Body>> for Transport {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         request.headers_mut().insert(VIA, self.via.clone());
-        if let Some(authorization) = self.credentials.authorization() {
-            request.headers_mut().insert(AUTHORIZATION, authorization);
+        if let Some((name, value)) = self.credentials.header() {
+            request.headers_mut().insert(name, value.clone());
         }
         let (response, limit) = (self.channel.clone().oneshot(request), self.stall_timeout);
+        let first_limit = self.response_timeout.unwrap_or(limit);
         Box::pin(async move {
-            let response = timeout(limit, response).await.map_err(|_| stalled(limit))?;
-            let response = response.map_err(|error| {
-                // The outer errors only say "transport error".
-                Status::unavailable(anyhow::Error::new(error).root_cause().to_string())
-            })?;
+            let response = timeout(first_limit, response).await;
+            let response = response
+                .map_err(|_| stalled(first_limit))?
+                .map_err(|error| {
+                    // The outer errors only say "transport error".
+                    Status::unavailable(anyhow::Error::new(error).root_cause().to_string())
+                })?;
+            let status = response.status();
+            if status != StatusCode::OK && !response.headers().contains_key("grpc-status") {
+                return Err(Status::new(
+                    code_of(status),
+                    format!("the response is HTTP {status}"),
+                ));
+            }
             Ok(response.map(|body| with_stall_timeout(body, limit)))
         })
+    }
+}
+
+/// The meaning of a proxy's response. Its body is a web page, which is no gRPC message.
+fn code_of(status: StatusCode) -> Code {
+    match status.as_u16() {
+        401 => Code::Unauthenticated,
+        403 => Code::PermissionDenied,
+        404 => Code::Unimplemented,
+        502..=504 => Code::Unavailable,
+        _ => Code::Unknown,
     }
 }
 
@@ -114,7 +137,9 @@ fn with_stall_timeout(body: Body, limit: Duration) -> Body {
     let frames = stream::try_unfold((body, limit), move |(mut body, credit)| async move {
         let start = Instant::now();
         let frame = timeout(credit, body.frame()).await;
-        let Some(frame) = frame.map_err(|_| stalled(limit))?.transpose()? else {
+        let frame = frame.map_err(|_| stalled(limit))?.transpose();
+        // A server's own errors are in trailers.
+        let Some(frame) = frame.map_err(|error| Status::unavailable(error.message()))? else {
             return Ok::<_, Status>(None);
         };
         let bytes = frame.data_ref().map_or(0, Bytes::len);

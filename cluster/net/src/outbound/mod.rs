@@ -12,6 +12,7 @@
 mod config;
 pub mod http;
 mod proxy;
+mod self_signed;
 #[cfg(test)]
 mod tests;
 mod tls;

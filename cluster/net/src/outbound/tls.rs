@@ -4,18 +4,19 @@ use std::{io, sync::Arc};
 
 use rustls::{
     ClientConfig, RootCertStore,
+    client::WebPkiServerVerifier,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName},
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::Outbound;
+use super::{Outbound, self_signed::OrSelfSigned};
 
 /// A client certificate with its issuers, and its key.
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Verifies servers against given CAs. If none is given, it trusts those of the system and of
-/// `outbound.ca`, and its constructors block to read them.
+/// Verifies servers against given CAs or self-signed certificates. If none is given, it trusts the
+/// CAs of the system and of `outbound.ca`, and its constructors block to read them.
 #[derive(Clone)]
 pub struct TlsClient {
     config: Arc<ClientConfig>,
@@ -39,6 +40,7 @@ impl TlsClient {
         identity: Option<Identity>,
         protocols: Vec<Vec<u8>>,
     ) -> anyhow::Result<Self> {
+        let named = cas.clone();
         if cas.is_empty() {
             cas = rustls_native_certs::load_native_certs().certs;
             cas.extend_from_slice(&Outbound::current().cas);
@@ -46,9 +48,18 @@ impl TlsClient {
         let mut roots = RootCertStore::empty();
         let (usable, _) = roots.add_parsable_certificates(cas);
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()?;
+        let builder = if named.is_empty() || usable == 0 {
+            builder.with_root_certificates(roots)
+        } else {
+            let usual =
+                WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
+            let verifier = Arc::new(OrSelfSigned { named, usual });
+            builder
+                .dangerous()
+                .with_custom_certificate_verifier(verifier)
+        };
         let mut config = match identity {
             Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
             None => builder.with_no_client_auth(),

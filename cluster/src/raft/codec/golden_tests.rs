@@ -387,6 +387,8 @@ fn the_archive_stays_as_it_is() {
     let sources = [
         CredentialSource::Environment,
         CredentialSource::InstanceMetadata,
+        CredentialSource::WebIdentity,
+        CredentialSource::Container,
         CredentialSource::File { path, profile },
     ];
     let configure = sources.map(|credentials| {

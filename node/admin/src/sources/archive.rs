@@ -13,7 +13,7 @@ use weir_core::task::spawn;
 use weir_proto::cluster as proto;
 use weir_state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
 
-/// Values of `credentials` that are not paths.
+/// Two of the names in [`CredentialSource::NAMED`].
 pub const ENVIRONMENT: &str = "environment";
 pub const INSTANCE_METADATA: &str = "instance-metadata";
 
@@ -59,11 +59,8 @@ fn failure(error: impl Into<anyhow::Error>) -> Status {
 
 pub fn to_message(config: ArchiveConfig) -> proto::ArchiveConfig {
     let bucket = config.bucket;
-    let (credentials, profile) = match bucket.credentials {
-        CredentialSource::File { path, profile } => (path, profile),
-        CredentialSource::Environment => (ENVIRONMENT.into(), String::new()),
-        CredentialSource::InstanceMetadata => (INSTANCE_METADATA.into(), String::new()),
-    };
+    let credentials = bucket.credentials.name().to_owned();
+    let profile = bucket.credentials.profile().unwrap_or_default().to_owned();
     proto::ArchiveConfig {
         url: bucket.url,
         endpoint: bucket.endpoint,
@@ -79,14 +76,11 @@ pub fn to_message(config: ArchiveConfig) -> proto::ArchiveConfig {
 }
 
 pub fn from_message(message: proto::ArchiveConfig) -> ArchiveConfig {
-    let credentials = match &*message.credentials {
-        ENVIRONMENT => CredentialSource::Environment,
-        INSTANCE_METADATA => CredentialSource::InstanceMetadata,
-        _ => CredentialSource::File {
+    let credentials =
+        CredentialSource::named(&message.credentials).unwrap_or(CredentialSource::File {
             path: message.credentials,
             profile: message.profile,
-        },
-    };
+        });
     ArchiveConfig {
         id: ArchiveId(message.id),
         bucket: BucketConfig {

@@ -50,7 +50,7 @@ impl Sources {
         };
         if !request.skip_check {
             let checked = weir_upstream::check(&name, &config, self.cluster.id).await;
-            checked.map_err(|error| {
+            let services = checked.map_err(|error| {
                 Status::failed_precondition(match error {
                     CheckError::Loop(_) => error.to_string(),
                     CheckError::Failed { .. } => {
@@ -58,6 +58,7 @@ impl Sources {
                     }
                 })
             })?;
+            message += &format!("\n{services}");
         }
         let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
         if let Some(server) = exposed.filter(|_| config.token_file.is_some()) {
@@ -112,8 +113,8 @@ impl Sources {
         } = client;
         let error = match check {
             true => match weir_upstream::check(name, config, self.cluster.id).await {
-                // An upstream that sends wrong bytes passes the check.
-                Ok(()) => client.rejection(),
+                // It may have recovered since the last request.
+                Ok(_) => client.rejection(),
                 Err(error) => Some(error.to_string()),
             },
             false => client.outage(),

@@ -2,10 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
-use weir_state::{
-    ClusterState,
-    archive::{CredentialSource, DEFAULT_SCRUB_BYTES},
-};
+use weir_state::{ClusterState, archive::DEFAULT_SCRUB_BYTES};
 
 use super::{bytes_text, duration_text, summary::count_text};
 
@@ -21,7 +18,7 @@ pub struct ArchiveStatus {
     /// None for Amazon S3.
     pub endpoint: Option<String>,
     pub region: String,
-    /// `environment`, `instance-metadata`, or the path of a file.
+    /// `environment`, `instance-metadata`, `web-identity`, `container`, or the path of a file.
     pub credentials: String,
     /// The profile in that file.
     pub profile: Option<String>,
@@ -69,17 +66,12 @@ impl ArchiveStatus {
         let archive = state.archive.as_ref()?;
         let (bucket, progress) = (&archive.config.bucket, &archive.progress);
         let age = |at: u64| (at > 0).then(|| now.saturating_sub(at));
-        let (credentials, profile) = match &bucket.credentials {
-            CredentialSource::File { path, profile } => (&**path, Some(profile.clone())),
-            CredentialSource::Environment => ("environment", None),
-            CredentialSource::InstanceMetadata => ("instance-metadata", None),
-        };
         Some(Self {
             url: bucket.url.clone(),
             endpoint: bucket.endpoint.clone(),
             region: bucket.region.clone(),
-            credentials: credentials.into(),
-            profile,
+            credentials: bucket.credentials.name().into(),
+            profile: bucket.credentials.profile().map(str::to_owned),
             grace_seconds: archive.config.grace_seconds.into(),
             backup_seconds: archive.config.backup_seconds.into(),
             archived_refs: progress.archived_refs,

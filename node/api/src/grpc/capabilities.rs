@@ -14,7 +14,7 @@ use weir_proto::{
 use weir_replication::chunking::AVERAGE_CHUNK_BYTES;
 use weir_server::{
     config::{ANNOUNCED_BATCH_BYTES, ApiConfig},
-    listen::via::LOOP_KEY,
+    listen::via::{CLUSTER_KEY, LOOP_KEY},
 };
 use weir_service::{settings::ClusterSettings, split::Splitter};
 
@@ -109,6 +109,10 @@ impl capabilities_server::Capabilities for Capabilities {
         if cluster.is_some_and(|cluster| caller.via().contains(cluster)) {
             let yes = MetadataValue::from_static("1");
             response.metadata_mut().insert(LOOP_KEY, yes);
+        }
+        let cluster = cluster.filter(|_| !caller.via().clusters().is_empty());
+        if let Some(Ok(id)) = cluster.map(|cluster| cluster.to_string().parse()) {
+            response.metadata_mut().insert(CLUSTER_KEY, id);
         }
         Ok(response)
     }

@@ -34,9 +34,12 @@ pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
     let code = failures
         .main()
         .map_or(Code::NotFound, |(_, failure)| match failure {
-            NotAllowed | RedirectNotAllowed(_) | Downgrade | NotPublic(_) | Purged => {
-                Code::PermissionDenied
-            }
+            NotAllowed
+            | RedirectNotAllowed(_)
+            | Downgrade
+            | NotPublic(_)
+            | Purged
+            | CredentialsWithheld => Code::PermissionDenied,
             Status(status) => match status.as_u16() {
                 404 | 410 => Code::NotFound,
                 401 | 403 | 407 | 451 => Code::PermissionDenied,
@@ -44,7 +47,7 @@ pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
                 408 | 500.. => Code::Unavailable,
                 _ => Code::Aborted,
             },
-            Mismatch | NoLength | TooManyRedirects | InvalidRedirect => Code::Aborted,
+            Mismatch | NoLength | TooManyRedirects | InvalidRedirect | InvalidGzip => Code::Aborted,
             Unreachable { .. } | Truncated(_) => Code::Unavailable,
             Stalled | TimedOut(_) => Code::DeadlineExceeded,
             TooLarge(_) | Spool(_) => Code::ResourceExhausted,

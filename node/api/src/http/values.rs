@@ -12,7 +12,7 @@ use axum::body::Body;
 use headers::{AcceptRanges, ContentLength, ETag, HeaderMapExt, LastModified};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Response, StatusCode,
-    header::{CACHE_CONTROL, CONTENT_RANGE, CONTENT_TYPE},
+    header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE},
     request::Parts,
 };
 use weir_auth::access::Permission;
@@ -38,6 +38,9 @@ use super::{
 
 /// Response header of an upload that is reported as a success and was not stored.
 const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
+
+/// Longest `Content-Encoding` of a value.
+const CODING_BYTES: usize = 128;
 
 /// Start of the keys of Nx.
 const NX_KEYS: &[u8] = b"v1/cache/";
@@ -149,7 +152,7 @@ impl HttpCache {
         &self,
         caller: &Caller,
         key: ValueKey,
-        stored_headers: Vec<StoredHeader>,
+        mut stored_headers: Vec<StoredHeader>,
         headers: &HeaderMap,
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
@@ -160,6 +163,7 @@ impl HttpCache {
             let text = "a value is not stored in parts; send all of it, without Content-Range";
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
+        stored_headers.extend(content_coding(headers)?);
         self.values.check_size(body.length().unwrap_or(0))?;
         if let Some(mut upload) = self.values.upload(caller, key, program(headers))? {
             self.check_expectation(caller, headers, body.length().unwrap_or(0))
@@ -197,6 +201,27 @@ impl HttpCache {
         );
         let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
         Ok(refusal.with_status(status).into_response())
+    }
+}
+
+/// The `Content-Encoding` of an upload. Its bytes are stored as they are, so readers need it.
+fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection> {
+    let codings = headers
+        .get_all(CONTENT_ENCODING)
+        .iter()
+        .map(HeaderValue::to_str);
+    let codings: Result<Vec<_>, _> = codings.collect();
+    match codings.map(|codings| codings.join(", ")) {
+        Ok(value) if value.is_empty() || value.eq_ignore_ascii_case("identity") => Ok(None),
+        Ok(value) if value.len() <= CODING_BYTES => {
+            let name = CONTENT_ENCODING.to_string();
+            Ok(Some(StoredHeader { name, value }))
+        }
+        _ => {
+            let text =
+                format!("Content-Encoding must have at most {CODING_BYTES} ASCII characters");
+            Err(Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
+        }
     }
 }
 

@@ -30,15 +30,12 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Blocks to read the keys. None for instance metadata, which the library reads.
-    pub(super) fn load(source: &CredentialSource) -> anyhow::Result<Option<Self>> {
-        if *source == CredentialSource::InstanceMetadata {
-            return Ok(None);
-        }
-        Ok(Some(Self {
+    /// Blocks to read the keys of a file, or else of the environment.
+    pub(super) fn load(source: &CredentialSource) -> anyhow::Result<Self> {
+        Ok(Self {
             cached: Mutex::new((Instant::now(), Arc::new(read(source)?))),
             source: source.clone(),
-        }))
+        })
     }
 
     async fn current(&self) -> anyhow::Result<Arc<AwsCredential>> {
@@ -77,7 +74,7 @@ fn read(source: &CredentialSource) -> anyhow::Result<AwsCredential> {
         return keys(variable).map_err(|error| {
             anyhow!(
                 "no usable credentials in the environment ({error}): set AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY, or use --credentials FILE"
+                 AWS_SECRET_ACCESS_KEY, or name another source with --credentials"
             )
         });
     };
@@ -208,7 +205,7 @@ mod tests {
     async fn rotated_keys_are_used_without_a_restart() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let credentials = Credentials::load(&source(&file, CLEAN, ""));
-        let credentials = credentials.unwrap().unwrap();
+        let credentials = credentials.unwrap();
         fs::write(&file, CLEAN.replace("ID", "NEW")).unwrap();
         tokio::time::advance(MAX_AGE).await;
         assert_eq!(credentials.current().await.unwrap().key_id, "NEW");

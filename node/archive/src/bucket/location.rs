@@ -56,6 +56,11 @@ impl Location {
         })
     }
 
+    /// `true` if the path of an endpoint is the name of this bucket.
+    pub(super) fn is_end_of(&self, endpoint: &str) -> bool {
+        Url::parse(endpoint.trim()).is_ok_and(|url| url.path().trim_matches('/') == self.bucket)
+    }
+
     /// The location in a configuration, if its endpoint and region are valid too.
     pub fn of(config: &BucketConfig) -> anyhow::Result<Self> {
         config.endpoint.as_deref().map(parse_endpoint).transpose()?;

@@ -1,11 +1,12 @@
 //! The objects below the archive's prefix in an S3-compatible bucket.
 //!
 //! `object_store` signs requests and parses responses. `transport` sends them, and explains
-//! failures; `credentials` supplies the keys.
+//! failures; `credentials` and `roles` supply the keys.
 
 mod credentials;
 mod location;
 mod rejection;
+mod roles;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -38,13 +39,15 @@ use weir_state::archive::BucketConfig;
 
 pub use self::location::Location;
 use self::{
-    credentials::Credentials, rejection::Rejection, transport::Transport, versions::Versions,
+    credentials::Credentials, rejection::Rejection, roles::Role, transport::Transport,
+    versions::Versions,
 };
 
 /// Time without a byte sent or received after which a request fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The standard retries, in the library's terms. A request that has stalled is not repeated.
+/// The standard retries, in the library's terms. Its timeout includes the first attempt, which may be
+/// a pack on a slow link. A request that has waited long without progress is not repeated.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Backoff::FIRST,
@@ -52,7 +55,7 @@ const RETRIES: RetryConfig = RetryConfig {
         base: 2.0,
     },
     max_retries: Retries::COUNT,
-    retry_timeout: Duration::from_secs(5),
+    retry_timeout: Duration::from_secs(3_600),
 };
 
 /// Most versions of an object that one attempt deletes. Weir writes one, or a few if it retries.
@@ -120,19 +123,28 @@ pub struct Bucket {
     prefix: Path,
     /// None for a store that is not S3.
     versions: Option<Arc<Versions>>,
+    /// `true` if the endpoint ends with the bucket's name, as the dashboard of R2 shows it.
+    repeats_name: bool,
 }
 
 impl Bucket {
     /// Checks the configuration and the presence of credentials. Sends no request.
     pub async fn open(config: &BucketConfig) -> Result<Self, BucketError> {
         let config = config.clone();
-        let opened = spawn_blocking(move || Self::build(&config, STALL_TIMEOUT)).await;
+        let opened = spawn_blocking(move || {
+            Self::build(&config, STALL_TIMEOUT, |name| std::env::var(name).ok())
+        })
+        .await;
         let opened = opened.unwrap_or_else(|error| Err(error.into()));
         opened.map_err(|error| BucketError::Failed(format!("{error:#}")))
     }
 
     /// Blocks to read the credentials.
-    fn build(config: &BucketConfig, stall_timeout: Duration) -> anyhow::Result<Self> {
+    fn build(
+        config: &BucketConfig,
+        stall_timeout: Duration,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> anyhow::Result<Self> {
         let location = Location::of(config)?;
         let transport = Transport::new(config.ca.as_deref(), stall_timeout)?;
         let mut builder = AmazonS3Builder::new()
@@ -149,11 +161,11 @@ impl Bucket {
             // Amazon's wildcard certificate does not cover names with dots.
             None => builder.with_virtual_hosted_style_request(!location.bucket.contains('.')),
         };
-        // Without a provider, the library asks the instance metadata service.
-        if let Some(credentials) = Credentials::load(&config.credentials)? {
-            builder = builder.with_credentials(Arc::new(credentials));
-        }
-        let store = builder.build()?;
+        let credentials = match Role::of(&config.credentials, variable)? {
+            Some(role) => role.provider(config, stall_timeout)?,
+            None => Arc::new(Credentials::load(&config.credentials)?),
+        };
+        let store = builder.with_credentials(credentials).build()?;
         let versions = Versions {
             transport,
             credentials: Arc::clone(store.credentials()),
@@ -162,6 +174,10 @@ impl Bucket {
         Ok(Self {
             versions: Some(Arc::new(versions)),
             store: Arc::new(store),
+            repeats_name: config
+                .endpoint
+                .as_deref()
+                .is_some_and(|it| location.is_end_of(it)),
             prefix: location.prefix,
         })
     }
@@ -174,6 +190,7 @@ impl Bucket {
             store,
             prefix,
             versions: None,
+            repeats_name: false,
         }
     }
 
@@ -309,7 +326,12 @@ impl Bucket {
         let mut listing = self.store.list(Some(&self.path(directory)?));
         let mut objects = Vec::new();
         while let Some(found) = listing.next().await {
-            let found = found.map_err(|error| failure("list", directory, &error))?;
+            let found = found.map_err(|error| match failure("list", directory, &error) {
+                error if self.repeats_name => BucketError::Failed(format!(
+                    "{error}; the endpoint ends with the name of the bucket: remove that"
+                )),
+                error => error,
+            })?;
             if let Some(below) = found.location.prefix_match(&self.prefix) {
                 let name = below.collect::<Path>().into();
                 let (size, tag) = (found.size, Tag::of(found.e_tag.as_deref()));

@@ -75,7 +75,11 @@ pub(super) fn explain(status: StatusCode, headers: &HeaderMap, body: &str) -> St
         (Some(_), _) => "the request was rejected",
         (None, _) => "the endpoint does not respond like an S3 service",
     };
-    match code {
+    with_code(cause, status, body)
+}
+
+pub(super) fn with_code(cause: &str, status: StatusCode, body: &str) -> String {
+    match element(body, "Code") {
         Some(code) => format!("{cause} (HTTP {} {code})", status.as_u16()),
         None => format!("{cause} (HTTP {})", status.as_u16()),
     }

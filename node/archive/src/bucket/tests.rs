@@ -68,7 +68,10 @@ fn client(address: SocketAddr, stall_timeout: Duration) -> (Bucket, tempfile::Na
             profile: "default".into(),
         },
     };
-    (Bucket::build(&config, stall_timeout).unwrap(), keys)
+    (
+        Bucket::build(&config, stall_timeout, |_| None).unwrap(),
+        keys,
+    )
 }
 
 fn response(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Option<Response> {
@@ -244,4 +247,17 @@ async fn a_refused_connection_is_named() {
     let error = read(&bucket, None).await.unwrap_err().to_string();
     assert!(error.contains("no connection to 127.0.0.1:"), "{error}");
     assert!(error.contains("refused"), "{error}");
+}
+
+#[tokio::test]
+async fn an_endpoint_that_repeats_the_bucket_is_named_as_the_cause() {
+    let mut fake = Fake::start(STALL_TIMEOUT, |_| response(404, &[], "")).await;
+    let location = Location::parse("s3://cache/a").unwrap();
+    assert!(!location.is_end_of("https://cache/s3"));
+    fake.bucket.repeats_name = location.is_end_of("https://id.example/cache/");
+    let error = fake.bucket.list("packs").await.unwrap_err().to_string();
+    assert!(
+        error.ends_with("the name of the bucket: remove that"),
+        "{error}"
+    );
 }

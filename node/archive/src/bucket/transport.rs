@@ -55,11 +55,16 @@ const LONGEST_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 /// A throttled request is repeated for this many stall timeouts.
 const THROTTLE_FACTOR: u32 = 4;
 
+/// A connection attempt that takes longer to fail is not repeated.
+const QUICK_FAILURE: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     client: outbound::http::HttpClient<Upload>,
     stall_timeout: Duration,
     throttle_timeout: Duration,
+    /// `false` if the server is a credential service.
+    is_bucket: bool,
     /// The last time that a request was throttled. A blocking mutex: never held across an await.
     throttled: Arc<Mutex<Option<Instant>>>,
 }
@@ -71,8 +76,24 @@ impl Transport {
             client,
             stall_timeout,
             throttle_timeout: stall_timeout * THROTTLE_FACTOR,
+            is_bucket: true,
             throttled: Arc::default(),
         })
+    }
+
+    pub(super) fn for_credentials(
+        ca: Option<&str>,
+        stall_timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            is_bucket: false,
+            ..Self::new(ca, stall_timeout)?
+        })
+    }
+
+    /// The server in messages. Those about a credential service begin with its name.
+    fn server(&self) -> &'static str {
+        if self.is_bucket { "the bucket" } else { "it" }
     }
 
     /// `true` while a throttled request may be waiting for its next attempt.
@@ -84,7 +105,7 @@ impl Transport {
     /// Sends a request, and waits for the head of the response.
     async fn send(&self, request: HttpRequest) -> Result<Response<Incoming>, HttpError> {
         let host = request.uri().authority().map(ToString::to_string);
-        let progress = Arc::new(Notify::new());
+        let (progress, start) = (Arc::new(Notify::new()), Instant::now());
         let mut response = pin!(self.client.send(request.map(|body| Upload {
             body,
             rest: Bytes::new(),
@@ -94,26 +115,29 @@ impl Transport {
             tokio::select! {
                 response = &mut response => break response,
                 moved = timeout(self.stall_timeout, progress.notified()) => {
-                    moved.map_err(|_| stalled(self.stall_timeout))?;
+                    moved.map_err(|_| stalled(self.server(), self.stall_timeout))?;
                 }
             }
         };
         response.map_err(|error| match error.is_connect {
             true => problem(
-                HttpErrorKind::Connect,
+                match start.elapsed() < QUICK_FAILURE {
+                    true => HttpErrorKind::Connect,
+                    false => HttpErrorKind::Unknown,
+                },
                 format!("no connection to {}: {error}", host.unwrap_or_default()),
             ),
-            false => interrupted(&error),
+            false => interrupted(self.server(), &error),
         })
     }
 
     /// A response body that fails if it stalls. Only the time spent waiting for it counts.
     fn watch(&self, body: Incoming) -> HttpResponseBody {
-        let limit = self.stall_timeout;
+        let (server, limit) = (self.server(), self.stall_timeout);
         let frames = stream::try_unfold(body, move |mut body| async move {
             let frame = timeout(limit, body.frame()).await;
-            let frame = frame.map_err(|_| stalled(limit))?.transpose();
-            let frame = frame.map_err(|error| interrupted(innermost(&error)))?;
+            let frame = frame.map_err(|_| stalled(server, limit))?.transpose();
+            let frame = frame.map_err(|error| interrupted(server, innermost(&error)))?;
             Ok(frame.map(|frame| (frame, body)))
         });
         HttpResponseBody::new(StreamBody::new(frames))
@@ -156,9 +180,12 @@ impl HttpService for Transport {
             let rejection = Rejection {
                 status,
                 is_transient: rejection::is_transient(status, &body),
-                text: rejection::explain(status, &head.headers, &body),
+                text: match self.is_bucket {
+                    true => rejection::explain(status, &head.headers, &body),
+                    false => rejection::with_code("it has rejected the request", status, &body),
+                },
             };
-            let kind = match rejection.is_transient {
+            let kind = match rejection.is_transient && !rejection::is_throttling(status, &body) {
                 true => HttpErrorKind::Request,
                 false => HttpErrorKind::Unknown,
             };
@@ -181,7 +208,7 @@ async fn checked(
     }
     let page = Limited::new(body, MAX_LISTING_BYTES).collect().await;
     let page = page
-        .map_err(|error| interrupted(innermost(&*error)))?
+        .map_err(|error| interrupted("the bucket", innermost(&*error)))?
         .to_bytes();
     match rejection::listing_defect(&String::from_utf8_lossy(&page)) {
         Some(defect) => Err(problem(HttpErrorKind::Unknown, defect.into())),
@@ -194,14 +221,14 @@ fn problem(kind: HttpErrorKind, text: String) -> HttpError {
     HttpError::new_boxed(kind, text.into())
 }
 
-fn stalled(limit: Duration) -> HttpError {
-    let text = format!("the bucket has not responded for {limit:?}");
+fn stalled(server: &str, limit: Duration) -> HttpError {
+    let text = format!("{server} has not responded for {limit:?}");
     problem(HttpErrorKind::Unknown, text)
 }
 
 /// Every request of the archive can be repeated.
-fn interrupted(cause: &dyn std::error::Error) -> HttpError {
-    let text = format!("the connection to the bucket failed: {cause}");
+fn interrupted(server: &str, cause: &dyn std::error::Error) -> HttpError {
+    let text = format!("the connection to {server} failed: {cause}");
     problem(HttpErrorKind::Request, text)
 }
 

@@ -11,6 +11,9 @@ pub const VIA: &str = "weir-via";
 /// Metadata key of a GetCapabilities response whose request has passed through the same cluster.
 pub const LOOP_KEY: &str = "weir-loop";
 
+/// Metadata key of a GetCapabilities response to a mirror, with the id of the cluster that responds.
+pub const CLUSTER_KEY: &str = "weir-cluster";
+
 /// Most clusters that pass a request on. It bounds the requests that one miss can cause.
 const MAX_HOPS: usize = 4;
 
@@ -44,7 +47,7 @@ impl Via {
         header(&[cluster; MAX_HOPS])
     }
 
-    fn clusters(&self) -> &[ClusterId] {
+    pub fn clusters(&self) -> &[ClusterId] {
         self.0.as_deref().unwrap_or_default()
     }
 }

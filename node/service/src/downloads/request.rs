@@ -3,7 +3,8 @@
 use super::super::{Error, refs::RefNames};
 use crate::origin::{Checksums, Header, Location};
 
-const CHECKSUM: &str = "checksum.sri";
+/// The checksums of a file, of which it has to match one.
+pub const CHECKSUM: &str = "checksum.sri";
 
 /// Bazel's name for a file. By default it consists of the file's URLs.
 pub const CANONICAL_ID: &str = "bazel.canonical_id";
@@ -20,6 +21,11 @@ const AUTH_HEADERS: &str = "bazel.auth_headers";
 /// `true` for a qualifier that may hold a secret, and so is no part of a ref's key.
 pub fn is_header(name: &str) -> bool {
     name.starts_with(HEADER) || name.starts_with(URL_HEADER) || name == AUTH_HEADERS
+}
+
+/// `true` for a URI that a server may download.
+pub fn is_web_url(uri: &str) -> bool {
+    Location::parse(0, uri).is_some()
 }
 
 /// What a fetch asks for. It holds secrets, so it has no `Debug`.
@@ -41,7 +47,7 @@ impl<'a> AssetRequest<'a> {
     pub(super) fn valid_checksums(&self) -> Result<Option<Checksums>, Error> {
         let invalid = || {
             Error::invalid(format!(
-                "{CHECKSUM} has no hash that can be verified; expected sha256-, sha384-, sha512- \
+                "{CHECKSUM} has no hash that can be verified; expected sha1-, sha256-, sha384-, sha512- \
                  or blake3-, followed by the hash in Base64"
             ))
         };
@@ -78,6 +84,12 @@ impl<'a> AssetRequest<'a> {
     fn urls(&self) -> impl Iterator<Item = Location> {
         let uris = self.names.uris.iter().enumerate();
         uris.filter_map(|(index, uri)| Location::parse(index, uri))
+    }
+
+    /// `true` if an origin may respond with other bytes than to its names alone, and nothing would
+    /// reveal that.
+    pub(super) fn depends_on_headers(&self) -> bool {
+        !self.headers.is_empty() && self.checksums().is_none() && self.urls().next().is_some()
     }
 
     /// `true` if its names have a URL that may hold a secret.

@@ -10,7 +10,7 @@ use std::{
 use futures::{StreamExt, future::BoxFuture, stream::FuturesOrdered};
 use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use weir_core::{memory, task::spawn};
 
 use super::Remote;
@@ -22,17 +22,14 @@ use crate::{
 /// Time for which a miss is remembered.
 const MISS_LIFETIME: Duration = Duration::from_secs(10);
 
-/// Limit of a lookup together with the checks of its hit. Each call has a shorter timeout too.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Most keys in a [`Recent`], at about 60 bytes each.
 const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
-/// The lookup at one upstream.
+/// The lookup at one upstream. It limits its own time.
 pub(super) type Lookup<V> = BoxFuture<'static, Result<Option<V>, CopyError>>;
 
-/// A request, and the names of the upstreams that are asked.
-type Key<K> = (K, Vec<String>);
+/// A request, and the identities of the sources that are asked.
+type Key<K> = (K, Vec<Arc<str>>);
 
 /// The lookups of one kind of record.
 pub(super) struct Lookups<K, V> {
@@ -60,22 +57,20 @@ where
         remotes: Vec<Remote>,
         ask: impl Fn(Remote) -> Lookup<V>,
     ) -> Option<V> {
-        let names = remotes.iter().map(|it| it.upstream.name().to_owned());
-        let key = (request, names.collect());
+        let sources = remotes.iter().map(|it| Arc::clone(&it.source.id));
+        let key = (request, sources.collect());
         if self.misses.contains(&key, MISS_LIFETIME) {
             return None;
         }
         let (mut flight, leader) = self.running.join_or_lead(key.clone(), None);
         if let Some(leader) = leader {
-            let bounded = |remote| timeout(LOOKUP_TIMEOUT, ask(remote));
-            let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(bounded).collect();
+            let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(ask).collect();
             let misses = Arc::clone(&self.misses);
             // A task, so that it outlives the request that happened to come first.
             spawn(async move {
                 let mut is_certain = true;
                 while let Some(outcome) = lookups.next().await {
-                    let timed_out = |elapsed| Err(CopyError::Transient(format!("{elapsed}")));
-                    match outcome.unwrap_or_else(timed_out) {
+                    match outcome {
                         Ok(Some(hit)) => return leader.finish(Some(Some(hit))),
                         Ok(None) => {}
                         Err(error) => {

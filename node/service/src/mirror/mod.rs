@@ -7,8 +7,9 @@ mod lookups;
 mod refs;
 mod results;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use tokio::time::timeout;
 use weir_core::Digest;
 
 pub(super) use self::{refs::RefMirror, results::ResultMirror};
@@ -20,6 +21,14 @@ use super::{
     read_through::{ReadThrough, Source, Sources, Transfers},
     sources::{SourceError, UpstreamCache},
 };
+
+/// Time for the checks of a hit.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+async fn in_time(checks: impl Future<Output = Result<(), CopyError>>) -> Result<(), CopyError> {
+    let checked = timeout(CHECK_TIMEOUT, checks).await;
+    checked.map_err(|elapsed| CopyError::Transient(elapsed.to_string()))?
+}
 
 /// The blobs of one instance of an upstream, and the means to copy them.
 #[derive(Clone)]
@@ -33,7 +42,7 @@ impl Remote {
     /// The upstreams of a caller, in order.
     fn all(sources: &Sources, caller: &Caller) -> Vec<Self> {
         let remote = |upstream| Self {
-            source: Source::upstream(Arc::clone(&upstream), caller.instance()),
+            source: Source::upstream(Arc::clone(&upstream), caller),
             upstream,
             transfers: sources.transfers.clone(),
         };

@@ -16,11 +16,13 @@ use crate::{
     closure_builder::{ClosureBuilder, Roots, Target},
     copy_error::CopyError,
     directories::{READ_BATCH_BYTES, read_whole},
+    downloads::CHECKSUM,
     jobs::{Job, Jobs},
     mirror::{
-        Remote,
+        Remote, in_time,
         lookups::{Lookups, Recent},
     },
+    origin::Checksums,
     publish::Publisher,
     read_through::Sources,
     refs::Hit,
@@ -189,20 +191,24 @@ impl RefMirror {
     }
 }
 
-/// Asks one upstream for a ref.
+/// Asks one upstream for a ref, and checks a file against the checksum in its name.
 async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
     let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
     let upstream = &remote.upstream;
     let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
-    Ok(found.await?.and_then(|found| {
+    let found = found.await?.and_then(|found| {
         Some(Found {
             key: keys.get(found.index)?.clone(),
             digest: found.digest.within(request.space),
             remote: remote.clone(),
         })
-    }))
+    });
+    if let Some(found) = &found {
+        found.verify_checksum().await?;
+    }
+    Ok(found)
 }
 
 /// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
@@ -210,13 +216,49 @@ async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, Copy
     let Some(found) = ask(remote, request).await? else {
         return Ok(None);
     };
-    let references = found.references().await?;
-    let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
-    found.remote.check_present(&required).await?;
+    in_time(async {
+        let references = found.references().await?;
+        let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
+        Ok(found.remote.check_present(&required).await?)
+    })
+    .await?;
     Ok(Some(found))
 }
 
 impl Found {
+    /// Upstreams verify only the kinds of checksum that they know.
+    async fn verify_checksum(&self) -> Result<(), CopyError> {
+        let checksum = self
+            .key
+            .qualifiers
+            .iter()
+            .find(|(name, _)| name == CHECKSUM);
+        let Some((_, text)) = checksum.filter(|_| self.key.kind == RefKind::Blob) else {
+            return Ok(());
+        };
+        let rejected = |why: &str| CopyError::Permanent(format!("{CHECKSUM} {why}"));
+        let checksums = Checksums::parse(text).ok_or_else(|| rejected("cannot be verified"))?;
+        let (remote, store) = (&self.remote, self.remote.store());
+        match remote
+            .transfers
+            .checked_assets
+            .matches(&store, self.digest, &checksums)
+            .await
+        {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                let (upstream, uri) = (remote.upstream.name(), &self.key.uri);
+                tracing::warn!(
+                    upstream,
+                    uri,
+                    "the file of an upstream does not match its checksum"
+                );
+                Err(rejected("does not match"))
+            }
+            Err(_) => Err(store.explain_miss(self.digest).into()),
+        }
+    }
+
     /// Reads the target, or the beginning of a large one, and returns what it names.
     async fn references(&self) -> Result<References, CopyError> {
         let (remote, target) = (&self.remote, self.digest);

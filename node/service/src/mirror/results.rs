@@ -14,7 +14,7 @@ use weir_proto::cluster::ActionRecord;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::upstreams::identity;
 
-use super::{Remote, lookups::Lookups};
+use super::{Remote, in_time, lookups::Lookups};
 use crate::{
     action_results::check_entries,
     closure_builder::{ClosureBuilder, Roots},
@@ -112,6 +112,7 @@ impl ResultMirror {
             closures: self.closures.clone(),
             found: Arc::clone(&found),
             replaced,
+            is_awaited: action_size.is_none(),
         });
         let job = Job {
             subject: format!("the result of action {action}"),
@@ -127,7 +128,7 @@ impl ResultMirror {
         if action_size.is_some() {
             return Some(found.record.result.clone());
         }
-        timeout(COPY_WAIT, self.copies.ended(&key)).await.ok()?;
+        timeout(COPY_WAIT, self.copies.attempted(&key)).await.ok()?;
         let stored = self.finder.find(caller.instance(), action).await.ok()?;
         stored.into_result()
     }
@@ -153,7 +154,7 @@ async fn look_up(
     check_entries(&result).map_err(|error| CopyError::Permanent(error.to_string()))?;
     let (roots, _) = split_outputs(&result, action)?;
     let named = [roots.blobs, roots.directories].concat();
-    remote.check_present(&named).await?;
+    in_time(async { Ok(remote.check_present(&named).await?) }).await?;
     record.written_by = identity(remote.upstream.name());
     record.result = result;
     Ok(Some(Arc::new(Found {
@@ -188,6 +189,7 @@ struct ResultCopy {
     closures: ClosureBuilder,
     found: Arc<Found>,
     replaced: Option<Version>,
+    is_awaited: bool,
 }
 
 impl ResultCopy {
@@ -198,6 +200,8 @@ impl ResultCopy {
             record,
         } = &*self.found;
         let (roots, inline) = split_outputs(&record.result, *action)?;
+        let mut remote = remote.clone();
+        remote.source.is_awaited = self.is_awaited;
         remote.copy(&self.closures, &roots).await?;
         for blob in inline {
             put_blob(&*self.finder.store, blob).await?;

@@ -1,13 +1,14 @@
 //! Checksums in the form of Subresource Integrity: `sha256-BASE64`, separated by blanks.
 
+use aws_lc_rs::digest::{self, Context};
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
-use sha2::{Digest, Sha384, Sha512};
-use weir_core::{DigestFunction, types::hasher::Hasher};
+use weir_core::{Digest, DigestFunction, types::hasher::Hasher};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Algorithm {
     /// One that names blobs.
     Cas(DigestFunction),
+    Sha1,
     Sha384,
     Sha512,
 }
@@ -31,6 +32,17 @@ impl Checksums {
         hashes.filter_map(|it| it.1[..].try_into().ok()).collect()
     }
 
+    /// Whether a file matches, if its digest is enough to tell.
+    pub(crate) fn match_digest(&self, file: Digest) -> Option<bool> {
+        let own = Algorithm::Cas(file.space.function);
+        let matches = self.contains(own, &file.hash);
+        (matches || self.0.iter().all(|it| it.0 == own)).then_some(matches)
+    }
+
+    pub(crate) fn fingerprint(&self) -> [u8; 32] {
+        Digest::of(format!("{:?}", self.0).as_bytes()).hash
+    }
+
     fn contains(&self, algorithm: Algorithm, hash: &[u8]) -> bool {
         self.0.iter().any(|it| it.0 == algorithm && it.1 == hash)
     }
@@ -41,6 +53,7 @@ fn parse_hash(text: &str) -> Option<(Algorithm, Vec<u8>)> {
     let (algorithm, len) = match name.to_ascii_lowercase().as_str() {
         "sha256" => (Algorithm::Cas(DigestFunction::Sha256), 32),
         "blake3" => (Algorithm::Cas(DigestFunction::Blake3), 32),
+        "sha1" => (Algorithm::Sha1, 20),
         "sha384" => (Algorithm::Sha384, 48),
         "sha512" => (Algorithm::Sha512, 64),
         _ => return None,
@@ -52,8 +65,8 @@ fn parse_hash(text: &str) -> Option<(Algorithm, Vec<u8>)> {
 }
 
 /// Checks a file as it arrives.
-pub(super) struct Verifier<'a> {
-    checksums: &'a Checksums,
+pub(crate) struct Verifier {
+    checksums: Checksums,
     /// The function of the file's digest, which the caller computes anyway.
     function: DigestFunction,
     others: Vec<(Algorithm, State)>,
@@ -61,45 +74,43 @@ pub(super) struct Verifier<'a> {
 
 enum State {
     Cas(Hasher),
-    Sha384(Sha384),
-    Sha512(Sha512),
+    Other(Context),
 }
 
-impl<'a> Verifier<'a> {
-    pub(super) fn new(checksums: &'a Checksums, function: DigestFunction) -> Self {
+impl Verifier {
+    pub(crate) fn new(checksums: &Checksums, function: DigestFunction) -> Self {
         let mut algorithms: Vec<_> = checksums.0.iter().map(|it| it.0).collect();
         algorithms.dedup();
         algorithms.retain(|algorithm| *algorithm != Algorithm::Cas(function));
         let start = |algorithm| match algorithm {
             Algorithm::Cas(other) => State::Cas(Hasher::new(other)),
-            Algorithm::Sha384 => State::Sha384(Sha384::new()),
-            Algorithm::Sha512 => State::Sha512(Sha512::new()),
+            Algorithm::Sha1 => State::Other(Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY)),
+            Algorithm::Sha384 => State::Other(Context::new(&digest::SHA384)),
+            Algorithm::Sha512 => State::Other(Context::new(&digest::SHA512)),
         };
         let others = algorithms.into_iter().map(|it| (it, start(it))).collect();
         Self {
-            checksums,
+            checksums: checksums.clone(),
             function,
             others,
         }
     }
 
-    pub(super) fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         for (_, state) in &mut self.others {
             match state {
                 State::Cas(hasher) => hasher.update(bytes),
-                State::Sha384(hasher) => hasher.update(bytes),
-                State::Sha512(hasher) => hasher.update(bytes),
+                State::Other(hasher) => hasher.update(bytes),
             }
         }
     }
 
     /// `true` if the file, whose digest has this hash, matches.
-    pub(super) fn matches(self, hash: &[u8; 32]) -> bool {
+    pub(crate) fn matches(self, hash: &[u8; 32]) -> bool {
         let checksums = self.checksums;
         let matches = |(algorithm, state)| match state {
             State::Cas(hasher) => checksums.contains(algorithm, &hasher.finish()),
-            State::Sha384(hasher) => checksums.contains(algorithm, &hasher.finalize()),
-            State::Sha512(hasher) => checksums.contains(algorithm, &hasher.finalize()),
+            State::Other(hasher) => checksums.contains(algorithm, hasher.finish().as_ref()),
         };
         checksums.contains(Algorithm::Cas(self.function), hash)
             || self.others.into_iter().any(matches)
@@ -108,6 +119,8 @@ impl<'a> Verifier<'a> {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha384, Sha512};
+
     use super::*;
 
     #[test]
@@ -128,7 +141,9 @@ mod tests {
             (sri("sha512", &[0; 64]), Some(false)),
             (wrong, Some(false)),
             (sri("sha256", &[0; 31]), None),
-            (sri("sha1", &[0; 20]), None),
+            ("sha1-lxxBndYJMxND3uEF//0PRgjcC/I=".into(), Some(true)),
+            (sri("sha1", &[0; 20]), Some(false)),
+            (sri("md5", &[0; 16]), None),
             (String::new(), None),
         ] {
             for function in DigestFunction::ALL {

@@ -8,7 +8,7 @@ use std::{
 
 use http::{
     HeaderValue, Request, Response, StatusCode,
-    header::{ACCEPT, ACCEPT_ENCODING, LOCATION},
+    header::{ACCEPT, ACCEPT_ENCODING, LOCATION, RANGE},
 };
 use hyper::body::Incoming;
 use tokio::time::timeout;
@@ -22,14 +22,19 @@ use weir_net::{
 use super::{
     Failure, Location, STALL,
     guard::{Guard, Hop, is_tls, origin_text},
+    gzip,
 };
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A response with the status 200.
+/// A response with the file, or with the range of it that was requested.
 pub(super) struct Reply {
     pub(super) response: Response<Incoming>,
     pub(super) is_tls: bool,
+    /// `true` if the body has to be decompressed.
+    pub(super) is_gzip: bool,
+    /// `true` if the origin has not got all that the client itself would have sent.
+    pub(super) lacks_headers: bool,
 }
 
 #[derive(Default)]
@@ -43,15 +48,21 @@ impl Client {
         loop {
             let url = hop.url();
             let request = request(&hop, location).map_err(|error| unreachable(url, error))?;
+            let is_range = request.headers().contains_key(RANGE);
             let connector = self.connector(&hop, guard).await?;
             let sent = timeout(STALL, connector.send_once(request)).await;
             let sent = sent.map_err(|_| Failure::Stalled)?;
             let response = sent.map_err(|error| unreachable(url, error))?;
             match response.status() {
-                StatusCode::OK => {
+                status
+                    if status == StatusCode::OK
+                        || (is_range && status == StatusCode::PARTIAL_CONTENT) =>
+                {
                     return Ok(Reply {
-                        response,
                         is_tls: is_tls(url),
+                        is_gzip: gzip::is_coding_of(response.headers(), [&location.url, url]),
+                        lacks_headers: !hop.carries_credentials() && location.withholds_headers(),
+                        response,
                     });
                 }
                 status if matches!(status.as_u16(), 301..=303 | 307 | 308) => {
@@ -102,13 +113,15 @@ fn request(hop: &Hop, location: &Location) -> http::Result<Request<()>> {
     let url = hop.url();
     let without_user = &url[Position::BeforeHost..Position::AfterQuery];
     let mut request = Request::get(format!("{}://{without_user}", url.scheme()))
-        .header(ACCEPT_ENCODING, "identity")
+        .header(ACCEPT_ENCODING, gzip::accepted_for([&location.url, url]))
         .body(())?;
     let headers = request.headers_mut();
-    if hop.carries_headers() {
-        for (name, value) in &location.headers {
-            headers.append(name, value.clone());
-        }
+    let given: Vec<_> = match hop.carries_credentials() {
+        true => location.headers.iter().collect(),
+        false => location.headers_elsewhere().collect(),
+    };
+    for (name, value) in given {
+        headers.append(name, value.clone());
     }
     headers
         .entry(ACCEPT)

@@ -46,15 +46,27 @@ pub enum Failure {
     Purged,
     #[error("cannot use a temporary file: {0}")]
     Spool(String),
+    #[error("the response names the content coding gzip, and is not valid gzip")]
+    InvalidGzip,
+    #[error("it redirects to another origin, which gets no credentials; give a checksum")]
+    CredentialsWithheld,
 }
 
 impl Failure {
     pub(crate) fn spool(error: io::Error) -> Self {
         Self::Spool(error.to_string())
     }
+
+    /// `true` if the same request may succeed a moment later.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Status(status) => matches!(status.as_u16(), 408 | 429 | 500 | 502..=504),
+            _ => matches!(self, Self::Unreachable { .. } | Self::Truncated(_)),
+        }
+    }
 }
 
-/// The failure of each location that was tried.
+/// The last failure of each location that was tried.
 #[derive(Clone, Default, Debug)]
 pub struct Failures(Vec<Attempt>);
 
@@ -69,12 +81,13 @@ struct Attempt {
 impl Failures {
     pub(crate) fn of(location: &Location, failure: Failure) -> Self {
         let mut failures = Self::default();
-        failures.add(location, failure);
+        failures.set(location, failure);
         failures
     }
 
-    pub(super) fn add(&mut self, location: &Location, failure: Failure) {
+    pub(super) fn set(&mut self, location: &Location, failure: Failure) {
         let (index, url) = (location.index, format!("{location:.256}"));
+        self.0.retain(|attempt| attempt.index != index);
         self.0.push(Attempt {
             index,
             url,

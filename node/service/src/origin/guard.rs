@@ -6,9 +6,10 @@ use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 use weir_state::settings::allow_list::{AddressRange, AllowEntry, HostPattern, Origin};
 
-use super::{Failure, addresses, location::is_web_url};
+use super::{Failure, addresses, location::is_web};
 
-pub(super) const MAX_REDIRECTS: usize = 10;
+/// As many as Bazel follows.
+pub(super) const MAX_REDIRECTS: usize = 39;
 
 /// The allow-list.
 #[derive(Default)]
@@ -30,8 +31,8 @@ impl Hop {
     }
 
     /// `true` until a redirect leaves the first origin. One that leads back does not restore the
-    /// client's headers: a stranger has chosen that URL.
-    pub(super) fn carries_headers(&self) -> bool {
+    /// client's credentials: a stranger has chosen that URL.
+    pub(super) fn carries_credentials(&self) -> bool {
         !self.has_left_origin
     }
 }
@@ -62,7 +63,7 @@ impl Guard {
 
     /// The request that follows a redirect to `target`, a `Location` header.
     pub(super) fn redirect(&self, from: &Hop, target: &str) -> Result<Hop, Failure> {
-        let url = from.url.join(target).ok().filter(is_web_url);
+        let url = from.url.join(target).ok().filter(is_web);
         let url = url.ok_or(Failure::InvalidRedirect)?;
         if from.redirects == MAX_REDIRECTS {
             return Err(Failure::TooManyRedirects);
@@ -166,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn each_redirect_is_checked_and_headers_stay_with_their_origin() {
+    fn each_redirect_is_checked_and_credentials_stay_with_their_origin() {
         let not_allowed = |origin: &str| Err(Failure::RedirectNotAllowed(origin.into()));
-        for (first, targets, carries_headers) in [
+        for (first, targets, carries_credentials) in [
             (
                 "https://a.org/f",
                 &["g", "/h", "https://a.org:443/i"][..],
@@ -202,14 +203,14 @@ mod tests {
                 &["file:///f"],
                 Err(Failure::InvalidRedirect),
             ),
-            ("http://a.org/f", &["f"; 10], Ok(true)),
-            ("http://a.org/f", &["f"; 11], Err(Failure::TooManyRedirects)),
+            ("http://a.org/f", &["f"; 39], Ok(true)),
+            ("http://a.org/f", &["f"; 40], Err(Failure::TooManyRedirects)),
         ] {
             let follow = |hop, target: &&str| guard().redirect(&hop, target);
             let last = targets.iter().try_fold(start(first).unwrap(), follow);
             assert_eq!(
-                last.map(|hop| hop.carries_headers()),
-                carries_headers,
+                last.map(|hop| hop.carries_credentials()),
+                carries_credentials,
                 "{targets:?}"
             );
         }

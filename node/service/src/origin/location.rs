@@ -3,13 +3,16 @@
 use std::fmt;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
+use http::{
+    HeaderName, HeaderValue,
+    header::{AUTHORIZATION, COOKIE},
+};
 use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
-/// Headers that a client cannot set: they select another host, belong to the connection, or would
-/// make the response something other than the whole file.
-const RESERVED_HEADERS: [&str; 13] = [
+/// Headers that a client cannot set: they select another host, belong to the connection, or
+/// select a content coding, which Bazel does not let its rules do either.
+const RESERVED_HEADERS: [&str; 12] = [
     "host",
     "connection",
     "keep-alive",
@@ -22,7 +25,6 @@ const RESERVED_HEADERS: [&str; 13] = [
     "content-length",
     "expect",
     "accept-encoding",
-    "range",
 ];
 
 /// A header as a client gave it.
@@ -39,19 +41,21 @@ pub(crate) struct Location {
     /// Of its URI in the request.
     pub(crate) index: usize,
     pub(super) url: Url,
-    /// For the origin of `url` only.
+    /// For the origin of `url`.
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    /// Those for all URIs, which Bazel sends wherever a redirect leads.
+    general: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Location {
     /// None unless the URI is an HTTP or HTTPS URL.
     pub(crate) fn parse(index: usize, uri: &str) -> Option<Self> {
-        let url = Url::parse(uri).ok().filter(is_web_url)?;
-        let headers = Vec::new();
+        let url = Url::parse(uri).ok().filter(is_web)?;
         Some(Self {
             index,
             url,
-            headers,
+            headers: Vec::new(),
+            general: Vec::new(),
         })
     }
 
@@ -63,9 +67,12 @@ impl Location {
             for header in headers.iter().filter(|header| header.only_for == scope) {
                 let name: HeaderName = header.name.parse().ok()?;
                 let is_overridden = self.headers[..overriding].iter().any(|it| it.0 == name);
-                if !is_overridden && !RESERVED_HEADERS.contains(&name.as_str()) {
-                    self.headers.push((name, sensitive(header.value)?));
+                if RESERVED_HEADERS.contains(&name.as_str()) {
+                    continue;
                 }
+                let header = (name, sensitive(header.value)?);
+                self.general.extend(scope.is_none().then(|| header.clone()));
+                self.headers.extend((!is_overridden).then_some(header));
             }
         }
         let is_authorized = self.headers.iter().any(|it| it.0 == AUTHORIZATION);
@@ -73,6 +80,19 @@ impl Location {
             self.headers.push((AUTHORIZATION, sensitive(&basic)?));
         }
         Some(self)
+    }
+
+    /// The headers for another origin that a redirect leads to. Credentials stay behind.
+    pub(super) fn headers_elsewhere(&self) -> impl Iterator<Item = &(HeaderName, HeaderValue)> {
+        let is_credential = |name| [AUTHORIZATION, COOKIE].contains(name);
+        self.general
+            .iter()
+            .filter(move |(name, _)| !is_credential(name))
+    }
+
+    /// `true` if another origin would get more headers from the client itself.
+    pub(super) fn withholds_headers(&self) -> bool {
+        self.headers_elsewhere().count() < self.general.len()
     }
 
     /// `true` if the URL without secrets says all that the origin is told.
@@ -88,7 +108,7 @@ impl fmt::Display for Location {
     }
 }
 
-pub(super) fn is_web_url(url: &Url) -> bool {
+pub(super) fn is_web(url: &Url) -> bool {
     matches!(url.scheme(), "http" | "https")
 }
 

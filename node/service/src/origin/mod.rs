@@ -11,26 +11,32 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::BytesMut;
 use http::{Response, header::TRANSFER_ENCODING};
 use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout, timeout_at};
-use weir_core::{Digest, Keyspace, types::hasher::Hasher};
+use weir_core::{Digest, Keyspace};
+use weir_net::retry::Retries;
 use weir_server::spool::{Spool, SpoolFile};
 use weir_state::settings::downloads::Downloads;
 
-use self::{checksum::Verifier, client::Client, guard::Guard};
+use self::{
+    client::Client,
+    file::{NewFile, ReceivedFile},
+    guard::Guard,
+};
 
 mod addresses;
 mod checksum;
 mod client;
 mod error;
+mod file;
 mod guard;
+mod gzip;
 mod location;
 
-pub(crate) use checksum::Checksums;
+pub(crate) use checksum::{Checksums, Verifier};
 pub use error::Failure;
 pub use error::Failures;
 pub(crate) use location::{Header, Location};
@@ -38,8 +44,9 @@ pub(crate) use location::{Header, Location};
 /// Longest silence of an origin.
 const STALL: Duration = Duration::from_secs(30);
 
-/// Bytes that are collected for one write to the temporary file.
-const WRITE_BYTES: usize = 256 << 10;
+/// Time after which a download that has failed is not tried again: its client has waited long enough
+/// for a fallback of its own.
+const RETRY_WITHIN: Duration = Duration::from_secs(10);
 
 /// A file to download.
 #[derive(PartialEq, Eq, Hash)]
@@ -48,8 +55,6 @@ pub(crate) struct Download {
     pub(crate) locations: Vec<Location>,
     pub(crate) checksums: Option<Checksums>,
     pub(crate) space: Keyspace,
-    /// For all locations together.
-    pub(crate) timeout: Duration,
 }
 
 /// A file that is complete, and matches its checksum.
@@ -77,82 +82,92 @@ impl Downloader {
         settings: &Downloads,
     ) -> Result<Downloaded<'a>, Failures> {
         let guard = Guard::new(settings.entries());
-        let deadline = Instant::now() + download.timeout;
-        let mut failures = Failures::default();
-        for location in &download.locations {
-            let attempt = async {
-                let reply = self.client.get(location, &guard).await?;
-                check_length(&reply.response, settings.max_bytes)?;
-                // Only TLS or a checksum can tell the end of such a body from a lost connection.
-                if ends_by_closing(&reply.response) && !reply.is_tls && download.checksums.is_none()
-                {
-                    return Err(Failure::NoLength);
-                }
-                let body = reply.response.into_body();
-                self.receive(body, download, settings.max_bytes).await
-            };
-            match timeout_at(deadline, attempt).await {
-                Ok(Ok((digest, file))) => {
-                    return Ok(Downloaded {
-                        location,
-                        digest,
-                        file,
-                    });
-                }
-                Ok(Err(failure)) => failures.add(location, failure),
-                Err(_) => {
-                    failures.add(location, Failure::TimedOut(download.timeout));
-                    break;
+        let (start, limit) = (
+            Instant::now(),
+            Duration::from_secs(settings.timeout_seconds.into()),
+        );
+        let (mut failures, mut retries) = (Failures::default(), Retries::STANDARD);
+        let mut locations: Vec<_> = download.locations.iter().collect();
+        loop {
+            for location in std::mem::take(&mut locations) {
+                let attempt = self.attempt(download, location, &guard, settings.max_bytes);
+                let Ok(outcome) = timeout_at(start + limit, attempt).await else {
+                    failures.set(location, Failure::TimedOut(limit));
+                    return Err(failures);
+                };
+                match outcome {
+                    Ok(ReceivedFile { digest, file, .. }) => {
+                        return Ok(Downloaded {
+                            location,
+                            digest,
+                            file,
+                        });
+                    }
+                    Err(failure) => {
+                        locations.extend(failure.is_transient().then_some(location));
+                        failures.set(location, failure);
+                    }
                 }
             }
+            if locations.is_empty() || start.elapsed() >= RETRY_WITHIN || !retries.pause().await {
+                return Err(failures);
+            }
         }
-        Err(failures)
     }
 
-    async fn receive(
+    async fn attempt(
         &self,
-        mut body: Incoming,
         download: &Download,
+        location: &Location,
+        guard: &Guard,
         max_bytes: u64,
-    ) -> Result<(Digest, SpoolFile), Failure> {
-        let space = download.space;
-        let file = self.spool.create().await.map_err(Failure::spool)?;
-        let mut hasher = Hasher::new(space.function);
-        let mut verifier =
-            (download.checksums.as_ref()).map(|it| Verifier::new(it, space.function));
-        let (mut size, mut pending) = (0, BytesMut::new());
-        while let Some(frame) = timeout(STALL, body.frame())
-            .await
-            .map_err(|_| Failure::Stalled)?
-        {
-            let frame = frame.map_err(|_| Failure::Truncated(size))?;
-            let Ok(data) = frame.into_data() else {
-                continue;
-            };
-            size += data.len() as u64;
-            if size > max_bytes {
-                return Err(Failure::TooLarge(max_bytes));
+    ) -> Result<ReceivedFile, Failure> {
+        let reply = self.client.get(location, guard).await?;
+        check_length(&reply.response, max_bytes)?;
+        // With a checksum, neither can lead to a wrong file.
+        if download.checksums.is_none() {
+            if reply.lacks_headers {
+                return Err(Failure::CredentialsWithheld);
             }
-            hasher.update(&data);
-            if let Some(verifier) = &mut verifier {
-                verifier.update(&data);
-            }
-            pending.extend_from_slice(&data);
-            if pending.len() >= WRITE_BYTES {
-                file.append(pending.split().freeze())
-                    .await
-                    .map_err(Failure::spool)?;
+            if ends_by_closing(&reply.response) && !reply.is_tls {
+                return Err(Failure::NoLength);
             }
         }
-        let hash = hasher.finish();
-        if verifier.is_some_and(|verifier| !verifier.matches(&hash)) {
-            return Err(Failure::Mismatch);
+        let mut file = NewFile::create(&self.spool, download, max_bytes).await?;
+        receive(reply.response.into_body(), &mut file).await?;
+        let mut file = file.finish().await?;
+        // Bazel keeps the coding if its rule names the type `tar.gz`, which only a checksum reveals.
+        if reply.is_gzip && file.matches != Some(true) {
+            let mut plain = NewFile::create(&self.spool, download, max_bytes).await?;
+            gzip::decode(&file, &mut plain).await?;
+            file = plain.finish().await?;
         }
-        file.append(pending.freeze())
-            .await
-            .map_err(Failure::spool)?;
-        Ok((Digest { hash, size, space }, file))
+        match file.matches {
+            Some(false) => Err(Failure::Mismatch),
+            _ => Ok(file),
+        }
     }
+}
+
+/// `true` if these settings let a node download from the URI.
+pub(crate) fn is_allowed(uri: &str, settings: &Downloads) -> bool {
+    let guard = Guard::new(settings.entries());
+    Location::parse(0, uri).is_some_and(|location| guard.start(&location.url).is_ok())
+}
+
+async fn receive(mut body: Incoming, file: &mut NewFile) -> Result<(), Failure> {
+    while let Some(frame) = timeout(STALL, body.frame())
+        .await
+        .map_err(|_| Failure::Stalled)?
+    {
+        if let Ok(data) = frame
+            .map_err(|_| Failure::Truncated(file.size))?
+            .into_data()
+        {
+            file.append(&data).await?;
+        }
+    }
+    Ok(())
 }
 
 fn check_length(response: &Response<Incoming>, max_bytes: u64) -> Result<(), Failure> {

@@ -9,6 +9,7 @@ use std::{future::ready, ops::Range, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_util::sync::CancellationToken;
 use weir_core::{
     Digest,
     blob::{Put, STREAM_BUFFER_BYTES},
@@ -37,6 +38,8 @@ pub(super) struct Progress {
     len: u64,
     /// The failure of the download, or the outcome of the upload.
     outcome: Option<Result<(), SourceError>>,
+    /// That of its [`Source`].
+    unwanted: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
@@ -65,6 +68,7 @@ impl Transfers {
             let first = buffers.try_next().await?;
             return Ok(stream::iter(first.map(Ok)).chain(buffers).boxed());
         };
+        source.hurry(transfer.borrow().unwanted.as_ref());
         readable(&mut transfer, blob, &range).await?;
         Ok(self.follow(transfer, blob, range))
     }
@@ -77,6 +81,7 @@ impl Transfers {
         let Some(mut transfer) = self.join_large(source, blob, false).await? else {
             return self.upload(blob, self.read_verified(source, blob)).await;
         };
+        source.hurry(transfer.borrow().unwanted.as_ref());
         let outcome = wait_for(&mut transfer, |it| it.outcome.clone()).await;
         outcome.ok_or_else(aborted)?
     }
@@ -117,6 +122,7 @@ impl Transfers {
             file,
             len: 0,
             outcome: None,
+            unwanted: source.unwanted.clone(),
         };
         let (transfer, leader) = self.large.join_or_lead(key, progress);
         if let Some(leader) = leader {

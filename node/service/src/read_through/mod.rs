@@ -24,6 +24,7 @@ use std::{borrow::Cow, ops::Deref, sync::Arc};
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 use weir_core::{
     Digest,
     blob::{BlobStore, SMALL_BLOB_BYTES},
@@ -41,6 +42,7 @@ pub(super) use self::store::ReadThrough;
 use weir_server::spool::Spool;
 
 use super::{
+    checked_assets::CheckedAssets,
     closure_builder::missing,
     settings::ClusterSettings,
     single_flight::SingleFlight,
@@ -54,22 +56,58 @@ const COPY_CONCURRENCY: usize = 4;
 /// have a blob that this one is missing.
 #[derive(Clone)]
 pub(super) struct Source {
-    id: Arc<str>,
+    pub(super) id: Arc<str>,
     pub(super) blobs: Arc<dyn BlobSource>,
+    /// `true` if a client waits for copies from it, which otherwise yield to clients.
+    pub(super) is_awaited: bool,
+    /// In a transfer that yields to clients. One that joins the transfer cancels this.
+    unwanted: Option<CancellationToken>,
 }
 
 type TransferKey = (Arc<str>, Digest);
 
 impl Source {
     pub(super) fn archive(blobs: Arc<dyn BlobSource>) -> Self {
-        let id = "archive".into();
-        Self { id, blobs }
+        Self::new("archive", blobs)
     }
 
-    pub(super) fn upstream(upstream: Arc<dyn UpstreamCache>, instance: &str) -> Self {
+    /// The identity includes the clusters that a request has passed. If it joined the request of a
+    /// local client, two clusters that are each other's upstream would wait for each other.
+    pub(super) fn upstream(upstream: Arc<dyn UpstreamCache>, caller: &Caller) -> Self {
+        let via = caller.via().clusters();
+        Self::new(
+            &format!("{} {via:?} {}", upstream.name(), caller.instance()),
+            upstream,
+        )
+    }
+
+    fn new(id: &str, blobs: Arc<dyn BlobSource>) -> Self {
         Self {
-            id: format!("{}/{instance}", upstream.name()).into(),
-            blobs: upstream,
+            id: id.into(),
+            blobs,
+            is_awaited: false,
+            unwanted: None,
+        }
+    }
+
+    /// The source for one transfer of a copy, when it is that transfer's turn.
+    async fn for_copy(&self) -> Self {
+        if self.is_awaited {
+            return self.clone();
+        }
+        let unwanted = CancellationToken::new();
+        let blobs = self.blobs.in_background(&unwanted).await;
+        Self {
+            blobs: blobs.unwrap_or_else(|| Arc::clone(&self.blobs)),
+            unwanted: Some(unwanted),
+            ..self.clone()
+        }
+    }
+
+    /// Ends the yielding of a transfer that was joined, unless the joiner yields too.
+    fn hurry(&self, joined: Option<&CancellationToken>) {
+        if let (None, Some(unwanted)) = (&self.unwanted, joined) {
+            unwanted.cancel();
         }
     }
 
@@ -97,7 +135,7 @@ impl Sources {
     /// The store that a caller reads from: the cluster's own, unless the caller has sources.
     pub(super) fn store_for(&self, caller: &Caller) -> Cow<'_, Arc<dyn BlobStore>> {
         let upstreams = self.upstreams.for_caller(caller).into_iter();
-        let upstreams = upstreams.map(|upstream| Source::upstream(upstream, caller.instance()));
+        let upstreams = upstreams.map(|upstream| Source::upstream(upstream, caller));
         let sources: Vec<_> = self.archive().into_iter().chain(upstreams).collect();
         if sources.is_empty() {
             return Cow::Borrowed(&self.transfers.store);
@@ -118,6 +156,7 @@ pub struct Shared {
     pub(super) settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     pub(super) activity: Activity,
+    pub(super) checked_assets: CheckedAssets,
     spool: Spool,
     small: SingleFlight<TransferKey, small::Progress>,
     large: SingleFlight<TransferKey, large::Progress>,
@@ -153,6 +192,7 @@ impl Transfers {
             settings,
             limits,
             activity: Activity::default(),
+            checked_assets: CheckedAssets::new(),
             spool,
             small: SingleFlight::default(),
             large: SingleFlight::default(),
@@ -187,14 +227,22 @@ impl Transfers {
         source.blobs.sort(&mut wanted).await;
         let (small, large): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_small);
         let mut copies = Vec::new();
-        for batch in self.batches(&small) {
-            copies.push(self.copy_small(source, batch).boxed());
-        }
-        for blob in large {
-            copies.push(self.copy_large(source, blob).boxed());
+        for blobs in self.batches(&small).into_iter().chain(large.chunks(1)) {
+            copies.push(self.copy_in_turn(source, blobs).boxed());
         }
         let copies = stream::iter(copies).buffer_unordered(COPY_CONCURRENCY);
         copies.boxed().try_collect().await
+    }
+
+    /// Copies a batch of small blobs, or one large blob.
+    async fn copy_in_turn(&self, source: &Source, blobs: &[Digest]) -> Result<(), SourceError> {
+        let source = &source.for_copy().await;
+        // Clients may have read them meanwhile.
+        let missing = missing(&*self.store, blobs, self.settings.lease()).await?;
+        match Vec::from_iter(missing.into_iter().map(|index| blobs[index]))[..] {
+            [blob] if !is_small(&blob) => self.copy_large(source, blob).await,
+            ref batch => self.copy_small(source, batch).await,
+        }
     }
 
     /// Checks that a source delivers a blob: all of a small one, the beginning of a large one.

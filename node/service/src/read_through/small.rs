@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use weir_core::{Digest, blob::batches_by_size, task::spawn};
 
 use super::{Source, TransferKey, Transfers, aborted, verify};
@@ -21,6 +22,8 @@ const BATCH_COPIES: u64 = 2;
 pub(super) struct Progress {
     received: Option<Result<Bytes, SourceError>>,
     stored: Option<Result<(), SourceError>>,
+    /// That of its [`Source`].
+    unwanted: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
@@ -86,12 +89,17 @@ impl Transfers {
         };
         let mut leaders = Vec::new();
         let transfers = batch.iter().zip(running).map(|(blob, running)| {
-            running.unwrap_or_else(|| {
-                let key = source.key(*blob);
-                let (transfer, leader) = self.small.join_or_lead(key, Progress::default());
+            let transfer = running.unwrap_or_else(|| {
+                let progress = Progress {
+                    unwanted: source.unwanted.clone(),
+                    ..Progress::default()
+                };
+                let (transfer, leader) = self.small.join_or_lead(source.key(*blob), progress);
                 leaders.extend(leader.map(|leader| (*blob, leader)));
                 transfer
-            })
+            });
+            source.hurry(transfer.borrow().unwanted.as_ref());
+            transfer
         });
         let transfers = transfers.collect();
         if !leaders.is_empty() {

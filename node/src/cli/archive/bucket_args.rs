@@ -2,9 +2,9 @@
 
 use std::path::{self, Path};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
-use weir_admin::sources::archive::{ENVIRONMENT, INSTANCE_METADATA};
+use weir_admin::sources::archive::ENVIRONMENT;
 use weir_archive::bucket::Location;
 use weir_net::pem;
 use weir_state::archive::{BucketConfig, CredentialSource};
@@ -25,8 +25,9 @@ pub(in crate::cli) struct BucketArgs {
     #[arg(long, value_name = "FILE")]
     bucket_ca: Option<String>,
     /// Source of the access keys: a file in AWS's INI format, at the same path on each node;
-    /// `environment` (the default), for AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; or
-    /// `instance-metadata`, for the role of an EC2 instance
+    /// `environment` (the default), for AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY;
+    /// `instance-metadata`, for the role of an EC2 instance; `web-identity`, for that of an EKS
+    /// service account; or `container`, for EKS Pod Identity and ECS
     #[arg(long, value_name = "SOURCE")]
     credentials: Option<String>,
     /// Profile in the credentials file. By default, `default`
@@ -65,34 +66,24 @@ impl BucketArgs {
     }
 
     fn credentials(&self, current: Option<&CredentialSource>) -> anyhow::Result<CredentialSource> {
-        let (source, profile) = match current {
-            Some(CredentialSource::File { path, profile }) => (Some(&**path), Some(&**profile)),
-            Some(CredentialSource::InstanceMetadata) => (Some(INSTANCE_METADATA), None),
-            Some(CredentialSource::Environment) | None => (None, None),
-        };
-        Ok(
-            match chosen(&self.credentials, source).unwrap_or(ENVIRONMENT) {
-                ENVIRONMENT | INSTANCE_METADATA if self.profile.is_some() => {
-                    bail!("--profile needs --credentials FILE")
-                }
-                ENVIRONMENT => CredentialSource::Environment,
-                INSTANCE_METADATA => CredentialSource::InstanceMetadata,
-                file => {
-                    // A relative path means something only here. If it is a key that was typed by
-                    // mistake, it must not be sent or quoted.
-                    ensure!(
-                        Path::new(file).is_absolute() || Path::new(file).exists(),
-                        "--credentials: expected {ENVIRONMENT}, {INSTANCE_METADATA}, or the absolute \
-                     path of a file on the nodes"
-                    );
-                    let profile = chosen(&self.profile, profile).unwrap_or(DEFAULT_PROFILE);
-                    CredentialSource::File {
-                        path: path::absolute(file)?.display().to_string(),
-                        profile: profile.to_owned(),
-                    }
-                }
-            },
-        )
+        let source = chosen(&self.credentials, current.map(CredentialSource::name));
+        let source = source.unwrap_or(ENVIRONMENT);
+        if let Some(named) = CredentialSource::named(source) {
+            ensure!(self.profile.is_none(), "--profile needs --credentials FILE");
+            return Ok(named);
+        }
+        // A relative path means something only here. If it is a key that was typed by mistake, it
+        // must not be sent or quoted.
+        ensure!(
+            Path::new(source).is_absolute() || Path::new(source).exists(),
+            "--credentials: expected {}, or the absolute path of a file on the nodes",
+            CredentialSource::NAMED.map(|(name, _)| name).join(", ")
+        );
+        let profile = chosen(&self.profile, current.and_then(CredentialSource::profile));
+        Ok(CredentialSource::File {
+            path: path::absolute(source)?.display().to_string(),
+            profile: profile.unwrap_or(DEFAULT_PROFILE).to_owned(),
+        })
     }
 }
 

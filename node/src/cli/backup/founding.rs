@@ -177,6 +177,8 @@ impl Restorable {
             CredentialSource::File { path, .. } => path,
             CredentialSource::Environment => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
             CredentialSource::InstanceMetadata => "an instance role",
+            CredentialSource::WebIdentity => "AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN",
+            CredentialSource::Container => "the role of its container",
         };
         vec![
             format!(

@@ -31,6 +31,11 @@ impl Sources {
                 "an archive needs `weir finalize` after the upgrade",
             ));
         }
+        if state.version < config.bucket.credentials.needs() {
+            return Err(Status::failed_precondition(
+                "this source of credentials needs `weir finalize` after the upgrade",
+            ));
+        }
         if (request.discard_later_history || config.scrub_bytes.is_some())
             && !state.has_deletion_proofs()
         {
@@ -158,7 +163,8 @@ fn check(config: &ArchiveConfig) -> Result<(), &'static str> {
     }
     match &config.bucket.credentials {
         CredentialSource::File { path, .. } if !path.starts_with('/') => Err(
-            "expected the absolute path of a credentials file, environment, or instance-metadata",
+            "expected the absolute path of a credentials file, environment, instance-metadata, \
+             web-identity or container",
         ),
         _ => Ok(()),
     }

@@ -2,9 +2,11 @@
 //!
 //! A miss is NOT_FOUND and nothing else: clients give up on any other code. If a download was
 //! tried, the origin's failure is in the `status` of the response, as the protocol prescribes.
+//! For Bazel it is a miss too: many of its releases ignore that field, and create an empty file.
 
 use std::time::Duration;
 
+use http::HeaderMap;
 use tonic::{Request, Response, Status};
 use weir_proto::{
     asset::{
@@ -14,7 +16,11 @@ use weir_proto::{
     rpc,
 };
 use weir_reapi::digest::to_wire;
-use weir_server::listen::{caller::Caller, instance::InstanceScope};
+use weir_server::listen::{
+    caller::Caller,
+    instance::InstanceScope,
+    metadata::{self, Metadata},
+};
 use weir_service::{
     downloads::{Asset, AssetRequest, DownloadError, Downloads, is_header},
     refs::RefLookup,
@@ -66,6 +72,7 @@ impl fetch_server::Fetch for Fetch {
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<FetchBlobResponse>, Status> {
         let connection = connection(request.extensions())?;
+        let (headers, _, request) = request.into_parts();
         let FetchBlobRequest {
             instance_name,
             timeout,
@@ -73,7 +80,7 @@ impl fetch_server::Fetch for Fetch {
             mut uris,
             mut qualifiers,
             digest_function: function,
-        } = request.into_inner();
+        } = request;
         if uris.is_empty() {
             connection.note(|noted| noted.is_probe = true);
         }
@@ -94,6 +101,9 @@ impl fetch_server::Fetch for Fetch {
                     blob_digest: Some(to_wire(asset.digest)),
                     digest_function: asset.digest.space.function as i32,
                 },
+                Err(DownloadError::Origins(failures)) if is_bazel(headers.as_ref()) => {
+                    return Err(Status::not_found(of_download(&failures).message));
+                }
                 Err(DownloadError::Origins(failures)) => FetchBlobResponse {
                     status: Some(of_download(&failures)),
                     uri: uris.swap_remove(failures.main().map_or(0, |(index, _)| index)),
@@ -157,6 +167,11 @@ fn asset_request<'a>(
         oldest: oldest.transpose()?,
     };
     Ok((scope, request))
+}
+
+fn is_bazel(headers: &HeaderMap) -> bool {
+    let message = metadata::message(metadata::header(headers));
+    Metadata::of(&message).tool().split(' ').next() == Some("bazel")
 }
 
 fn timestamp(seconds: u64) -> Option<prost_types::Timestamp> {

@@ -1,0 +1,8 @@
+//! Weir with other projects' servers. `WEIR_PEERS` names a directory with their programs; see
+//! docs/testing.md.
+
+mod bazel;
+mod differential;
+mod origin;
+mod remote_execution;
+mod servers;

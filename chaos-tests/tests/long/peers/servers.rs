@@ -1,0 +1,163 @@
+//! Cache servers of other projects, started from ready programs.
+//!
+//! They listen only on loopback, and get an environment in which nothing turns on tracing or an
+//! export of metrics.
+
+use std::{
+    env, fs,
+    net::{SocketAddr, TcpStream},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+use weir_chaos_tests::{
+    Trial,
+    harness::{ports, process::Process, wait::until},
+};
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+
+/// Lower than gRPC's default, and not announced.
+const SMALL_MESSAGE_BYTES: u64 = 2 << 20;
+
+/// Running programs, which end when this is dropped.
+pub struct Peers<'a> {
+    trial: &'a Trial,
+    programs: PathBuf,
+    /// The CA of the origins that they download from.
+    ca: Option<&'a Path>,
+    processes: Vec<Process>,
+}
+
+/// The directory with the programs, if one is given.
+pub fn programs() -> Option<PathBuf> {
+    env::var_os("WEIR_PEERS").map(PathBuf::from)
+}
+
+impl<'a> Peers<'a> {
+    pub fn new(trial: &'a Trial, ca: Option<&'a Path>) -> Result<Self> {
+        Ok(Self {
+            trial,
+            programs: programs().context("WEIR_PEERS is not set")?,
+            ca,
+            processes: Vec::new(),
+        })
+    }
+
+    pub fn bazel_remote(&mut self) -> Result<SocketAddr> {
+        let [grpc, http] = ports::free()?;
+        let dir = self
+            .trial
+            .dir()
+            .join(format!("bazel-remote-{}", grpc.port()));
+        let arguments = [
+            format!("--dir={}", dir.display()),
+            "--max_size=1".into(),
+            "--experimental_remote_asset_api".into(),
+            format!("--grpc_address={grpc}"),
+            format!("--http_address={http}"),
+        ];
+        self.spawn("bazel-remote", &arguments, Some(grpc))?;
+        Ok(grpc)
+    }
+
+    /// bb-storage and bb-remote-asset, in memory.
+    pub fn buildbarn(&mut self) -> Result<[SocketAddr; 2]> {
+        let (storage, [assets]) = (self.storage(in_memory(), in_memory())?, ports::free()?);
+        let config = json!({
+            "grpcServers": listening(assets),
+            "contentAddressableStorage": remote(storage),
+            "assetCache": {"blobAccess": in_memory()},
+            "fetcher": {"http": {}},
+            "allowUpdatesForInstances": [""],
+            "fetchAuthorizer": allow(),
+            "pushAuthorizer": allow(),
+            "maximumMessageSizeBytes": SMALL_MESSAGE_BYTES,
+        });
+        self.configured("bb_remote_asset", &config, Some(assets))?;
+        Ok([storage, assets])
+    }
+
+    /// bb-storage with these backends.
+    pub fn storage(&mut self, blobs: Value, results: Value) -> Result<SocketAddr> {
+        let [socket] = ports::free()?;
+        let config = json!({
+            "grpcServers": listening(socket),
+            "contentAddressableStorage": {
+                "backend": blobs,
+                "getAuthorizer": allow(),
+                "putAuthorizer": allow(),
+                "findMissingAuthorizer": allow(),
+            },
+            "actionCache": {"backend": results, "getAuthorizer": allow(), "putAuthorizer": allow()},
+            "maximumMessageSizeBytes": SMALL_MESSAGE_BYTES,
+        });
+        self.configured("bb_storage", &config, Some(socket))?;
+        Ok(socket)
+    }
+
+    /// Starts a program of Buildbarn.
+    pub fn configured(
+        &mut self,
+        name: &str,
+        config: &Value,
+        socket: Option<SocketAddr>,
+    ) -> Result<()> {
+        let file = tempfile::Builder::new()
+            .prefix(name)
+            .tempfile_in(self.trial.dir())?;
+        let (_, file) = file.keep()?;
+        fs::write(&file, config.to_string())?;
+        self.spawn(name, &[file.display().to_string()], socket)
+    }
+
+    fn spawn(
+        &mut self,
+        name: &str,
+        arguments: &[String],
+        socket: Option<SocketAddr>,
+    ) -> Result<()> {
+        let mut command = Command::new(self.programs.join(name));
+        command.args(arguments).env_clear();
+        command.envs(self.ca.map(|ca| ("SSL_CERT_FILE", ca)));
+        let port = socket.map_or(0, |socket| socket.port());
+        let log = self.trial.dir().join(format!("{name}-{port}.log"));
+        let mut process = Process::spawn(self.trial, name, command, &log)?;
+        until(format!("{name} to listen"), START_LIMIT, || {
+            process.still_runs()?;
+            Ok(socket
+                .is_none_or(|it| TcpStream::connect(it).is_ok())
+                .then_some(()))
+        })?;
+        self.processes.push(process);
+        Ok(())
+    }
+}
+
+pub fn allow() -> Value {
+    json!({"allow": {}})
+}
+
+pub fn listening(socket: SocketAddr) -> Value {
+    json!([{"listenAddresses": [socket], "authenticationPolicy": allow()}])
+}
+
+/// A backend in another process.
+pub fn remote(socket: SocketAddr) -> Value {
+    json!({"grpc": {"client": {"address": socket}}})
+}
+
+fn in_memory() -> Value {
+    json!({"local": {
+        "keyLocationMapInMemory": {"entries": 20_011},
+        "keyLocationMapMaximumGetAttempts": 16,
+        "keyLocationMapMaximumPutAttempts": 64,
+        "oldBlocks": 2,
+        "currentBlocks": 6,
+        "newBlocks": 1,
+        "blocksInMemory": {"blockSizeBytes": 16 << 20},
+    }})
+}
