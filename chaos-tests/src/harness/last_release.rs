@@ -1,4 +1,4 @@
-//! The last release of `weir`, built from the history of this repository.
+//! Releases of `weir`, built from the history of this repository.
 
 use std::{env, fs, path::PathBuf, process::Command, time::Duration};
 
@@ -9,27 +9,37 @@ use crate::{
     harness::{process::run, program},
 };
 
-/// Its commit. Raise it after each release.
-const COMMIT: &str = "0e6d51f";
+/// The commit of the last release. Raise it after each.
+const LAST: &str = "d1983412";
 
-/// Environment variable with the path of a prebuilt program of that commit.
+/// The last release that neither compresses nor chunks blobs.
+const BEFORE_COMPRESSION: &str = "0e6d51f";
+
+/// Environment variable with the path of a prebuilt program of the last release.
 const PROGRAM_VARIABLE: &str = "WEIR_LAST_RELEASE";
 
 /// Limit of the build on two slow cores, with all dependencies.
 const BUILD_LIMIT: Duration = Duration::from_secs(1_800);
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
-/// Returns its path. The first call builds it, and keeps it in cargo's target directory.
+/// The path of the last release.
 pub fn program(trial: &Trial) -> Result<PathBuf> {
-    if let Some(given) = env::var_os(PROGRAM_VARIABLE) {
-        return Ok(given.into());
-    }
-    let weir = program::target_dir()?.join(format!("weir-{COMMIT}"));
+    let given = env::var_os(PROGRAM_VARIABLE);
+    given.map_or_else(|| build(trial, LAST), |given| Ok(given.into()))
+}
+
+pub fn before_compression(trial: &Trial) -> Result<PathBuf> {
+    build(trial, BEFORE_COMPRESSION)
+}
+
+/// The first call builds the program, and keeps it in cargo's target directory.
+fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
+    let weir = program::target_dir()?.join(format!("weir-{commit}"));
     if weir.is_file() {
         return Ok(weir);
     }
-    trial.step(format!("building weir of commit {COMMIT}"));
-    let dir = program::target_dir()?.join(format!("sources-{COMMIT}"));
+    trial.step(format!("building weir of commit {commit}"));
+    let dir = program::target_dir()?.join(format!("sources-{commit}"));
     let (archive, log) = (
         dir.join("sources.tar"),
         trial.dir().join("last-release.log"),
@@ -37,12 +47,9 @@ pub fn program(trial: &Trial) -> Result<PathBuf> {
     fs::create_dir_all(&dir)?;
     let mut git = Command::new("git");
     git.current_dir(program::workspace());
-    git.args(["archive", COMMIT, "--output"]).arg(&archive);
-    run(trial, "git archive", git, &log, COMMAND_LIMIT).with_context(|| {
-        format!(
-            "{COMMIT} is not in the history; fetch it, or set {PROGRAM_VARIABLE} to its program"
-        )
-    })?;
+    git.args(["archive", commit, "--output"]).arg(&archive);
+    run(trial, "git archive", git, &log, COMMAND_LIMIT)
+        .with_context(|| format!("{commit} is not in the history; fetch it"))?;
     let mut tar = Command::new("tar");
     tar.current_dir(&dir).arg("-xf").arg(&archive);
     run(trial, "tar", tar, &log, COMMAND_LIMIT)?;

@@ -170,7 +170,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
     Trial::run("upgrade-storage", LIMIT, |trial| {
         let present = program::weir(trial)?;
         let options = Options {
-            program: Some(last_release::program(trial)?),
+            program: Some(last_release::before_compression(trial)?),
             ..one_node(false)
         };
         let mut fleet = Fleet::on_loopback(trial, options)?;
@@ -194,7 +194,7 @@ fn nothing_is_compressed_or_chunked_before_finalize_and_old_data_shrinks_after_i
         new.wait_compressed()?;
         ensure!(fleet.saved_bytes(0)? == 0, "compressed before finalize");
 
-        trial.step("the last release reads everything");
+        trial.step("the old release reads everything");
         fleet.stop(0)?;
         fleet.set_program(0, None);
         let held = fleet.blobs(&[0])?.remove(0);

@@ -4,6 +4,8 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use sha2::{Digest as _, Sha256};
 use weir_chaos_tests::{
     harness::{
         object_storage::{Bucket, SharedStorage},
@@ -108,9 +110,12 @@ fn set_legal_hold(bucket: &Bucket, name: &str, state: &str) -> Result<()> {
     let body = format!(
         "<LegalHold xmlns='http://s3.amazonaws.com/doc/2006-03-01/'><Status>{state}</Status></LegalHold>"
     );
+    let checksum = BASE64_STANDARD.encode(Sha256::digest(&body));
     let options = [
         "--request",
         "PUT",
+        "--header",
+        &format!("x-amz-checksum-sha256: {checksum}"),
         "--header",
         "content-type: application/xml",
         "--data",

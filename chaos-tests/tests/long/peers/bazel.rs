@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     harness::process::{Process, run},
 };
 
-pub const COMMAND_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(300);
 
 const PASSWORD: &str = "made-up";
 
@@ -31,10 +31,10 @@ files = repository_rule(_files, environ = ["FILES"])
 "#;
 
 /// Files by name.
-pub type Files = BTreeMap<String, Vec<u8>>;
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
 /// The server is shut down when this is dropped.
-pub struct Bazel<'a> {
+pub(super) struct Bazel<'a> {
     trial: &'a Trial,
     program: PathBuf,
     home: PathBuf,
@@ -43,7 +43,7 @@ pub struct Bazel<'a> {
 
 impl<'a> Bazel<'a> {
     /// `installed` is the directory of the program, and `build` the project's BUILD file.
-    pub fn new(trial: &'a Trial, installed: &Path, build: &str) -> Result<Self> {
+    pub(super) fn new(trial: &'a Trial, installed: &Path, build: &str) -> Result<Self> {
         let home = trial.dir().join("bazel");
         let project = home.join("project");
         fs::create_dir_all(&project)?;
@@ -60,7 +60,7 @@ impl<'a> Bazel<'a> {
     }
 
     /// Makes it trust a CA, before its first command.
-    pub fn trust(&self, ca: &Path) -> Result<()> {
+    pub(super) fn trust(&self, ca: &Path) -> Result<()> {
         let store = self.home.join("trusted.p12");
         let mut import = Command::new(self.program.with_file_name("../../lib/jvm/bin/keytool"));
         import.args(["-importcert", "-noprompt", "-storepass", PASSWORD, "-file"]);
@@ -99,7 +99,7 @@ impl<'a> Bazel<'a> {
     }
 
     /// Begins to build everything anew.
-    pub fn begin_build(&self, flags: &[String]) -> Result<Process> {
+    pub(super) fn begin_build(&self, flags: &[String]) -> Result<Process> {
         Self::end(self.begin(&["clean"], &[])?)?;
         self.begin(
             &["build", "//:all", "--curses=no", "--remote_download_all"],
@@ -109,7 +109,7 @@ impl<'a> Bazel<'a> {
 
     /// The outputs of a build, and the number of actions in each way that they ran, such as
     /// `remote cache hit`.
-    pub fn end_build(&self, build: Process) -> Result<(Files, BTreeMap<String, usize>)> {
+    pub(super) fn end_build(&self, build: Process) -> Result<(Files, BTreeMap<String, usize>)> {
         let said = Self::end(build)?;
         // INFO: 241 processes: 240 remote cache hit, 1 internal.
         let summary = said
@@ -130,7 +130,7 @@ impl<'a> Bazel<'a> {
     }
 
     /// Calls `download` with each set of arguments, and returns what Bazel took for successes.
-    pub fn download(&self, arguments: &Value, flags: &[String]) -> Result<Files> {
+    pub(super) fn download(&self, arguments: &Value, flags: &[String]) -> Result<Files> {
         let files = format!("--repo_env=FILES={arguments}");
         Self::end(self.begin(
             &["query", "@files//:files", "--repository_cache=", &files],

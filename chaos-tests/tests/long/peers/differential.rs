@@ -32,7 +32,7 @@ use self::{Case::*, Server::*};
 use super::{
     bazel::{Bazel, COMMAND_LIMIT, Files},
     origin::{FAILING, Origins, WITH_HEADERS},
-    servers::{self, Peers},
+    servers::{self, LARGE_MESSAGES, Peers, SMALL_MESSAGES},
 };
 
 /// A bound for a hang, including the installation.
@@ -116,7 +116,7 @@ fn buildstream() {
         let _network = loopback_only()?;
         let rig = Rig::start(trial, bst)?;
         for server in rig.servers_with(&[Artifacts]) {
-            rig.compare_artifacts(server, &rig.pair(server)?)?;
+            rig.compare_artifacts(server, &rig.pair(server, LARGE_MESSAGES)?)?;
         }
         Ok(())
     });
@@ -147,7 +147,11 @@ fn bazel_rows(name: &'static str, version: Version) {
         drop(downloader);
 
         for server in rig.servers_with(&[Actions, Downloads]) {
-            let pair = rig.pair(server)?;
+            // They share no version of the API, so the pair does not work directly.
+            if (version, server) == (Version::Seven, BuildboxCasd) {
+                continue;
+            }
+            let pair = rig.pair(server, SMALL_MESSAGES)?;
             if server.has(Actions) {
                 rig.compare_actions(&bazel, server, &pair)?;
             }
@@ -253,7 +257,7 @@ impl<'a> Rig<'a> {
         servers.retain(|server| cases.iter().any(|case| server.has(*case)));
         if servers::programs().is_none() {
             self.trial
-                .step("without WEIR_PEERS, Buildbarn and bazel-remote are left out");
+                .step("without WEIR_TEST_PEERS, Buildbarn and bazel-remote are left out");
             servers.retain(|server| [Weir, BuildboxCasd].contains(server));
         }
         servers
@@ -274,7 +278,7 @@ impl<'a> Rig<'a> {
         Ok(fleet)
     }
 
-    fn pair(&self, server: Server) -> Result<Pair<'_>> {
+    fn pair(&self, server: Server, message_bytes: u64) -> Result<Pair<'_>> {
         let (mut running, mut peers) = (Vec::<Box<dyn Any>>::new(), None);
         let (ca, url): (&Path, _) = (&self.ca, |socket| format!("http://{socket}"));
         let (folder, direct) = match server {
@@ -299,7 +303,7 @@ impl<'a> Rig<'a> {
             Buildbarn => {
                 let sockets = peers
                     .insert(Peers::new(self.trial, Some(ca))?)
-                    .buildbarn()?;
+                    .buildbarn(message_bytes)?;
                 let [storage, assets] = sockets.map(url);
                 ("mirror-of-buildbarn", Urls { storage, assets })
             }

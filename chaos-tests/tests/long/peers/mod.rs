@@ -1,4 +1,4 @@
-//! Weir with other projects' servers. `WEIR_PEERS` names a directory with their programs; see
+//! Weir with other projects' servers. `WEIR_TEST_PEERS` names a directory with their programs; see
 //! docs/testing.md.
 
 mod bazel;

@@ -29,14 +29,14 @@ const OCTETS: &str = "application/octet-stream";
 const SLOW: Duration = Duration::from_secs(4);
 
 /// Downloads that Weir does not pass to an upstream, since their headers are not forwarded.
-pub const WITH_HEADERS: [&str; 3] = ["accept", "accept_after_redirect", "range"];
+pub(super) const WITH_HEADERS: [&str; 3] = ["accept", "accept_after_redirect", "range"];
 
 /// Downloads that fail however they are made.
-pub const FAILING: [&str; 3] = ["gone", "private", "wrong"];
+pub(super) const FAILING: [&str; 3] = ["gone", "private", "wrong"];
 
 /// The servers run until the process ends.
-pub struct Origins {
-    pub urls: [String; 2],
+pub(super) struct Origins {
+    pub(super) urls: [String; 2],
 }
 
 struct State {
@@ -46,7 +46,7 @@ struct State {
 
 impl Origins {
     /// `identity` is a file with a certificate for 127.0.0.1, and its key.
-    pub fn start(identity: &Path) -> Result<Self> {
+    pub(super) fn start(identity: &Path) -> Result<Self> {
         let chain = CertificateDer::pem_file_iter(identity)?.collect::<Result<_, _>>()?;
         let tls = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into())
             .with_safe_default_protocol_versions()?
@@ -73,7 +73,7 @@ impl Origins {
     }
 
     /// The arguments of each download. Every run has URLs of its own.
-    pub fn downloads(&self, run: &str) -> Value {
+    pub(super) fn downloads(&self, run: &str) -> Value {
         let url = |name: &str| format!("{}/{run}/{name}", self.urls[0]);
         let sha256 =
             |file: &[u8]| format!("sha256-{}", BASE64_STANDARD.encode(Sha256::digest(file)));

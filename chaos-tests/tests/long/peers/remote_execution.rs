@@ -26,13 +26,11 @@ use weir_chaos_tests::{
 
 use super::{
     bazel::{Bazel, COMMAND_LIMIT},
-    servers::{Peers, allow, listening, remote},
+    servers::{LARGE_MESSAGES, Peers, allow, listening, remote},
 };
 
 /// A bound for a hang, including the installation.
 const LIMIT: Duration = Duration::from_secs(1_800);
-
-const MESSAGE_BYTES: u64 = 16 << 20;
 
 /// Four chains, in which each action appends a line to the output of the one before. Each notes in
 /// `PROGRESS` that it has run.
@@ -47,7 +45,7 @@ const BUILD: &str = r#"
 const ACTIONS: usize = 60;
 
 #[test]
-#[ignore = "needs Buildbarn's programs in WEIR_PEERS"]
+#[ignore = "needs Buildbarn's programs in WEIR_TEST_PEERS"]
 fn a_remote_build_survives_killed_nodes() {
     Trial::run("remote-execution", LIMIT, |trial| {
         let installed = bazel::install(trial, Version::Nine)?;
@@ -105,7 +103,7 @@ fn a_remote_build_survives_killed_nodes() {
 
 /// Buildbarn's compressing client fails if the server ends an upload early, as the protocol allows.
 #[test]
-#[ignore = "needs Buildbarn's programs in WEIR_PEERS"]
+#[ignore = "needs Buildbarn's programs in WEIR_TEST_PEERS"]
 fn buildbarn_uploads_a_present_blob_with_compression() {
     Trial::run("buildbarn-compression", LIMIT, |trial| {
         let mut options = one_node(false);
@@ -113,7 +111,7 @@ fn buildbarn_uploads_a_present_blob_with_compression() {
         let fleet = Fleet::on_loopback(trial, options)?;
         let cache = socket_of(&fleet.node(0).client)?;
         let mut peers = Peers::new(trial, None)?;
-        let frontend = peers.storage(compressing(cache), remote(cache))?;
+        let frontend = peers.storage(compressing(cache), remote(cache), LARGE_MESSAGES)?;
         let client = BlockingClient::at(&format!("http://{frontend}"))?;
         let blob = sample(1, 32 << 20);
         let name = client.write(blob.clone())?;
@@ -143,7 +141,7 @@ fn start_service(trial: &Trial, peers: &mut Peers<'_>, cache: SocketAddr) -> Res
         "clientGrpcServers": listening(clients),
         "workerGrpcServers": listening(workers),
         "contentAddressableStorage": remote(cache),
-        "maximumMessageSizeBytes": MESSAGE_BYTES,
+        "maximumMessageSizeBytes": LARGE_MESSAGES,
         "executeAuthorizer": allow(),
         "modifyDrainsAuthorizer": allow(),
         "killOperationsAuthorizer": allow(),
@@ -168,7 +166,7 @@ fn start_service(trial: &Trial, peers: &mut Peers<'_>, cache: SocketAddr) -> Res
 
     let config = json!({
         "blobstore": {"contentAddressableStorage": remote(cache), "actionCache": remote(cache)},
-        "maximumMessageSizeBytes": MESSAGE_BYTES,
+        "maximumMessageSizeBytes": LARGE_MESSAGES,
         "scheduler": {"address": workers},
         "inputDownloadConcurrency": 8,
         "outputUploadConcurrency": 8,

@@ -20,11 +20,13 @@ use weir_chaos_tests::{
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Lower than gRPC's default, and not announced.
-const SMALL_MESSAGE_BYTES: u64 = 2 << 20;
+/// Buildbarn does not announce its limit of messages. Bazel gets along with one below gRPC's
+/// default, and BuildStream does not.
+pub(super) const SMALL_MESSAGES: u64 = 2 << 20;
+pub(super) const LARGE_MESSAGES: u64 = 16 << 20;
 
 /// Running programs, which end when this is dropped.
-pub struct Peers<'a> {
+pub(super) struct Peers<'a> {
     trial: &'a Trial,
     programs: PathBuf,
     /// The CA of the origins that they download from.
@@ -33,21 +35,21 @@ pub struct Peers<'a> {
 }
 
 /// The directory with the programs, if one is given.
-pub fn programs() -> Option<PathBuf> {
-    env::var_os("WEIR_PEERS").map(PathBuf::from)
+pub(super) fn programs() -> Option<PathBuf> {
+    env::var_os("WEIR_TEST_PEERS").map(PathBuf::from)
 }
 
 impl<'a> Peers<'a> {
-    pub fn new(trial: &'a Trial, ca: Option<&'a Path>) -> Result<Self> {
+    pub(super) fn new(trial: &'a Trial, ca: Option<&'a Path>) -> Result<Self> {
         Ok(Self {
             trial,
-            programs: programs().context("WEIR_PEERS is not set")?,
+            programs: programs().context("WEIR_TEST_PEERS is not set")?,
             ca,
             processes: Vec::new(),
         })
     }
 
-    pub fn bazel_remote(&mut self) -> Result<SocketAddr> {
+    pub(super) fn bazel_remote(&mut self) -> Result<SocketAddr> {
         let [grpc, http] = ports::free()?;
         let dir = self
             .trial
@@ -65,8 +67,11 @@ impl<'a> Peers<'a> {
     }
 
     /// bb-storage and bb-remote-asset, in memory.
-    pub fn buildbarn(&mut self) -> Result<[SocketAddr; 2]> {
-        let (storage, [assets]) = (self.storage(in_memory(), in_memory())?, ports::free()?);
+    pub(super) fn buildbarn(&mut self, message_bytes: u64) -> Result<[SocketAddr; 2]> {
+        let (storage, [assets]) = (
+            self.storage(in_memory(), in_memory(), message_bytes)?,
+            ports::free()?,
+        );
         let config = json!({
             "grpcServers": listening(assets),
             "contentAddressableStorage": remote(storage),
@@ -75,14 +80,19 @@ impl<'a> Peers<'a> {
             "allowUpdatesForInstances": [""],
             "fetchAuthorizer": allow(),
             "pushAuthorizer": allow(),
-            "maximumMessageSizeBytes": SMALL_MESSAGE_BYTES,
+            "maximumMessageSizeBytes": message_bytes,
         });
         self.configured("bb_remote_asset", &config, Some(assets))?;
         Ok([storage, assets])
     }
 
     /// bb-storage with these backends.
-    pub fn storage(&mut self, blobs: Value, results: Value) -> Result<SocketAddr> {
+    pub(super) fn storage(
+        &mut self,
+        blobs: Value,
+        results: Value,
+        message_bytes: u64,
+    ) -> Result<SocketAddr> {
         let [socket] = ports::free()?;
         let config = json!({
             "grpcServers": listening(socket),
@@ -93,14 +103,14 @@ impl<'a> Peers<'a> {
                 "findMissingAuthorizer": allow(),
             },
             "actionCache": {"backend": results, "getAuthorizer": allow(), "putAuthorizer": allow()},
-            "maximumMessageSizeBytes": SMALL_MESSAGE_BYTES,
+            "maximumMessageSizeBytes": message_bytes,
         });
         self.configured("bb_storage", &config, Some(socket))?;
         Ok(socket)
     }
 
     /// Starts a program of Buildbarn.
-    pub fn configured(
+    pub(super) fn configured(
         &mut self,
         name: &str,
         config: &Value,
@@ -137,16 +147,16 @@ impl<'a> Peers<'a> {
     }
 }
 
-pub fn allow() -> Value {
+pub(super) fn allow() -> Value {
     json!({"allow": {}})
 }
 
-pub fn listening(socket: SocketAddr) -> Value {
+pub(super) fn listening(socket: SocketAddr) -> Value {
     json!([{"listenAddresses": [socket], "authenticationPolicy": allow()}])
 }
 
 /// A backend in another process.
-pub fn remote(socket: SocketAddr) -> Value {
+pub(super) fn remote(socket: SocketAddr) -> Value {
     json!({"grpc": {"client": {"address": socket}}})
 }
 

@@ -80,7 +80,8 @@ pub struct ApiConfig {
     pub chunk_above_bytes: u64,
     /// Bytes to read and discard from a ByteStream upload that is rejected or already present,
     /// before the response. Needed only behind a proxy that turns an early response into an error,
-    /// and that adds no `X-Forwarded-For`, `Forwarded` or `Via` header, and for Buildbarn's `enableCompression`.
+    /// and that adds no `X-Forwarded-For`, `Forwarded` or `Via` header; or for Buildbarn with
+    /// `enableCompression`.
     #[serde(deserialize_with = "bytes")]
     pub drain_bytes: u64,
     /// Compression by zstd on the way to clients and from them: `true` announces it, and some
