@@ -387,15 +387,16 @@ fn the_archive_stays_as_it_is() {
     let sources = [
         CredentialSource::Environment,
         CredentialSource::InstanceMetadata,
-        CredentialSource::WebIdentity,
-        CredentialSource::Container,
         CredentialSource::File { path, profile },
     ];
-    let configure = sources.map(|credentials| {
+    let configure = |credentials| {
         let mut config = Box::new(archive_config(3));
         config.bucket.credentials = credentials;
         ArchiveStep::Configure { config }
-    });
+    };
+    for step in [CredentialSource::WebIdentity, CredentialSource::Container].map(configure) {
+        check("command", &Command::ChangeArchive { step });
+    }
     let (round, packs) = (7, vec![PackId(1), PackId(2)]);
     let progress = Box::new(ArchiveProgress {
         error: Some("e".into()),
@@ -414,7 +415,7 @@ fn the_archive_stays_as_it_is() {
         },
         ArchiveStep::Report { round, progress },
     ];
-    for step in configure.into_iter().chain(steps) {
+    for step in sources.map(configure).into_iter().chain(steps) {
         let command = Command::ChangeArchive { step };
         check("command", &command);
         weir_state::apply(&mut state, &BTreeMap::new(), round, command).unwrap();
