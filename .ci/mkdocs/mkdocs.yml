@@ -34,6 +34,7 @@ nav:
 - Start:
   - index.md
   - getting-started.md
+  - concepts.md
 - Clients:
   - clients.md
   - buildstream.md
@@ -43,6 +44,7 @@ nav:
   - http.md
   - browsing.md
 - Deploy:
+  - operations/sizing.md
   - operations/machines.md
   - operations/load-balancers.md
   - operations/docker.md

@@ -1,4 +1,4 @@
-//! `weir certs rotate`.
+//! `weir cluster-ca rotate`.
 //!
 //! Protects: an interrupted rotation is finished later, and nothing on the volume of a removed node
 //! admits a node afterwards.

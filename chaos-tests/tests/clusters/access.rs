@@ -53,7 +53,7 @@ fn client_tokens_are_created_listed_rotated_and_revoked_by_commands() {
 
         let second = create("ci --replace")?;
         ensure!(put_and_get(&fleet, &first)? == [401, 401]);
-        refused("token revoke ci", "weir access token revoke")?;
+        refused("token revoke ci", "weir client-token revoke")?;
         ensure!(put_and_get(&fleet, &second)? == [200, 200]);
         run("access token revoke ci")?;
         ensure!(put_and_get(&fleet, &second)? == [401, 401]);

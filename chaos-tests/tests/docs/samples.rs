@@ -20,7 +20,7 @@ use weir_node::{access::Access, config::Config};
 
 use crate::{LIMIT, blocks::Block, pages};
 
-/// Tokens that samples name, and that a reader adds with `weir access token`.
+/// Tokens that samples name, and that a reader adds with `weir client-token`.
 const TOKENS: [&str; 2] = ["ci", "android"];
 
 const PYYAML: &str = "PyYAML==6.0.5";

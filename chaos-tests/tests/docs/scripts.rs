@@ -95,7 +95,7 @@ done
 const LOSE_MAJORITY: &str = r#"#!/bin/sh -e
 weir init --config weir.toml --setting refs.patience=1s
 weir serve --config weir.toml
-token=$(weir token create --uses $#)
+token=$(weir join-token create --uses $#)
 for machine; do
     (cd "../$machine" && weir join --config weir.toml "$token" && weir serve --config weir.toml)
 done
@@ -121,7 +121,7 @@ sed -n '/^mkdir/,/^chmod/p' | sh -e
 
 /// `check-container`: checks what the Docker page says about the container `cache` in prose.
 const CHECK_CONTAINER: &str = r#"#!/bin/sh -ex
-docker exec cache weir push-token >push.token
+docker exec cache weir client-token initial >push.token
 test "$(docker logs cache 2>&1 | grep -c -F -f push.token)" = 0
 docker logs cache 2>/dev/null | follow-log
 cmp push.token ~/.config/weir/token

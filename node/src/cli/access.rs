@@ -1,6 +1,6 @@
 //! `weir access`: shows and changes the access rules.
 
-mod tokens;
+pub(super) mod tokens;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -25,7 +25,7 @@ const TOKEN_CHARACTERS: usize = 43;
 /// Attempts of a change while others change the rules too.
 const ATTEMPTS: usize = 8;
 
-/// Show or change the access rules and the tokens of clients
+/// Show or change the access rules
 ///
 /// The rules define who may pull, store (upload blobs), push (set refs) and admin
 /// (change the cluster). They are one TOML document for all nodes. Without rules,
@@ -34,7 +34,6 @@ const ATTEMPTS: usize = 8;
 /// Examples:
 ///   weir access > access.toml
 ///   weir access set access.toml
-///   weir access token create ci --may push
 ///   weir access explain token:ci --instance main
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
@@ -54,7 +53,7 @@ enum AccessCommand {
     #[command(aliases = ["list", "get"])]
     Show,
     Set(Set),
-    #[command(alias = "tokens")]
+    #[command(alias = "tokens", hide = true)]
     Token(tokens::Tokens),
     Keys(Keys),
     Explain(Explain),

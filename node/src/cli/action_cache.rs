@@ -83,6 +83,8 @@ struct Rm {
     /// Only in this instance and in those below it
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
+    #[command(flatten)]
+    removal: super::removal::Immediate,
 }
 
 /// Remove matching results. Without --yes, only list them
@@ -93,6 +95,8 @@ struct Purge {
     /// Remove them
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    _preview: crate::cli::removal::Preview,
 }
 
 #[derive(Args)]
@@ -137,16 +141,27 @@ impl ActionCache {
                 note(&format!("{count} results"));
             }
             AcCommand::Explain(explain) => return explain.call(&mut admin, output).await,
-            AcCommand::Rm(Rm { actions, instance }) => {
+            AcCommand::Rm(Rm {
+                actions,
+                instance,
+                removal,
+            }) => {
                 let actions = actions.iter().map(|action| action.hash.to_vec().into());
                 let filter = ResultFilter {
                     instance,
                     actions: actions.collect(),
                     ..ResultFilter::default()
                 };
-                output.confirm(&purge(&mut admin, filter).await?);
+                if removal.dry_run {
+                    let count = list(&mut admin, filter, json).await?;
+                    note(&format!(
+                        "{count} results would be removed; nothing was changed"
+                    ));
+                } else {
+                    output.confirm(&purge(&mut admin, filter).await?);
+                }
             }
-            AcCommand::Purge(Purge { selection, yes }) => {
+            AcCommand::Purge(Purge { selection, yes, .. }) => {
                 anyhow::ensure!(
                     selection.is_narrow(),
                     "select results with --by, --since, --until or --instance; --by '*' is every \

@@ -80,6 +80,8 @@ enum ArchiveCommand {
         /// Copy nothing back. Refs whose blobs are only in the bucket are lost
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        removal: super::removal::Immediate,
     },
 }
 
@@ -138,7 +140,20 @@ impl Archive {
                 output.confirm(&follow(updates).await?);
             }
             ArchiveCommand::Verify(verify) => return verify.run(admin.await?, output).await,
-            ArchiveCommand::Remove { force } => {
+            ArchiveCommand::Remove { force, removal } if removal.dry_run => {
+                let archive = admin_client::status(&self.node).await?.1.archive;
+                let archive =
+                    archive.ok_or_else(|| anyhow::anyhow!("the cluster has no archive"))?;
+                let fate = match force {
+                    true => "those with evicted blobs would be lost",
+                    false => "their evicted blobs would be copied back first",
+                };
+                output.confirm(&format!(
+                    "the archive {} would be removed. It has {} refs, and {fate}; nothing was changed",
+                    archive.url, archive.archived_refs
+                ));
+            }
+            ArchiveCommand::Remove { force, .. } => {
                 let request = RemoveArchiveRequest { force };
                 let updates = admin.await?.remove_archive(request).await;
                 output.confirm(&follow(updates).await?);

@@ -1,6 +1,5 @@
-//! `weir certs`: a CA for servers and clients, in a directory, and the rotation of the cluster CA.
+//! `weir certs`: a CA for servers and clients, in a directory.
 
-mod rotate;
 mod show;
 
 use std::{
@@ -19,7 +18,7 @@ use weir_auth::tls::{
 use weir_core::clock::seconds_until;
 use weir_net::pem::read_certificates;
 
-use super::{duration, say, say_json, terminal::note};
+use super::{cluster_ca, duration, say, say_json, terminal::note};
 
 /// Time before its end from which on --keep renews a certificate.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
@@ -32,14 +31,13 @@ const RENEWAL_SECONDS: u64 = 30 * 86_400;
 ///
 /// With --keep, the command is safe to run at every boot.
 ///
-/// `rotate` and `switch` manage a different CA: the one between the nodes of a cluster.
+/// Between the nodes there is a different CA: see `weir cluster-ca`.
 ///
 /// Examples:
 ///   weir certs server cache.example.com 10.0.0.7
 ///   weir certs client ci
 ///   weir certs revoke ci
 ///   weir certs show
-///   weir certs rotate
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Certs {
@@ -76,8 +74,10 @@ enum CertsCommand {
     /// List certificates with their expiry
     #[command(aliases = ["list", "ls"])]
     Show,
-    Rotate(rotate::Rotate),
-    Switch(rotate::Switch),
+    #[command(hide = true)]
+    Rotate(cluster_ca::Rotate),
+    #[command(hide = true)]
+    Switch(cluster_ca::Switch),
 }
 
 #[derive(Args)]

@@ -39,7 +39,7 @@ use super::{
 /// stores the refs. With both, no node is contacted, and the default is to push.
 ///
 /// Examples:
-///   weir client-config --read-only > ~/.config/buildstream.conf
+///   weir client-config --read-only
 ///   weir client-config bazel --push --instance main >> .bazelrc
 ///   weir client-config bazel --push --auth certificate --url https://cache.example
 ///   mkdir -p ~/.config/weir && weir client-config --print-ca > ~/.config/weir/ca.pem

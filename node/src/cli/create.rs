@@ -45,7 +45,7 @@ pub(super) struct Create {
     /// unattended machines
     ///
     /// Creates a new cluster, unless --peers or --join-token is given. Anyone may pull
-    /// from it, and pushes need the token that `weir push-token` prints; --access
+    /// from it, and pushes need the token that `weir client-token initial` prints; --access
     /// replaces these rules.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
@@ -67,7 +67,7 @@ pub(super) struct Create {
     #[command(flatten)]
     secret: JoinSecretArgs,
 
-    /// Token from `weir token create`, to join an existing cluster
+    /// Token from `weir join-token create`, to join an existing cluster
     #[arg(
         long,
         env = "WEIR_JOIN_TOKEN",

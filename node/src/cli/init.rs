@@ -78,7 +78,7 @@ pub(super) struct Init {
 
     /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
     /// directory. Clients that trust it keep working
-    #[arg(long, value_name = "FILE")]
+    #[arg(long = "cluster-ca", alias = "ca", value_name = "FILE")]
     ca: Option<PathBuf>,
 
     #[command(flatten)]
@@ -174,7 +174,7 @@ impl Init {
         if let Some(rules) = &rules {
             if rules.save_token(&config.node.data)?.is_some() {
                 lines.push(format!(
-                    "Anyone may pull. The token for pushes: weir push-token --config {file}"
+                    "Anyone may pull. The token for pushes: weir client-token initial --config {file}"
                 ));
             }
         } else if caveats.as_ref().is_none_or(|it| it.is_open) {
@@ -199,7 +199,7 @@ impl Init {
         }
         lines.push(format!("Start it: weir serve --config {file}"));
         if let Some(hints) = archive_hints.filter(|hints| !hints.is_empty()) {
-            lines.push("Add nodes: weir token create, then weir join on each".into());
+            lines.push("Add nodes: weir join-token create, then weir join on each".into());
             lines.extend(hints);
         }
         let mut document = serde_json::json!({

@@ -44,7 +44,7 @@ const INVITATION_TIME: Duration = Duration::from_secs(600);
 
 /// Add this machine to an existing cluster
 ///
-/// Run `weir token create` on a node of the cluster, and pass the token to this
+/// Run `weir join-token create` on a node of the cluster, and pass the token to this
 /// command. Without a token, it requests one from --node, which needs the `admin`
 /// permission.
 ///
@@ -69,7 +69,7 @@ pub(super) struct Join {
     #[command(flatten)]
     config: ConfigArgs,
 
-    /// Join token, as `weir token create` prints it
+    /// Join token, as `weir join-token create` prints it
     #[arg(value_name = "TOKEN", env = "WEIR_JOIN_TOKEN", hide_env_values = true)]
     invitation: Option<String>,
 

@@ -13,7 +13,9 @@ use super::{
     NodeArgs,
     action_cache::{each_result, purge},
     admin_client::{self, Client},
-    block_on, say, say_json,
+    block_on,
+    removal::Immediate,
+    say, say_json,
 };
 
 /// List and clear the spaces of the key-value cache
@@ -43,7 +45,7 @@ enum KvCommand {
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 struct List {
-    /// Print one JSON document per purge
+    /// Print one JSON document per space
     #[arg(long)]
     json: bool,
 }
@@ -58,12 +60,8 @@ struct Clear {
     /// Name of the space, as in http://NODE/kv/SPACE
     #[arg(value_parser = space)]
     space: String,
-    /// Only count the values that would be removed
-    #[arg(long)]
-    dry_run: bool,
-    /// Ignored; accepted for consistency with `weir ac purge`
-    #[arg(long, hide = true, conflicts_with = "dry_run")]
-    yes: bool,
+    #[command(flatten)]
+    removal: Immediate,
     /// Print the outcome as JSON
     #[arg(long)]
     json: bool,
@@ -114,9 +112,9 @@ impl Clear {
     async fn call(self, admin: &mut Client) -> anyhow::Result<()> {
         let space = &self.space;
         let instance = format!("{SPACES}/{space}");
-        let mut document = json!({ "space": space, "cleared": !self.dry_run });
+        let mut document = json!({ "space": space, "cleared": !self.removal.dry_run });
         // Counting reads every record of the cluster, which clearing does not need.
-        let text = if self.dry_run {
+        let text = if self.removal.dry_run {
             let found = usage(admin, instance).await?.remove(space);
             let SpaceUsage { values, bytes, .. } = found.unwrap_or_default();
             document["values"] = values.into();

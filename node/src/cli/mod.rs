@@ -14,6 +14,8 @@ mod blob_directory;
 mod certs;
 mod check_config;
 mod client_config;
+mod client_token;
+mod cluster_ca;
 mod connection;
 mod create;
 mod dev;
@@ -28,12 +30,14 @@ mod join;
 mod key_value;
 mod manuals;
 mod node;
+mod overview;
 mod plan;
 mod ready;
 mod recover;
 #[cfg(test)]
 mod reference_pages;
 mod refs;
+mod removal;
 mod retention;
 mod rules_file;
 mod scrub;
@@ -55,7 +59,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, FromArgMatches, Parser, Subcommand};
 use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
 
@@ -68,7 +72,7 @@ use self::{
 };
 use crate::config::{Config, ConfigError};
 
-/// A replicated cache cluster for BuildStream, Bazel, Buck2, recc and Pants.
+/// A replicated cache cluster for BuildStream, Bazel and other build tools.
 ///
 /// To try it, run `weir dev`: a cluster of three nodes on this machine.
 ///
@@ -87,7 +91,12 @@ enum Command {
     Serve(serve::Serve),
     Init(init::Init),
     Join(join::Join),
+    #[command(mut_args = token::hide_writing)]
+    JoinToken(token::Token),
+    ClientToken(client_token::ClientToken),
+    #[command(hide = true)]
     Token(token::Token),
+    #[command(hide = true)]
     PushToken(create::PushToken),
     Status(status::Status),
     Tail(tail::Tail),
@@ -115,6 +124,7 @@ enum Command {
     Get(get::Get),
     CheckConfig(check_config::CheckConfig),
     Certs(certs::Certs),
+    ClusterCa(cluster_ca::ClusterCa),
     Fsck(fsck::Fsck),
     Support(support::Support),
     Completions(manuals::Completions),
@@ -157,7 +167,8 @@ impl ConfigArgs {
 /// Parses the arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    run(Cli::parse().command).unwrap_or_else(|error| {
+    let parsed = Cli::from_arg_matches(&overview::command().get_matches());
+    run(parsed.unwrap_or_else(|error| error.exit()).command).unwrap_or_else(|error| {
         print_error(&error);
         ExitCode::FAILURE
     })
@@ -170,7 +181,8 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Serve(command) => command.run(),
         Command::Init(command) => command.run(),
         Command::Join(command) => command.run(),
-        Command::Token(command) => command.run(),
+        Command::JoinToken(command) | Command::Token(command) => command.run(),
+        Command::ClientToken(command) => command.run(),
         Command::PushToken(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Tail(command) => command.run(),
@@ -198,6 +210,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Get(command) => command.run(),
         Command::CheckConfig(command) => command.run(),
         Command::Certs(command) => command.run(),
+        Command::ClusterCa(command) => command.run(),
         Command::Fsck(command) => command.run(),
         Command::Support(command) => command.run(),
         Command::Completions(command) => command.run(),
@@ -264,6 +277,7 @@ mod tests {
             [
                 "dev",
                 "serve",
+                "client-token write",
                 "ready",
                 "ref log",
                 "ref get",
@@ -272,6 +286,23 @@ mod tests {
                 "man"
             ]
         );
+    }
+
+    #[test]
+    fn every_command_that_deletes_has_dry_run_and_yes() {
+        let mut deleting = commands();
+        deleting.retain(|(path, _)| {
+            let verb = path.rsplit(' ').next().unwrap();
+            // `weir plan` is a preview itself.
+            ["rm", "remove", "purge", "clear", "recover"].contains(&verb)
+                && !path.starts_with("plan")
+        });
+        assert!(deleting.len() >= 9, "{deleting:?}");
+        for (path, options) in deleting {
+            for option in ["dry-run", "yes"] {
+                assert!(options.contains(&option.into()), "{path} lacks --{option}");
+            }
+        }
     }
 
     #[test]

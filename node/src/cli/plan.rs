@@ -66,6 +66,11 @@ enum Change {
 }
 
 impl Plan {
+    pub(super) fn of_removal(node: NodeArgs, member: String, json: bool) -> Self {
+        let change = Some(Change::Remove { member });
+        Self { node, json, change }
+    }
+
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let request = request(self.change);
         let json = block_on(async {

@@ -103,15 +103,11 @@ struct Export {
 struct Remove {
     #[command(flatten)]
     selection: Selection,
-    /// List what would be removed, and change nothing
-    #[arg(long, short = 'n')]
-    dry_run: bool,
+    #[command(flatten)]
+    removal: super::removal::Immediate,
     /// Succeed if no ref matches, or a key has no artifact
     #[arg(long)]
     allow_empty: bool,
-    /// Ignored; accepted for consistency with other commands
-    #[arg(long = "yes", hide = true, conflicts_with = "dry_run")]
-    _yes: bool,
 }
 
 /// A selection of refs that are only read.
@@ -205,7 +201,7 @@ impl Remove {
         );
         let mut tally = selection.begin(selection.json).await?;
         let mut admin = admin_client::connect(&selection.node).await?;
-        let rows = match self.dry_run {
+        let rows = match self.removal.dry_run {
             true => admin.list_refs(tally.filter.clone()).await,
             false => admin.remove_refs(tally.filter.clone()).await,
         };
@@ -213,14 +209,14 @@ impl Remove {
         let mut lines = Lines::new(selection, false);
         while let Some(row) = tally.next(&mut rows).await? {
             // A removal returns only the pins that hold.
-            let holds = |until| !self.dry_run || until == 0 || until > unix_now();
+            let holds = |until| !self.removal.dry_run || until == 0 || until > unix_now();
             match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
                 true => tally.fail(&row.uri, "is pinned and stays"),
                 false => lines.print(&row),
             }
         }
         let count = tally.succeeded();
-        note(&match self.dry_run {
+        note(&match self.removal.dry_run {
             true => format!("{count} refs would be removed; nothing was changed"),
             false => format!("{count} refs were removed"),
         });

@@ -1,37 +1,28 @@
-//! `weir token`: creates and revokes join tokens, and writes a client's token to a file.
+//! `weir join-token`: creates and revokes join tokens. Under its former name, `weir token`, it also
+//! writes a client's token to a file.
 
 pub(super) mod github;
-mod write;
+pub(super) mod write;
 
-use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::bail;
-use clap::{Args, Subcommand};
+use clap::{Arg, Args, Subcommand};
 use serde_json::json;
 use weir_proto::cluster::{CreateJoinTokenRequest, RevokeJoinTokensRequest};
 
 use self::github::GithubArgs;
 use super::{NodeArgs, admin_client, block_on, duration, say, say_json};
 
-/// Create and revoke join tokens for machines, or write a client's token to a file
+/// Create and revoke the tokens with which machines join the cluster
 ///
 /// A join token is a secret: anyone who has it can add a node, and a node can read
-/// and change everything. Build tools and CI use client tokens instead: see `weir
-/// access token`.
+/// and change everything. Build tools and CI have other tokens: see `weir client-token`.
 ///
-/// --write is for BuildStream, which reads its token from a file. In GitHub Actions it
-/// requests an OIDC token, and renews it for as long as the command after -- runs.
-///
-/// Examples:
-///   weir token create --uses 2
-///   weir token --write ~/.config/weir/token
-///   weir token --write ~/.config/weir/token --github-audience weir -- bst build app.bst
+/// Example:
+///   (umask 077; weir join-token create --uses 2 > join.token)
 #[derive(Args)]
-#[command(
-    verbatim_doc_comment,
-    arg_required_else_help = true,
-    visible_alias = "join-token"
-)]
+#[command(verbatim_doc_comment, arg_required_else_help = true)]
 pub(super) struct Token {
     #[command(subcommand)]
     command: Option<TokenCommand>,
@@ -81,11 +72,19 @@ struct Create {
     name: Option<String>,
 }
 
+/// Hides the options that `weir client-token write` has replaced.
+pub(super) fn hide_writing(arg: Arg) -> Arg {
+    match ["write", "github_audience", "program"].contains(&arg.get_id().as_str()) {
+        true => arg.hide(true),
+        false => arg,
+    }
+}
+
 impl Token {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
         let for_clients = |command: &str| {
             format!(
-                "join tokens have no names; for client tokens use `weir access token {command}`"
+                "join tokens have no names; for client tokens use `weir client-token {command}`"
             )
         };
         let (key, text) = match (self.command, self.write) {
@@ -103,16 +102,7 @@ impl Token {
                 ("message", block_on(revoke(&self.node))??)
             }
             (None, Some(file)) => {
-                // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
-                let credentials = self.node.credentials;
-                let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
-                let has_variable =
-                    env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
-                let token = match is_own && !has_variable && self.github.audience().is_some() {
-                    true => None,
-                    false => credentials.token()?,
-                };
-                return block_on(write::run(&file, token, &self.github, &self.program))?;
+                return write::run(&file, &self.node.credentials, &self.github, &self.program);
             }
             _ => bail!("expected one of `create`, `revoke` and `--write FILE`"),
         };

@@ -51,6 +51,8 @@ enum UpstreamCommand {
     Remove {
         /// Name of the upstream
         name: String,
+        #[command(flatten)]
+        removal: super::removal::Immediate,
     },
 }
 
@@ -127,7 +129,23 @@ impl Upstream {
                     let request = add.request()?;
                     connect.await?.add_upstream(request).await
                 }
-                UpstreamCommand::Remove { name } => {
+                UpstreamCommand::Remove { name, removal } if removal.dry_run => {
+                    let listed = connect
+                        .await?
+                        .list_upstreams(ListUpstreamsRequest::default())
+                        .await;
+                    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
+                    let mut upstreams = rows.into_iter().filter_map(|row| row.upstream);
+                    let found = upstreams.find(|it| it.name == name);
+                    let url = found
+                        .with_context(|| format!("there is no upstream named {name}"))?
+                        .url;
+                    output.confirm(&format!(
+                        "the upstream {name} ({url}) would be removed; nothing was changed"
+                    ));
+                    return Ok(ExitCode::SUCCESS);
+                }
+                UpstreamCommand::Remove { name, .. } => {
                     let request = RemoveUpstreamRequest { name };
                     connect.await?.remove_upstream(request).await
                 }

@@ -67,7 +67,7 @@ pub enum DataDirError {
     },
     #[error(
         "the cluster of this node was recovered on another node, as cluster {successor}. To rejoin \
-         with its blobs, run `weir token create` there, and `weir join --keep-blobs TOKEN` here. \
+         with its blobs, run `weir join-token create` there, and `weir join --keep-blobs TOKEN` here. \
          To save refs that only this node has: weir backup --data {path} FILE"
     )]
     Recovered { path: PathBuf, successor: ClusterId },

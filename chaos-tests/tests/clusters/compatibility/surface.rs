@@ -54,6 +54,19 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("ref rm", &[URI]),
 ];
 
+/// Commands that work, and that no help lists.
+const UNLISTED: &[&str] = &[
+    "ready",
+    "get",
+    "completions",
+    "man",
+    "token",
+    "push-token",
+    "access token",
+    "certs rotate",
+    "certs switch",
+];
+
 /// Paths to try on the admin port.
 const ROUTES: &[&str] = &[
     "/",
@@ -75,6 +88,12 @@ type Lines = BTreeSet<String>;
 pub(super) fn collect(trial: &Trial) -> Result<Lines> {
     let mut lines = Lines::new();
     commands(trial, &[], &mut lines)?;
+    for command in UNLISTED {
+        if is_hidden(trial, &format!("command {command}"))? {
+            lines.insert(format!("command {command}"));
+            commands(trial, &Vec::from_iter(command.split(' ')), &mut lines)?;
+        }
+    }
     for section in expected_keys(trial, "unknown.key")? {
         let keys = expected_keys(trial, &format!("{section}.unknown"))?;
         lines.extend(keys.iter().map(|key| format!("key {section}.{key}")));
@@ -174,7 +193,8 @@ fn commands(trial: &Trial, path: &[&str], lines: &mut Lines) -> Result<()> {
         let text = row.trim_start();
         match (section, row.len() - text.len()) {
             (_, 0) => section = text,
-            ("Commands:", 2) => {
+            // At the top, commands are in groups.
+            (_, 2) if section == "Commands:" || (path.is_empty() && !text.starts_with('-')) => {
                 let name = text.split(' ').next().unwrap_or_default();
                 if name != "help" {
                     lines.insert(line("command", name));

@@ -1,4 +1,4 @@
-//! `weir certs rotate` and `weir certs switch` under load.
+//! `weir cluster-ca rotate` and `weir cluster-ca switch` under load.
 //!
 //! Protects: no request fails while the cluster CA is replaced, and clients move to the new CA when
 //! they want.
@@ -100,7 +100,7 @@ fn builds_continue_through_rotations_and_clients_move_to_the_new_ca() {
         trial.step("two rotations");
         for node in [1, 0] {
             let said = under_load(&fleet.node(2).client, || ask(&fleet, node, &ROTATE))?;
-            ensure!(said.contains("weir certs switch"), "{said}");
+            ensure!(said.contains("weir cluster-ca switch"), "{said}");
             ensure!(!said.contains("Closing connections"), "{said}");
         }
         restart(&mut fleet)?;

@@ -96,7 +96,7 @@ impl Invitation {
         let (secret, addresses) = text
             .trim()
             .split_once('@')
-            .ok_or("expected SECRET@HOST:PORT, as `weir token create` prints")?;
+            .ok_or("expected SECRET@HOST:PORT, as `weir join-token create` prints")?;
         Ok(Self {
             secret: JoinSecret::parse(secret)?,
             addresses: addresses.split(',').map(str::to_owned).collect(),

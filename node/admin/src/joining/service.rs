@@ -43,12 +43,12 @@ impl Joining for JoiningService {
         let Some((token, certificate)) = token.zip(proven) else {
             return Err(Status::unauthenticated(
                 "this join token is not known here, or has expired; create another one: \
-                 weir token create",
+                 weir join-token create",
             ));
         };
         if token.expires_at <= self.admin.cluster.now() {
             return Err(Status::unauthenticated(
-                "this join token has expired; create another one: weir token create",
+                "this join token has expired; create another one: weir join-token create",
             ));
         }
         reachability::check(&request.peer_address).await?;

@@ -42,7 +42,7 @@ const MOVE_CLIENTS: &str = "\
 Clients keep working: the CA that they trust still signs the certificates of tls.names.
 Whoever has its key can still pose as a cache to them. To end that:
   1. weir client-config --print-ca > ca.pem, and install it on all clients (it has both CAs)
-  2. weir certs switch ca.pem
+  2. weir cluster-ca switch ca.pem
   3. repeat step 1, which removes the old CA from the clients";
 
 pub(crate) type Progress = BoxStream<'static, Result<RotateCaResponse, Status>>;
@@ -136,7 +136,7 @@ impl Run {
                 .await;
         }
         Err(Status::aborted(
-            "nodes keep being removed; run `weir certs rotate` again after the last one",
+            "nodes keep being removed; run `weir cluster-ca rotate` again after the last one",
         ))
     }
 
@@ -282,7 +282,7 @@ fn summary(state: &ClusterState, usages: &BTreeMap<NodeId, CaUsage>) -> String {
             "The cluster CA was rotated. Its key is on {}.",
             names_text(names.collect())
         ),
-        "All join tokens were revoked; `weir token create` makes a new one.".to_owned(),
+        "All join tokens were revoked; `weir join-token create` makes a new one.".to_owned(),
     ];
     let is_open = |id| usages.get(id).is_some_and(|usage| usage.accepts_plain_text);
     let open = state.members.iter().filter(|(id, _)| is_open(*id));

@@ -177,16 +177,16 @@ impl ClusterStatus {
         match self.ca_rotation.as_deref() {
             Some("clients") => Some(
                 "the switch of client ports to the new cluster CA is unfinished; unless the \
-                 command still runs: weir certs switch FILE"
+                 command still runs: weir cluster-ca switch FILE"
                     .into(),
             ),
             Some(phase) => Some(format!(
                 "a rotation of the cluster CA is unfinished (phase {phase}), and the old CA may \
-                 still be trusted; unless the command still runs: weir certs rotate"
+                 still be trusted; unless the command still runs: weir cluster-ca rotate"
             )),
             None => self.former_client_ca.then(|| {
                 "a former cluster CA still signs the certificates for clients; to move them to \
-                 the new one: weir certs switch --help"
+                 the new one: weir cluster-ca switch --help"
                     .into()
             }),
         }

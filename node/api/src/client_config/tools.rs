@@ -8,7 +8,9 @@ use weir_auth::access::{Permission, SPACES};
 
 use super::{
     buildstream,
-    client::{Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN},
+    client::{
+        Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, IDENTITY_PKCS12, KEY, Role, TOKEN, shell_word,
+    },
     grpc_tools, key_value_tools,
 };
 
@@ -248,6 +250,28 @@ impl Tool {
         needs
     }
 
+    /// The command that tests the connection with what the configuration needs.
+    fn doctor(self, client: &Client, needs: &[Need]) -> String {
+        let mut words = vec!["weir doctor".to_owned(), shell_word(&client.url)];
+        let instance = self.instance(&client.instance);
+        if !instance.is_empty() {
+            words.push(format!("--instance {}", shell_word(&instance)));
+        }
+        for (flag, file) in [
+            ("--ca", CA),
+            ("--token-file", TOKEN),
+            ("--cert", CERTIFICATE),
+            ("--key", KEY),
+            ("--cert", IDENTITY_PEM),
+        ] {
+            if needs.iter().any(|need| need.name == client.file(file)) {
+                words.push(format!("{flag} {}", client.shell_file(file)));
+            }
+        }
+        words.extend(client.pushes().then(|| "--push".into()));
+        words.join(" ")
+    }
+
     fn header(self, client: &Client, needs: &[Need]) -> String {
         let role = match client.role {
             Role::ReadOnly => "read-only",
@@ -273,8 +297,8 @@ impl Tool {
             lines.push("Pushes from other machines need TLS or tls.allow_insecure_push.".into());
         }
         lines.push(format!(
-            "To test the connection: weir doctor {}",
-            client.url
+            "To test the connection: {}",
+            self.doctor(client, needs)
         ));
         let mark = if self == Self::Gradle { "//" } else { "#" };
         let lines = lines.iter().map(|line| format!("{mark} {line}\n"));

@@ -54,7 +54,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
                 dt { "CA" } dd { a href=(CA) { "Download " (CA) } ", and save it as " code { (client.file(CA)) } }
             }
             @if client.auth == Auth::Token {
-                dt { "Token" } dd { "An operator creates one with " code { "weir access token create" } }
+                dt { "Token" } dd { "An operator creates one with " code { "weir client-token create" } }
             }
         }
         @match tool.check(&client) {

@@ -124,7 +124,7 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
     }
     let value = utf8_percent_encode(token, ENCODED).to_string();
     if value.len() > MAX_COOKIE_BYTES {
-        return rejected("the token is too long for a cookie; use one from `weir access token`");
+        return rejected("the token is too long for a cookie; use one from `weir client-token`");
     }
     let is_page = page.bytes().all(|letter| letter.is_ascii_lowercase());
     let next = Link::parse(if is_page { &page } else { "" }, &field("query"));

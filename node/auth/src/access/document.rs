@@ -291,7 +291,7 @@ impl RuleEntry {
                     Some((issuer, _)) => format!("there is no [[jwt]] with the name {issuer:?}"),
                     None => {
                         format!(
-                            "there is no token {name:?}; create it with `weir access token create {name}`"
+                            "there is no token {name:?}; create it with `weir client-token create {name}`"
                         )
                     }
                 });

@@ -128,7 +128,7 @@ pub fn replace_keys(rules: &str, name: &str, keys: &str) -> anyhow::Result<Strin
 
 fn token_index(text: &Text, name: &str) -> anyhow::Result<usize> {
     let index = text.find("token", name)?;
-    index.with_context(|| format!("there is no token {name:?}; see `weir access token list`"))
+    index.with_context(|| format!("there is no token {name:?}; see `weir client-token list`"))
 }
 
 fn finish(text: Text) -> anyhow::Result<String> {

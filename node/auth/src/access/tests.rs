@@ -252,7 +252,7 @@ fn a_document_that_makes_no_sense_is_refused() {
         (r#"rule = [{ who = [], may = "pull" }]"#, "names nobody"),
         (
             r#"rule = [{ who = "token:x", may = "pull" }]"#,
-            "weir access token create x",
+            "weir client-token create x",
         ),
         (
             r#"token = [{ name = "a b", sha256 = "" }]"#,

@@ -32,7 +32,8 @@ impl Access {
             let found = self
                 .shadowed(index)
                 .into_iter()
-                .chain(self.open_to_strangers(rule));
+                .chain(self.open_to_strangers(rule))
+                .chain(rule.instance.as_deref().and_then(unlikely_instance));
             warnings.extend(found.map(|text| format!("rule {} {text}", index + 1)));
         }
         warnings
@@ -77,6 +78,23 @@ impl Access {
             ))
         })
     }
+}
+
+/// Describes an instance name that no client would send.
+fn unlikely_instance(name: &str) -> Option<String> {
+    let is_odd = |part: &str| {
+        matches!(part, "" | "." | "..") || part.trim() != part || part.contains(char::is_control)
+    };
+    let advice = if name.contains([',', ';', '|']) {
+        "A rule has one instance: write a rule for each"
+    } else if name.contains('\\') || (!name.is_empty() && name.split('/').any(is_odd)) {
+        "Write it as clients do, such as \"team/project\""
+    } else {
+        return None;
+    };
+    Some(format!(
+        "applies only to an instance named exactly {name:?}, and those below it. {advice}"
+    ))
 }
 
 impl Rule {
@@ -150,6 +168,20 @@ mod tests {
                 found.concat().contains(expected.unwrap_or_default()),
                 "{found:?}"
             );
+        }
+    }
+
+    #[test]
+    fn an_instance_that_no_client_would_name_is_reported() {
+        let warns =
+            |name| !warnings(&[&format!("who = 'anyone', instance = '{name}'")], "").is_empty();
+        for name in [
+            "a, b", "a,b", "a|b", "a ", "a\u{a0}", "/a", "a//b", "./a", "a\\b",
+        ] {
+            assert!(warns(name), "{name}");
+        }
+        for name in ["", "a", "a/b.c", "team a"] {
+            assert!(!warns(name), "{name}");
         }
     }
 

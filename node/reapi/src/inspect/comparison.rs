@@ -10,7 +10,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use weir_core::Digest;
 
-use super::{Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges};
+use super::{
+    Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges, yaml::Values,
+};
 
 /// Most changed dependencies that are followed, and how many are read at once.
 const MAX_FOLLOWED: usize = 300;
@@ -166,13 +168,12 @@ impl Changed {
             let [old, new] = [old, new].map(|it| it.is_workspaced.then(|| "open".to_owned()));
             self.add("workspace", "", old, new);
         }
-        for sides in old.metadata.into_iter().zip(new.metadata) {
-            self.compare_values(source, sides.into(), kind_of_metadata)
-                .await?;
-        }
-        let public = [old.public_data, new.public_data];
-        self.compare_values(source, public, |name| ("public data", name))
-            .await?;
+        let metadata = old.metadata.into_iter().zip(new.metadata).map(Into::into);
+        let mut metadata = read_differing(source, metadata.collect()).await?;
+        ignore_jobs(&mut metadata);
+        self.compare_values(&metadata, kind_of_metadata);
+        let public = read_differing(source, vec![[old.public_data, new.public_data]]).await?;
+        self.compare_values(&public, |name| ("public data", name));
         if old.sources.is_some() && new.sources.is_some() {
             let mut changes = FileChanges::new(old.sources, new.sources, "");
             let changes = match changes.take(source, MAX_DIFFERENCES + 1).await {
@@ -211,26 +212,17 @@ impl Changed {
         }
     }
 
-    async fn compare_values(
+    fn compare_values(
         &mut self,
-        source: &dyn Source,
-        [old, new]: [Option<Digest>; 2],
+        [old, new]: &[Values; 2],
         kind_of: fn(&str) -> (&'static str, &str),
-    ) -> Result<(), Error> {
-        if old == new {
-            return Ok(());
-        }
-        let (old, new) = (
-            optional_yaml(source, old).await?,
-            optional_yaml(source, new).await?,
-        );
+    ) {
         for path in BTreeSet::from_iter(old.keys().chain(new.keys())) {
             if old.get(path) != new.get(path) {
                 let (kind, name) = kind_of(path);
                 self.add(kind, name, old.get(path).cloned(), new.get(path).cloned());
             }
         }
-        Ok(())
     }
 
     fn add(&mut self, kind: &'static str, name: &str, old: Option<String>, new: Option<String>) {
@@ -251,11 +243,67 @@ impl Changed {
     }
 }
 
+/// The old and the new values of those pairs of YAML files that differ.
+async fn read_differing(
+    source: &dyn Source,
+    pairs: Vec<[Option<Digest>; 2]>,
+) -> Result<[Values; 2], Error> {
+    let mut sides = [Values::new(), Values::new()];
+    for pair in pairs.into_iter().filter(|[old, new]| old != new) {
+        for (values, file) in sides.iter_mut().zip(pair) {
+            values.extend(optional_yaml(source, file).await?);
+        }
+    }
+    Ok(sides)
+}
+
+/// Drops `max-jobs`, and what differs only by its value, such as `MAKEFLAGS`. It follows from the
+/// machine, so BuildStream keeps it out of cache keys.
+fn ignore_jobs([old, new]: &mut [Values; 2]) {
+    let jobs = |values: &Values| values.get("variables.max-jobs").cloned();
+    let Some((before, after)) = jobs(old).zip(jobs(new)) else {
+        return;
+    };
+    for (path, value) in old {
+        if let Some(changed) = new.get(path)
+            && value.replace(&before, &after) == *changed
+        {
+            value.clone_from(changed);
+        }
+    }
+}
+
 fn kind_of_metadata(path: &str) -> (&'static str, &str) {
     match path.split_once('.') {
         Some(("variables", name)) => ("variable", name),
         Some(("environment", name)) => ("environment", name),
         Some(("sandbox-config", name)) => ("sandbox", name),
         _ => ("metadata", path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_jobs_is_no_cause() {
+        let values = |jobs: &str, level: &str| {
+            let paths = [
+                "variables.max-jobs",
+                "environment.MAKEFLAGS",
+                "environment.CFLAGS",
+            ];
+            let values = [jobs.to_owned(), format!("-j{jobs}"), format!("-O{level}")];
+            Values::from_iter(paths.map(String::from).into_iter().zip(values))
+        };
+        let mut sides = [values("2", "2"), values("16", "3")];
+        ignore_jobs(&mut sides);
+        let mut changed = Changed::between(Vec::new(), "old", "new");
+        changed.compare_values(&sides, kind_of_metadata);
+        assert_eq!(
+            Vec::from_iter(changed.differences.iter().map(|it| &it.name)),
+            ["CFLAGS"]
+        );
     }
 }

@@ -5,7 +5,10 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use weir_proto::cluster::{Build, BuildEntry, RejectedCalls, build_entry::Outcome};
+use weir_proto::cluster::{
+    Build, BuildEntry, RejectedCalls,
+    build_entry::{Cache, Outcome},
+};
 
 use super::Call;
 
@@ -56,9 +59,12 @@ impl Class {
 }
 
 /// What makes two entries the same. Only the first lookup of a name counts, since clients retry.
+/// Clients of values do not, and have no invocation id that would end the build in which they missed.
 pub(super) fn identity(entry: &BuildEntry) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (&entry.name, Class::of(entry) == Class::Pushes).hash(&mut hasher);
+    let class = Class::of(entry);
+    let is_value_hit = entry.cache() == Cache::Values && class == Class::Hits;
+    (&entry.name, class == Class::Pushes, is_value_hit).hash(&mut hasher);
     hasher.finish()
 }
 

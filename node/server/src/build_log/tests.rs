@@ -2,7 +2,10 @@
 //! stays within its limits.
 
 use weir_core::testing::SimDisk;
-use weir_proto::cluster::{BuildEntry, build_entry::Outcome};
+use weir_proto::cluster::{
+    BuildEntry,
+    build_entry::{Cache, Outcome},
+};
 
 use super::*;
 
@@ -132,4 +135,16 @@ mod slow {
         assert_eq!(detailed(&loaded, "large 29"), detailed(&log, "large 29"));
         assert_eq!(loaded.0.lock().bytes, log.0.lock().bytes);
     }
+}
+
+#[test]
+fn the_hit_of_a_value_counts_after_its_miss() {
+    let log = BuildLog::default();
+    for outcome in [Outcome::Absent, Outcome::Pushed, Outcome::Hit, Outcome::Hit] {
+        let mut noted = entry(outcome, "/kv/ccache/a");
+        noted.entry.as_mut().unwrap().set_cache(Cache::Values);
+        record(&log, "", 1_000, noted);
+    }
+    let build = &detailed(&log, "")[0];
+    assert_eq!((build.misses, build.pushes, build.hits), (1, 1, 1));
 }

@@ -1,4 +1,5 @@
-//! `weir access token`: creates, lists and revokes the tokens of clients.
+//! Creates, lists and revokes the tokens of clients; and `weir access token`, the former name of
+//! `weir client-token`.
 
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
@@ -14,13 +15,7 @@ use crate::cli::{NodeArgs, say, say_json, terminal::note};
 
 /// Create, list and revoke the tokens of clients
 ///
-/// Build tools and CI jobs authenticate with these tokens. (For join tokens, see
-/// `weir token`.) `weir access token NAME` is short for `create NAME`.
-///
-/// Examples:
-///   weir access token create ci --may push > ci.token
-///   weir access token list
-///   weir access token revoke ci
+/// The former name of `weir client-token`. `weir access token NAME` is short for `create NAME`.
 #[derive(Args)]
 #[command(verbatim_doc_comment, arg_required_else_help = true)]
 pub(super) struct Tokens {
@@ -60,7 +55,7 @@ enum TokenCommand {
 }
 
 #[derive(Args, Default, PartialEq, Eq)]
-struct CreateOptions {
+pub(in crate::cli) struct CreateOptions {
     /// Add a rule that grants this permission: pull, store, push or admin
     #[arg(long, value_name = "PERMISSION", value_parser = right)]
     may: Option<Permission>,
@@ -104,7 +99,7 @@ impl Tokens {
     }
 }
 
-async fn create(
+pub(in crate::cli) async fn create(
     node: &NodeArgs,
     name: &str,
     options: CreateOptions,
@@ -138,7 +133,7 @@ async fn create(
     Ok(())
 }
 
-async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+pub(in crate::cli) async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
     let access = Access::parse(&get(node).await?.text)?;
     let mut names: Vec<_> = access.token_names().collect();
     names.sort_unstable();
@@ -146,7 +141,7 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
         let entry = |name| json!({"name": name, "rules": access.rules_for_token(name)});
         say_json(&Vec::from_iter(names.into_iter().map(entry)));
     } else if names.is_empty() {
-        note("there are no tokens; create one with `weir access token create NAME --may push`");
+        note("there are no tokens; create one with `weir client-token create NAME --may push`");
     } else {
         let row = |name: &str| [name.to_owned(), rights_text(&access, name)];
         let rows = names.into_iter().map(row).collect();
@@ -155,7 +150,7 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn revoke(node: &NodeArgs, name: &str, json: bool) -> anyhow::Result<()> {
+pub(in crate::cli) async fn revoke(node: &NodeArgs, name: &str, json: bool) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
     if !access.has_rules() {

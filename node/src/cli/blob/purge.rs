@@ -50,6 +50,8 @@ pub(super) struct Purge {
     /// Purge the blobs. This cannot be undone
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    _preview: crate::cli::removal::Preview,
     /// Remove pinned refs too. Without it, nothing is purged if a pinned ref contains a blob
     #[arg(long)]
     include_pinned: bool,

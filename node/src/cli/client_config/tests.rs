@@ -143,6 +143,17 @@ fn every_file_and_variable_that_a_configuration_needs_is_used_in_it() {
                 continue;
             };
             let (_, body) = output.config.split_once("weir doctor").unwrap();
+            let (doctor, body) = body.split_once('\n').unwrap();
+            for file in output
+                .needs
+                .iter()
+                .filter(|it| it.name.starts_with("/secrets"))
+            {
+                assert!(
+                    doctor.contains(&file.name) || file.name.ends_with(".p12"),
+                    "{args}: {doctor}"
+                );
+            }
             for word in body.split([' ', '"', '=', '\n']) {
                 let is_listed = output.needs.iter().any(|need| need.name == word);
                 assert!(is_listed || !word.contains("/secrets"), "{args}: {word}");

@@ -1,4 +1,4 @@
-//! The access rules with which a cluster begins, and `weir push-token`.
+//! The access rules with which a cluster begins, and `weir client-token initial`.
 //!
 //! The first token is kept in the data directory and not printed: a container's output stays in
 //! its log, which more people can read than its volume.
@@ -89,7 +89,7 @@ impl FirstRules {
 /// revoke the token.
 ///
 /// Example:
-///   docker exec cache weir push-token > ci.token
+///   docker exec cache weir client-token initial > ci.token
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(in crate::cli) struct PushToken {
@@ -110,7 +110,7 @@ impl PushToken {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
                 "{} does not exist. Only the node that created the cluster has it, and only if it \
-                 created the access rules too. To create another token, see `weir access token`",
+                 created the access rules too. To create another token, see `weir client-token`",
                 file.display()
             ),
             Err(error) => bail!("cannot read {}: {error}", file.display()),

@@ -43,8 +43,8 @@ impl TokenSource {
     fn command(&self) -> String {
         match self {
             Self::Printed(token) => format!("echo {token}"),
-            Self::Container(id) => format!("docker exec {id} weir push-token"),
-            Self::Pod(name) => format!("kubectl exec {name} -- weir push-token"),
+            Self::Container(id) => format!("docker exec {id} weir client-token initial"),
+            Self::Pod(name) => format!("kubectl exec {name} -- weir client-token initial"),
             Self::File(file) => {
                 let file = std::path::absolute(file).unwrap_or_else(|_| file.clone());
                 format!("cat '{}'", file.to_string_lossy().replace('\'', r"'\''"))

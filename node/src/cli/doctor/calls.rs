@@ -53,7 +53,7 @@ impl Calls<'_> {
         match &node.rejection {
             Some(why) => {
                 let advice =
-                    "check the token, or create one on a node with `weir access token create`";
+                    "check the token, or create one on a node with `weir client-token create`";
                 return Err(report.stop("identity", format_args!("{why}; {advice}")));
             }
             None if is_anonymous && self.client.credentials.has_certificate() => report.warn(

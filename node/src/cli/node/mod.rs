@@ -166,11 +166,16 @@ struct Remove {
     #[arg(long)]
     force_lose: bool,
     #[command(flatten)]
+    removal: super::removal::Immediate,
+    #[command(flatten)]
     output: Output,
 }
 
 impl Remove {
     fn run(self) -> anyhow::Result<ExitCode> {
+        if self.removal.dry_run {
+            return super::plan::Plan::of_removal(self.node, self.member, self.output.json).run();
+        }
         let request = RemoveRequest {
             node: self.member,
             dead: self.dead,

@@ -63,6 +63,8 @@ pub(super) struct Recover {
     /// Perform the recovery
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    _preview: crate::cli::removal::Preview,
 
     #[command(flatten)]
     output: Output,
@@ -135,7 +137,7 @@ impl Recover {
     fn next_steps(&self, survivors: &[String]) -> String {
         let config = self.config.config.display();
         let mut text = format!("Start it: weir serve --config {config}\n");
-        text += "Then create a join token here: weir token create --uses NODES\n";
+        text += "Then create a join token here: weir join-token create --uses NODES\n";
         if !survivors.is_empty() {
             let names = names_text(survivors.to_vec());
             text += &format!(

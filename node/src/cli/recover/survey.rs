@@ -59,7 +59,7 @@ impl Survey {
                 }
                 Reply::Recovered(cluster) => bail!(
                     "the node at {address} has recovered the cluster already, as {cluster}. Run \
-                     `weir token create` there, and `weir join --keep-blobs TOKEN` here"
+                     `weir join-token create` there, and `weir join --keep-blobs TOKEN` here"
                 ),
                 Reply::Silent => {}
             }

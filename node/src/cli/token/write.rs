@@ -1,7 +1,7 @@
-//! `weir token --write`: puts a client's token into a file, and keeps it fresh during a command.
+//! `weir client-token write`: puts a client's token into a file, and keeps it fresh during a command.
 
 use std::{
-    convert::Infallible, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
+    convert::Infallible, env, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
     process::ExitCode, time::Duration,
 };
 
@@ -15,13 +15,29 @@ use tokio::{
 use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
-use crate::cli::terminal::note;
+use crate::cli::{CredentialArgs, block_on, terminal::note};
 
 /// Longest pause after a renewal has failed.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Writes `token`, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
-pub(super) async fn run(
+/// Writes the given token, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
+pub(in crate::cli) fn run(
+    file: &Path,
+    credentials: &CredentialArgs,
+    github: &GithubArgs,
+    command: &[OsString],
+) -> anyhow::Result<ExitCode> {
+    // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
+    let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
+    let has_variable = env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
+    let token = match is_own && !has_variable && github.audience().is_some() {
+        true => None,
+        false => credentials.token()?,
+    };
+    block_on(write_and_run(file, token, github, command))?
+}
+
+async fn write_and_run(
     file: &Path,
     token: Option<String>,
     github: &GithubArgs,

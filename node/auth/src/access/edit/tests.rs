@@ -125,7 +125,7 @@ fn revoking_takes_the_name_out_of_lists_and_never_opens_the_cluster() {
         assert_eq!(may(&removed, None, ""), None, "{removed}");
     }
     let error = remove_token(DOCUMENT, "ci").unwrap_err().to_string();
-    assert!(error.contains("weir access token list"), "{error}");
+    assert!(error.contains("weir client-token list"), "{error}");
 }
 
 #[test]

@@ -1,14 +1,44 @@
-//! `weir certs rotate` and `weir certs switch`: replace the cluster CA of a running cluster.
+//! `weir cluster-ca`: replaces the cluster CA of a running cluster.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::ensure;
 use base64::{Engine, prelude::BASE64_STANDARD};
-use clap::Args;
+use clap::{Args, Subcommand};
 use weir_net::pem::read_certificates;
 use weir_proto::cluster::RotateCaRequest;
 
 use crate::cli::{NodeArgs, admin_client, block_on, duration, say, say_json};
+
+/// Replace the CA between the nodes
+///
+/// It also signs the certificates of tls.names. A CA for other certificates of the client
+/// port is a directory of files: see `weir certs`.
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct ClusterCa {
+    #[command(subcommand)]
+    command: Command,
+    /// Print the progress as JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Rotate(Rotate),
+    Switch(Switch),
+}
+
+impl ClusterCa {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        match self.command {
+            Command::Rotate(command) => command.run(self.json)?,
+            Command::Switch(command) => command.run(self.json)?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
 
 /// Replace the CA between the nodes of a running cluster
 ///
@@ -20,7 +50,7 @@ use crate::cli::{NodeArgs, admin_client, block_on, duration, say, say_json};
 ///
 /// Example:
 ///   weir node remove --dead cache-3
-///   weir certs rotate
+///   weir cluster-ca rotate
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Rotate {
@@ -39,7 +69,7 @@ pub(super) struct Rotate {
 ///
 /// Example:
 ///   weir client-config --print-ca > ca.pem     # both CAs; install it on all clients
-///   weir certs switch ca.pem
+///   weir cluster-ca switch ca.pem
 ///   weir client-config --print-ca > ca.pem     # the new CA; install it on all clients
 #[derive(Args)]
 #[command(verbatim_doc_comment)]

@@ -1,0 +1,112 @@
+//! `weir client-token`: the tokens of build tools and CI.
+
+use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+
+use clap::{Args, Subcommand};
+
+use super::{
+    CredentialArgs, NodeArgs, Output,
+    access::tokens::{self, CreateOptions},
+    block_on,
+    create::PushToken,
+    token::{github::GithubArgs, write},
+};
+
+/// Create, list and revoke the tokens of build tools and CI
+///
+/// Machines join the cluster with other tokens: see `weir join-token`.
+///
+/// Examples:
+///   (umask 077; weir client-token create ci --may push > ci.token)
+///   weir client-token list
+///   weir client-token revoke ci
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct ClientToken {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a token
+    ///
+    /// Prints the token once: the cluster stores only its hash. With --may, also adds a
+    /// rule for it. Other rules and their comments are unchanged.
+    Create {
+        /// Name for rules and logs
+        name: String,
+        #[command(flatten)]
+        options: CreateOptions,
+        #[command(flatten)]
+        call: Call,
+    },
+    /// List the tokens and their permissions
+    #[command(alias = "ls")]
+    List(Call),
+    /// Revoke a token
+    ///
+    /// Removes the token, and the rules that apply only to it. Refs that were pushed with
+    /// it remain; see `weir ref rm --by token:NAME`.
+    Revoke {
+        /// Its name, with or without token:
+        name: String,
+        #[command(flatten)]
+        call: Call,
+    },
+    Initial(PushToken),
+    Write(Write),
+}
+
+#[derive(Args)]
+struct Call {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Write the token in WEIR_TOKEN to a file that only you can read
+///
+/// BuildStream reads its access-token from a file. In GitHub Actions this requests an
+/// OIDC token, and renews it for as long as the command after -- runs.
+///
+/// Examples:
+///   weir client-token write ~/.config/weir/token
+///   weir client-token write ~/.config/weir/token --github-audience weir -- bst build app.bst
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+struct Write {
+    /// The file; its directory is created
+    file: PathBuf,
+    #[command(flatten)]
+    github: GithubArgs,
+    /// Program to run once the file is written, with its arguments; weir exits with its code
+    #[arg(last = true, value_name = "PROGRAM")]
+    program: Vec<OsString>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
+}
+
+impl ClientToken {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        match self.command {
+            Command::Create {
+                name,
+                options,
+                call,
+            } => {
+                block_on(tokens::create(&call.node, &name, options, call.output.json))??;
+            }
+            Command::List(call) => block_on(tokens::list(&call.node, call.output.json))??,
+            Command::Revoke { name, call } => {
+                block_on(tokens::revoke(&call.node, &name, call.output.json))??;
+            }
+            Command::Initial(command) => return command.run(),
+            Command::Write(it) => {
+                return write::run(&it.file, &it.credentials, &it.github, &it.program);
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,104 @@
+//! The text of `weir --help`: commands by task, with one short line each.
+
+use std::fmt::Write;
+
+use clap::{Command, CommandFactory};
+
+use super::Cli;
+
+type Group = (&'static str, &'static [(&'static str, &'static str)]);
+
+#[rustfmt::skip]
+const GROUPS: [Group; 7] = [
+    ("Run", &[
+        ("dev", "Run a development cluster on this machine"),
+        ("init", "Create a cluster, with this machine as its first node"),
+        ("join", "Add this machine to a cluster"),
+        ("serve", "Run a node"),
+        ("check-config", "Check a node's configuration file"),
+    ]),
+    ("Connect build tools", &[
+        ("client-config", "Print the configuration of a build tool"),
+        ("doctor", "Check that this machine can use the cache"),
+        ("whoami", "Show your identity and permissions"),
+    ]),
+    ("Contents", &[
+        ("ref", "List, inspect, pin and remove artifacts"),
+        ("ac", "Inspect and remove action results"),
+        ("kv", "List and clear the key-value cache"),
+        ("blob", "Erase a file from every disk"),
+        ("retention", "Choose what is kept"),
+        ("upstream", "Ask other caches on a miss"),
+        ("import", "Upload the directory of another cache server"),
+    ]),
+    ("Cluster", &[
+        ("node", "List, change, drain and remove nodes"),
+        ("plan", "Preview a change of nodes or settings"),
+        ("settings", "Show or change the cluster settings"),
+        ("finalize", "Complete an upgrade"),
+    ]),
+    ("Security", &[
+        ("access", "Show or change who may pull and push"),
+        ("client-token", "Manage the tokens of build tools and CI"),
+        ("join-token", "Manage the tokens with which machines join"),
+        ("certs", "Issue certificates for the client port, from a CA in a directory"),
+        ("cluster-ca", "Replace the CA between the nodes"),
+    ]),
+    ("Backup and recovery", &[
+        ("archive", "Keep releases and backups in a bucket"),
+        ("backup", "Save refs, settings and rules to a file"),
+        ("restore", "Load a backup into a running cluster; for a new one, see `init --restore`"),
+        ("recover", "Continue with one node, after the majority is lost for good"),
+    ]),
+    ("Diagnose", &[
+        ("status", "Show the health of the cluster"),
+        ("tail", "Show requests as they complete"),
+        ("scrub", "Verify the blobs of running nodes"),
+        ("fsck", "Check the files of a stopped node"),
+        ("support", "Write a redacted archive for a bug report"),
+    ]),
+];
+
+/// Commands for scripts and other programs, which are only named.
+const PLUMBING: [&str; 4] = ["ready", "get", "completions", "man"];
+
+/// The command line, with this text as its help.
+pub(super) fn command() -> Command {
+    let mut command = Cli::command();
+    let heading = command.get_styles().get_header();
+    let name = command.get_styles().get_literal();
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    // Writing to a string cannot fail.
+    for (group, commands) in GROUPS {
+        let _ = writeln!(text, "\n{heading}{group}:{heading:#}");
+        for (command, about) in commands {
+            let _ = writeln!(text, "  {name}{command:<15}{name:#}{about}");
+        }
+    }
+    let _ = write!(text, "\n{heading}Options:{heading:#}\n{{options}}\n\n");
+    let _ = write!(
+        text,
+        "For scripts and other programs: {}",
+        PLUMBING.join(", ")
+    );
+    text += "\nEach command has its own help: weir COMMAND --help\n";
+    command = command.help_template(text);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_overview_names_each_command_once() {
+        let grouped = GROUPS.iter().flat_map(|(_, commands)| *commands);
+        let mut listed: Vec<_> = grouped.map(|(name, _)| *name).chain(PLUMBING).collect();
+        let root = command();
+        let visible = root.get_subcommands().filter(|it| !it.is_hide_set());
+        let mut visible: Vec<_> = visible.map(Command::get_name).collect();
+        listed.sort_unstable();
+        visible.sort_unstable();
+        assert_eq!(listed, visible);
+    }
+}
