@@ -174,6 +174,7 @@ struct Remove {
 impl Remove {
     fn run(self) -> anyhow::Result<ExitCode> {
         if self.removal.dry_run {
+            super::terminal::note("nothing is changed; this is the plan for the node's removal");
             return super::plan::Plan::of_removal(self.node, self.member, self.output.json).run();
         }
         let request = RemoveRequest {
