@@ -1,0 +1,58 @@
+//! An upstream that responds as a test tells it to.
+
+use super::*;
+
+/// The messages and the status of a response; none to hang.
+pub(crate) type Reply = Option<(Vec<Vec<u8>>, Code)>;
+
+/// A gRPC server that records requests, and replies as a script says.
+pub(crate) struct Scripted {
+    pub(super) url: String,
+    pub(super) requests: Arc<Mutex<Vec<(HeaderMap, Bytes)>>>,
+}
+
+impl Scripted {
+    /// The script gets the name of the method and the request message.
+    pub(crate) async fn start(
+        script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static,
+    ) -> Self {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&requests);
+        let respond = move |request: Request| async move {
+            let (head, body) = request.into_parts();
+            let message = body.collect().await.unwrap().to_bytes().slice(5..);
+            recorded.lock().push((head.headers, message.clone()));
+            match script(head.uri.path().rsplit('/').next().unwrap(), message) {
+                Some((messages, code)) => response(messages, code),
+                None => std::future::pending().await,
+            }
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("grpc://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, Router::new().fallback(respond)).into_future());
+        Self { url, requests }
+    }
+
+    pub(crate) async fn mirror(&self, edit: impl FnOnce(&mut Upstream)) -> Server {
+        let (server, mut upstream) = (Server::start().await, Upstream::new(&self.url));
+        edit(&mut upstream);
+        set_upstream(&server, upstream).await;
+        server
+    }
+}
+
+fn response(messages: Vec<Vec<u8>>, code: Code) -> Response {
+    let frame = |message: Vec<u8>| {
+        let length = (message.len() as u32).to_be_bytes();
+        Frame::data(Bytes::from([&[0][..], &length, &message].concat()))
+    };
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", (code as i32).into());
+    let frames = messages
+        .into_iter()
+        .map(frame)
+        .chain([Frame::trailers(trailers)]);
+    let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Status>)));
+    let response = Response::builder().header("content-type", "application/grpc");
+    response.body(Body::new(body)).unwrap()
+}
