@@ -13,6 +13,7 @@ const FILES: &[&str] = &[
     "buildstream/v2/buildstream.proto",
     "v1/peer.proto",
     "v1/raft.proto",
+    "v1/acme.proto",
     "v1/admin.proto",
     "v1/archive.proto",
     "v1/authority.proto",

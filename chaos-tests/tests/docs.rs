@@ -13,11 +13,13 @@
 //! <!-- file: weir.toml -->               write the block to a file instead
 //! ```
 //!
-//! The Docker page needs root and has its own test. Inline commands and blocks that do not run
+//! The Docker and deployment pages need root and have their own tests. Inline commands and blocks that do not run
 //! are checked for arguments that `weir`, `chaos` or cargo would reject.
 
 #[path = "docs/blocks.rs"]
 mod blocks;
+#[path = "docs/deployment.rs"]
+mod deployment;
 #[path = "docs/kubernetes/mod.rs"]
 mod kubernetes;
 #[path = "docs/machines.rs"]
@@ -34,6 +36,7 @@ mod source_map;
 mod spelling;
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -82,7 +85,8 @@ fn commands_in_the_documents_work() {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
         let machines = Machines::new(trial, bst.transpose()?)?;
         copy_from_checkout(EXAMPLE, &machines.home(LAPTOP)?)?;
-        for (path, page) in pages()?.iter().filter(|(path, _)| path != DOCKER_PAGE) {
+        let has_own_test = |path: &str| [DOCKER_PAGE, deployment::PAGE].contains(&path);
+        for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
             for block in &page.blocks {
@@ -173,6 +177,27 @@ fn commands_that_are_not_run_are_spelled_as_the_programs_take_them() {
             }
         }
         ensure!(checked > 20, "only {checked} commands were found");
+        Ok(())
+    });
+}
+
+#[test]
+fn commands_that_weir_prints_are_spelled_as_it_takes_them() {
+    Trial::run("docs-advice", LIMIT, |trial| {
+        let programs = Programs::new(program::weir(trial)?, &root())?;
+        let mut commands = BTreeSet::new();
+        let mut paths = ["node", "cluster"].map(|it| root().join(it)).to_vec();
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(fs::read_dir(path)?.flatten().map(|it| it.path()));
+            } else if path.extension().is_some_and(|it| it == "rs") {
+                commands.extend(spelling::advice(&fs::read_to_string(path)?));
+            }
+        }
+        ensure!(commands.len() > 100, "only {} were found", commands.len());
+        let errors = commands.iter().filter_map(|it| programs.check(it).err());
+        let errors = Vec::from_iter(errors.map(|error| format!("{error:#}")));
+        ensure!(errors.is_empty(), "{}", errors.join("\n"));
         Ok(())
     });
 }

@@ -321,6 +321,27 @@ tests:
 - interval: 1m
   input_series:
   - *up
+  - {series: 'weir_certificate_expiry_timestamp_seconds{use="client",instance="a"}', values: 500000x130}
+  - {series: 'weir_acme_ok{instance="a"}', values: 1x130}
+  - {series: 'weir_acme_ok{instance="b"}', values: 0x130}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2h
+    exp_samples: [{labels: '{alertname="WeirCertificateIsNotRenewed"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
+  - {series: 'weir_task_failing{task="issuer-keys"}', values: 1x70}
+  - {series: 'weir_task_failing{task="repair"}', values: 1x70}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 1h
+    exp_samples: [{labels: '{alertname="WeirIssuerKeysAreStale"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
   - {series: 'weir_certificate_failed_reloads_total', values: 0 0 1}
   promql_expr_test:
   - expr: *firing

@@ -232,11 +232,19 @@ groups:
       runbook_url: docs/operations/alerts.md#weirdiskisfull
 
   - alert: WeirCertificateExpires
-    expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+    expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless ignoring (use) weir_acme_ok == 1
     labels: {severity: warning}
     annotations:
       summary: "The certificate of {{ $labels.instance }} expires within 14 days"
       runbook_url: docs/operations/alerts.md#weircertificateexpires
+
+  - alert: WeirCertificateIsNotRenewed
+    expr: weir_acme_ok == 0
+    for: 2h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} cannot obtain or renew its certificate"
+      runbook_url: docs/operations/alerts.md#weircertificateisnotrenewed
 
   - alert: WeirCertificateHasExpired
     expr: weir_certificate_expiry_timestamp_seconds <= time()
@@ -251,6 +259,14 @@ groups:
     annotations:
       summary: "{{ $labels.instance }} could not load its new TLS files"
       runbook_url: docs/operations/alerts.md#weircertificateisnotloaded
+
+  - alert: WeirIssuerKeysAreStale
+    expr: weir_task_failing{task="issuer-keys"} == 1
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} cannot fetch the keys of a token issuer"
+      runbook_url: docs/operations/alerts.md#weirissuerkeysarestale
 
   - alert: WeirClockIsWrong
     expr: abs(weir_clock_offset_seconds) > 60

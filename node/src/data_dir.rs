@@ -6,6 +6,7 @@
 //!   LOCK        held while a process uses the directory
 //!   node.json   who this node is (see Identity)
 //!   ca.pem      CA between nodes, with its key: whoever has it can be a node
+//!   acme.json   the certificate from an ACME CA, with its key and that of the account
 //!   boot.json   the starts of the node (see Boots)
 //!   raft/       journal of votes and entries, snapshots
 //!   state/      applied state; can be rebuilt from raft/
@@ -79,6 +80,7 @@ pub const HISTORY: &str = "history";
 pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from issuers of tokens.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
+pub(crate) const ACME_FILE: &str = "acme.json";
 /// Directory with what a node knew of clusters that it has left.
 const LEFT: &str = "left";
 
@@ -141,6 +143,8 @@ impl DataDir {
         // has left its cluster.
         let ours = [
             "LOCK",
+            "acme.new",
+            ACME_FILE,
             "ca.new",
             CA_FILE,
             "node.json.tmp",

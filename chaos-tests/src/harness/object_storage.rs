@@ -26,7 +26,8 @@ use crate::{
 /// The secret key that the server accepts. Distinctive, so that tests can search for leaks.
 pub const SECRET_KEY: &str = "wJalr-secret-of-the-test-bucket-7MDENG";
 
-const ACCESS_KEY: &str = "weir-test";
+/// The id of [`SECRET_KEY`].
+pub const ACCESS_KEY: &str = "weir-test";
 
 /// The servers in the one process. Each has an HTTP port and a gRPC port.
 const SERVERS: [&str; 4] = ["s3", "master", "volume", "filer"];
@@ -53,6 +54,11 @@ impl Server {
             Ok(other) => bail!("WEIR_S3_SERVER is {other}; expected seaweedfs or minio"),
         })
     }
+}
+
+/// Installs the server, for a test that starts it in a network without package repositories.
+pub fn install(trial: &Trial) -> Result<()> {
+    Server::install(trial).map(drop)
 }
 
 /// A running server. Dropping it kills the process. It dereferences to its [`Bucket`].

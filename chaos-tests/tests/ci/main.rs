@@ -5,10 +5,12 @@
 //! in `exclusive`. Put one that takes more than about 20 seconds into a module `long`.
 
 mod access;
+mod acme;
 mod actions;
 mod archive;
 mod backup;
 mod browsing;
+mod build_counts;
 mod buildstream2;
 mod ca_rotation;
 mod chaos_commands;

@@ -74,6 +74,14 @@ fn a_gitlab_job_pushes_through_a_key_rotation_an_outage_and_a_restart() {
         fleet.stop(0)?;
         fleet.start_all(&[0])?;
         ensure!(put_and_get(&fleet, &rotated)? == [200, 200]);
+        until("the outage in the status", STEP_LIMIT, || {
+            let status = ask(&fleet, 0, &["status"])?;
+            Ok(status
+                .contains("last known keys: cannot fetch")
+                .then_some(()))
+        })?;
+        let (_, metrics) = fleet.get(0, "/metrics")?;
+        ensure!(metrics.contains("weir_task_failing{task=\"issuer-keys\"} 1"));
 
         // Other branches pull, whatever their names.
         for branch in ["fix-größe", "a b", &"long/".repeat(100)] {

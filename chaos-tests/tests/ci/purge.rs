@@ -48,6 +48,19 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
             let stored = client.upload(secret.clone()).ok();
             Ok(stored.and_then(|digest| client.read(digest).ok()))
         })?;
-        Ok(())
+
+        let is_pending = |fleet: &Fleet| {
+            anyhow::Ok(ask(fleet, 0, &["status"])?.contains("not erased yet on n3:"))
+        };
+        fleet.kill(2);
+        fleet.wait_other_leader(2)?;
+        let _purge = fleet.begin_weir(0, &["blob", "purge", &digest.hex(), "--yes"])?;
+        until("the pending purge in the status", STEP_LIMIT, || {
+            Ok(is_pending(&fleet)?.then_some(()))
+        })?;
+        fleet.start_node(2)?;
+        until("its end", STEP_LIMIT, || {
+            Ok((!is_pending(&fleet)?).then_some(()))
+        })
     });
 }

@@ -10,6 +10,7 @@ mod chunked_blobs;
 mod commands;
 mod compatibility;
 mod dev;
+mod dry_runs;
 mod environment;
 mod export;
 mod failover;

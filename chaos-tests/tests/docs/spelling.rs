@@ -100,6 +100,29 @@ impl Programs {
     }
 }
 
+/// The `weir` commands in the messages and the help of a source file: those in backticks, after a
+/// colon, and under "Examples". Each ends before its first value that the program fills in.
+pub(crate) fn advice(source: &str) -> Vec<String> {
+    let source = source
+        .split("#[cfg(test)]\nmod ")
+        .next()
+        .unwrap_or_default();
+    let lines = source.split("\\\n").map(str::trim_start);
+    let source: String = lines.collect();
+    let starts = ["`weir ", ": weir ", "///   weir "].into_iter();
+    let rests = starts.flat_map(|start| source.split(start).skip(1));
+    let command = |rest: &str| {
+        let end = rest
+            .find(['`', '"', '\n', '\\', ';', ')'])
+            .unwrap_or(rest.len());
+        let is_literal =
+            |word: &&str| !word.contains(['{', '$', '…']) && !["--", ">>", "&&"].contains(word);
+        let words = Vec::from_iter(rest[..end].split(' ').take_while(is_literal));
+        format!("weir {}", words.join(" ").trim_end_matches(['.', ',']))
+    };
+    rests.map(command).collect()
+}
+
 /// The program and its arguments, if a line calls one of [`NAMES`].
 fn command(line: &str) -> Option<(&str, Vec<String>)> {
     let line = line.split(" #").next().unwrap_or_default();

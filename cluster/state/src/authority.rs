@@ -102,7 +102,8 @@ impl fmt::Display for CaId {
 }
 
 pub(super) fn apply(state: &mut ClusterState, step: RotationStep) -> Result<(), String> {
-    const UNFINISHED: &str = "a rotation of the cluster CA is unfinished; run `weir certs rotate`";
+    const UNFINISHED: &str =
+        "a rotation of the cluster CA is unfinished; run `weir cluster-ca rotate`";
     let authority = &mut state.authority;
     let current = authority.rotation.map(|rotation| rotation.phase);
     match step {

@@ -222,6 +222,11 @@ impl Admin {
         background::spawn("deduplication-statistics", |task| {
             monitor::deduplication_stats::count_in_background(weak(), counted, task)
         });
+        if let Some(log) = monitor.metrics.activity.builds() {
+            background::spawn("build-starts", |task| {
+                monitor::build_logs::announce_starts(weak(), log, task)
+            });
+        }
         background::spawn("damaged-refs", |task| {
             refs::damage::watch_in_background(Arc::downgrade(&refs), task)
         });

@@ -452,7 +452,7 @@ impl AdminApi for AdminService {
                 };
                 self.admin
                     .refs
-                    .remove_pins(request, Actor::Operator)
+                    .remove_pins(request, Actor::Operator, false)
                     .await?
             }
             Some(pin) => {

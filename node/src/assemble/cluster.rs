@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
-use weir_auth::tls::{NodeCa, NodeTls, Tls};
+use weir_auth::tls::{
+    NodeCa, NodeTls, Tls,
+    acme::{Acme, AcmeParts},
+};
 use weir_cluster::raft::{DeferredConsensus, Location, Setup, Standing};
 use weir_core::{Digest, NodeId, blob::ClusterBlobs, clock::unix_now, disk::RealDisk};
 use weir_net::http2::WindowBudget;
@@ -30,7 +33,7 @@ use crate::{
         marks::{self, MarksParts},
     },
     config::Config,
-    data_dir::{CA_FILE, DataDir, PURGES, RAFT, REMOVED, STATE},
+    data_dir::{ACME_FILE, CA_FILE, DataDir, PURGES, RAFT, REMOVED, STATE},
     store::LocalStore,
 };
 
@@ -54,6 +57,7 @@ pub(super) struct Cluster {
     pub(super) peer_meter: Arc<PeerMeter>,
     pub(super) window_budget: WindowBudget,
     pub(super) ca: Arc<NodeCa>,
+    pub(super) acme: Arc<Acme>,
     pub(super) repair: Arc<Repair>,
     /// Queue to repair, for blobs that other nodes offer to this one.
     pub(super) offered: mpsc::Sender<Digest>,
@@ -73,7 +77,16 @@ impl Cluster {
         let (identity, store) = (data.identity(), storage.store);
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
-        let (peer_tls, ca) = peer_tls(config, data, client_tls, &consensus)?;
+        let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
+        let acme = Acme::start(AcmeParts {
+            config: config.acme.clone(),
+            cluster: identity.cluster,
+            me,
+            file: data.path().join(ACME_FILE),
+            client_tls,
+            peer_tls: Arc::clone(&peer_tls),
+            consensus: Arc::clone(&consensus) as _,
+        });
         let peer_meter = PeerMeter::new(me, consensus.state());
         let window_budget = config.api.window_budget();
         let dial = peer_meter.dial(peer_tls.dial_within(&window_budget));
@@ -158,6 +171,7 @@ impl Cluster {
             peer_meter,
             window_budget,
             ca,
+            acme,
             repair,
             offered,
             retention: Arc::new(RetentionTask::start(retention)),

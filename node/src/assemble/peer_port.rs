@@ -15,6 +15,9 @@ use weir_server::listen::caller::Connection;
 /// The one service for machines that are no nodes yet.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
 
+/// A service whose responses contain private keys.
+const ACME: &str = "/weir.cluster.v1.Acme/";
+
 /// Lets only nodes call these services, and each in its own name.
 pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
@@ -67,8 +70,10 @@ fn authorize(request: &Request) -> Result<(), Status> {
             )))
         }
         // Plain text, where tls.peer allows it.
-        Some(Identity::Anonymous) if !joins => Ok(()),
-        Some(Identity::Anonymous) => Err(Status::unauthenticated("a node can join only over TLS")),
+        Some(Identity::Anonymous) if joins => {
+            Err(Status::unauthenticated("a node can join only over TLS"))
+        }
+        Some(Identity::Anonymous) if !request.uri().path().starts_with(ACME) => Ok(()),
         _ if joins => Ok(()),
         _ => Err(Status::unauthenticated(
             "this port is only for cluster nodes with their certificates; clients use another \
@@ -97,7 +102,8 @@ mod tests {
     };
     use weir_core::ClusterId;
     use weir_proto::cluster::{
-        JoinRequest, ReportRequest, joining_client::JoiningClient, peer_client::PeerClient,
+        AcmeState, JoinRequest, ReportRequest, acme_client::AcmeClient,
+        joining_client::JoiningClient, peer_client::PeerClient,
     };
     use weir_replication::peer::{
         dial::{self, Dial, Dialer},
@@ -243,6 +249,22 @@ mod tests {
         assert_eq!(ask_on(of_former, 3).await, [NO_CONNECTION; 2]);
         assert_eq!(ask(address, &former.dial(), 3).await, [NO_CONNECTION; 2]);
         assert_eq!(ask_on(to_former, 2).await, [NO_CONNECTION; 2]);
+    }
+
+    #[tokio::test]
+    async fn private_keys_are_not_served_in_plain_text() {
+        let ca = ClusterCa::create().unwrap();
+        let (address, _server) = serve(node(PeerTlsMode::Off, &ca, 1)).await;
+        let caller = node(PeerTlsMode::Off, &ca, 2);
+        for (dial, expected) in [
+            (caller.dial(), Code::Unauthenticated),
+            (caller.dial_only(NodeId(1)), Code::Unimplemented),
+        ] {
+            let mut client = AcmeClient::new(dial(address.to_string()).await.unwrap());
+            let mut request = Request::new(AcmeState::default());
+            stamp(&mut request, CLUSTER, NodeId(2), NodeId(1));
+            assert_eq!(client.exchange(request).await.unwrap_err().code(), expected);
+        }
     }
 
     #[tokio::test]

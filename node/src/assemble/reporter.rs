@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use weir_auth::tls::Tls;
+use weir_auth::tls::{Tls, acme::Acme};
 use weir_cluster::raft::DeferredConsensus;
 use weir_core::{clock::unix_now, report::Report, shortage};
 use weir_replication::{
@@ -33,6 +33,7 @@ pub(super) struct Reporter {
     /// Pushes and values that were acknowledged but dropped.
     dropped_pushes: Arc<AtomicU64>,
     client_tls: Option<Arc<Tls>>,
+    acme: Arc<Acme>,
     started: Instant,
 }
 
@@ -54,6 +55,7 @@ impl Reporter {
             metrics,
             dropped_pushes,
             client_tls,
+            acme: Arc::clone(&cluster.acme),
             started: Instant::now(),
         }
     }
@@ -81,6 +83,7 @@ impl Reporter {
             up_seconds: self.started.elapsed().as_secs(),
             unix_seconds: unix_now(),
             certificate: self.client_tls.as_ref().map(|tls| tls.report()),
+            acme_trouble: self.acme.trouble(),
             ..self.store.report()
         }
     }

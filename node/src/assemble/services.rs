@@ -211,6 +211,7 @@ fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Ro
     let services = Routes::new(peer.into_server())
         .add_service(cluster.consensus.service())
         .add_service(admin.ca_rotation_service())
+        .add_service(cluster.acme.service())
         .add_service(admin.build_logs_service())
         .add_service(joining.into_server());
     let services = cluster.peer_meter.routes(services);

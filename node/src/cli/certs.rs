@@ -70,6 +70,8 @@ enum CertsCommand {
     Revoke {
         /// The name that they were issued for, or the path of a certificate
         name: String,
+        #[command(flatten)]
+        removal: super::removal::Immediate,
     },
     /// List certificates with their expiry
     #[command(aliases = ["list", "ls"])]
@@ -135,7 +137,7 @@ impl Certs {
         match &self.command {
             CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
             CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
-            CertsCommand::Revoke { name } => self.revoke(name)?,
+            CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run)?,
             CertsCommand::Show => show::show(&self.dir, self.json)?,
             CertsCommand::Rotate(command) => command.run(self.json)?,
             CertsCommand::Switch(command) => command.run(self.json)?,
@@ -220,7 +222,7 @@ impl Certs {
         Ok(())
     }
 
-    fn revoke(&self, name: &str) -> anyhow::Result<()> {
+    fn revoke(&self, name: &str, dry_run: bool) -> anyhow::Result<()> {
         ensure!(
             Authority::is_in(&self.dir),
             "{} holds no CA; name its directory with --dir",
@@ -228,18 +230,25 @@ impl Certs {
         );
         let authority = Authority::open(&self.dir)?;
         let file = Path::new(name);
-        if file.is_file() {
-            authority.revoke(&read_certificates(file)?)?;
-        } else {
-            ensure!(
-                authority.revoke_name(name)? > 0,
-                "{} has issued no certificate for {name:?}; see `weir certs show`",
-                self.dir.display()
-            );
+        let certificates = match file.is_file() {
+            true => read_certificates(file)?,
+            false => authority.issued_for(name)?,
+        };
+        ensure!(
+            !certificates.is_empty(),
+            "{} has issued no certificate for {name:?}; see `weir certs show`",
+            self.dir.display()
+        );
+        if !dry_run {
+            authority.revoke(&certificates)?;
         }
         let list = authority.revoked();
         match self.json {
-            true => say_json(&json!({"name": name, "revoked": true, "crl": absolute(&list)?})),
+            true => say_json(&json!({"name": name, "revoked": !dry_run, "crl": absolute(&list)?})),
+            false if dry_run => say(format_args!(
+                "{name} would be revoked in {}.",
+                list.display()
+            )),
             false => say(format_args!(
                 "{name} is revoked in {}. Copy that file to tls.client_crl of every node; they \
                  read it within seconds.",

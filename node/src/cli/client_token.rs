@@ -52,6 +52,8 @@ enum Command {
         /// Its name, with or without token:
         name: String,
         #[command(flatten)]
+        removal: super::removal::Immediate,
+        #[command(flatten)]
         call: Call,
     },
     Initial(PushToken),
@@ -99,8 +101,12 @@ impl ClientToken {
                 block_on(tokens::create(&call.node, &name, options, call.output.json))??;
             }
             Command::List(call) => block_on(tokens::list(&call.node, call.output.json))??,
-            Command::Revoke { name, call } => {
-                block_on(tokens::revoke(&call.node, &name, call.output.json))??;
+            Command::Revoke {
+                name,
+                removal,
+                call,
+            } => {
+                block_on(tokens::revoke(&call.node, &name, removal, call.output.json))??;
             }
             Command::Initial(command) => return command.run(),
             Command::Write(it) => {

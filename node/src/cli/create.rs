@@ -45,8 +45,8 @@ pub(super) struct Create {
     /// unattended machines
     ///
     /// Creates a new cluster, unless --peers or --join-token is given. Anyone may pull
-    /// from it, and pushes need the token that `weir client-token initial` prints; --access
-    /// replaces these rules.
+    /// from it, and pushes need the token that `weir client-token initial` prints; --private
+    /// and --access replace these rules.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
 
@@ -88,6 +88,11 @@ pub(super) struct Create {
     /// Access rules of a new cluster, in the format of `weir access`
     #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
+
+    /// Let nobody pull from a new cluster, or push to it, without a token from `weir client-token
+    /// create`
+    #[arg(long, env = "WEIR_PRIVATE")]
+    private: bool,
 
     /// Print the push token of a new cluster at its first start. It then stays in the log
     #[arg(long, env = "WEIR_PRINT_TOKEN")]
@@ -178,8 +183,11 @@ impl Create {
         for text in self.settings.iter().filter(|text| !text.is_empty()) {
             apply_setting(&mut settings, text)?;
         }
+        super::settings::warn(&self.settings);
         let rules = match &self.access {
+            Some(_) if self.private => bail!("expected either --private or --access"),
             Some(file) => FirstRules::read(file)?,
+            None if self.private => FirstRules::private(),
             None => FirstRules::with_new_token(),
         };
         let founding = Founding {

@@ -49,11 +49,16 @@ pub(super) struct Init {
     secret: JoinSecretArgs,
 
     /// Start with access rules: anyone may pull, and pushes need the token that `weir
-    /// push-token` prints
+    /// client-token initial` prints
     ///
-    /// Without this or --access, a cluster has no rules, and everyone has every permission.
+    /// Without this, --private or --access, a cluster has no rules, and everyone has every permission.
     #[arg(long, conflicts_with_all = ["access", "restore"])]
     secure: bool,
+
+    /// Start with access rules under which pulls and pushes need a token from `weir client-token
+    /// create`
+    #[arg(long, conflicts_with_all = ["secure", "access", "restore"])]
+    private: bool,
 
     /// Start with these access rules, in the format of `weir access`
     #[arg(long, value_name = "FILE", conflicts_with = "restore")]
@@ -146,9 +151,11 @@ impl Init {
             apply_setting(&mut settings, text)?;
         }
         check(&settings)?;
+        super::settings::warn(&self.settings);
         let nodes = settings.initial_nodes;
         let rules = match &self.access {
             Some(file) => Some(FirstRules::read(file)?),
+            None if self.private => Some(FirstRules::private()),
             None => self.secure.then(FirstRules::with_new_token),
         };
         let founding = Founding {

@@ -294,10 +294,13 @@ mod tests {
         deleting.retain(|(path, _)| {
             let verb = path.rsplit(' ').next().unwrap();
             // `weir plan` is a preview itself.
-            ["rm", "remove", "purge", "clear", "recover"].contains(&verb)
+            [
+                "rm", "remove", "purge", "clear", "recover", "unpin", "revoke",
+            ]
+            .contains(&verb)
                 && !path.starts_with("plan")
         });
-        assert!(deleting.len() >= 9, "{deleting:?}");
+        assert!(deleting.len() >= 14, "{deleting:?}");
         for (path, options) in deleting {
             for option in ["dry-run", "yes"] {
                 assert!(options.contains(&option.into()), "{path} lacks --{option}");

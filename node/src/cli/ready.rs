@@ -5,14 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::bail;
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
-use super::{NodeArgs, block_on, duration};
+use super::{NodeArgs, admin_client, block_on, duration};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -36,6 +36,10 @@ pub(super) struct Ready {
     /// Also require contact with a quorum, without which the node accepts no pushes
     #[arg(long)]
     quorum: bool,
+    /// Also require the certificate for acme.domains. From another machine, this needs the `pull`
+    /// permission
+    #[arg(long)]
+    certificate: bool,
 }
 
 impl Ready {
@@ -46,17 +50,28 @@ impl Ready {
 
     async fn wait_for_it(&self) -> anyhow::Result<()> {
         let end = Instant::now() + self.wait;
-        let path = if self.quorum {
-            "/readyz/quorum"
-        } else {
-            "/readyz"
-        };
         loop {
-            match ask(&self.node, path).await {
+            match self.check().await {
                 Err(_) if Instant::now() < end => tokio::time::sleep(RETRY_PAUSE).await,
                 answer => return answer,
             }
         }
+    }
+
+    async fn check(&self) -> anyhow::Result<()> {
+        let path = match self.quorum {
+            true => "/readyz/quorum",
+            false => "/readyz",
+        };
+        ask(&self.node, path).await?;
+        if self.certificate {
+            let (_, status) = admin_client::status(&self.node).await?;
+            let own = status.node(&status.seen_by);
+            let trouble = own.and_then(|own| own.acme_trouble.as_ref());
+            let trouble = trouble.context("not ready: this node has no acme.domains")?;
+            ensure!(trouble.is_empty(), "not ready: {trouble}");
+        }
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use weir_admin::status::table;
+use weir_core::types::instance_name::unlikely_instance;
 use weir_proto::cluster::SettleRequest;
 
 use super::{NodeArgs, Output, admin_client, block_on, say};
@@ -81,6 +82,7 @@ impl Set {
         let request = SettleRequest {
             settings: assignments(&self.settings),
         };
+        warn(&request.settings);
         block_on(async {
             let mut admin = admin_client::connect(&self.node).await?;
             let response = admin.settle(request).await;
@@ -88,6 +90,31 @@ impl Set {
             self.output.confirm(&response.into_inner().message);
             Ok(ExitCode::SUCCESS)
         })?
+    }
+}
+
+/// Describes the values among `name=value` that are valid, and match nothing.
+pub(super) fn warnings(assignments: &[String]) -> Vec<String> {
+    let mut settings = weir_state::Settings::default();
+    for (name, value) in assignments.iter().filter_map(|it| it.split_once('=')) {
+        // Errors are reported where the setting is applied.
+        let _ = settings.set(name, value);
+    }
+    let unlikely = settings.index_only.iter().filter_map(|name| {
+        let advice = match name.contains([';', '|']) {
+            true => "Separate names with commas",
+            false => unlikely_instance(name)?,
+        };
+        Some(format!(
+            "refs.index_only: no client sends the instance {name:?}. {advice}"
+        ))
+    });
+    unlikely.collect()
+}
+
+pub(super) fn warn(assignments: &[String]) {
+    for warning in warnings(assignments) {
+        super::terminal::warn_once(&warning);
     }
 }
 
@@ -113,6 +140,14 @@ pub(super) fn assignments(words: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn instances_that_no_client_sends_get_a_warning() {
+        for (value, count) in [("a;b", 1), ("a//b,./c", 2), ("a,team/b", 0), ("*", 0)] {
+            let found = warnings(&[format!("refs.index_only={value}")]);
+            assert_eq!(found.len(), count, "{value}: {found:?}");
+        }
+    }
 
     #[test]
     fn settings_are_read_without_quotes() {

@@ -53,6 +53,8 @@ enum TokenCommand {
         /// Exists only to point to the command for client tokens.
         #[arg(hide = true)]
         name: Option<String>,
+        #[command(flatten)]
+        removal: super::removal::Immediate,
     },
     /// Exists only to point to the command that lists client tokens.
     #[command(hide = true)]
@@ -91,12 +93,19 @@ impl Token {
             (Some(TokenCommand::Create(Create { name: Some(_), .. })), None) => {
                 bail!(for_clients("create NAME"))
             }
-            (Some(TokenCommand::Revoke { name: Some(_) }), None) => {
+            (Some(TokenCommand::Revoke { name: Some(_), .. }), None) => {
                 bail!(for_clients("revoke NAME"))
             }
             (Some(TokenCommand::List), None) => bail!(for_clients("list")),
             (Some(TokenCommand::Create(Create { uses, valid, .. })), None) => {
                 ("token", block_on(create(&self.node, uses, valid))??)
+            }
+            (Some(TokenCommand::Revoke { removal, .. }), None) if removal.dry_run => {
+                let (_, status) = block_on(admin_client::status(&self.node))??;
+                let cluster = status.cluster;
+                let text =
+                    format!("All join tokens and secrets of cluster {cluster} would be revoked.");
+                ("message", text)
             }
             (Some(TokenCommand::Revoke { .. }), None) => {
                 ("message", block_on(revoke(&self.node))??)

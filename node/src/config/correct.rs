@@ -36,6 +36,28 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     for proxy in &config.listen.trusted_proxies {
         warn("listen.trusted_proxies", proxy.warning());
     }
+    for typed in std::mem::take(&mut config.acme.domains) {
+        let (names, warning) = certificate_names(&typed);
+        let names = names
+            .iter()
+            .map(|it| it.trim_end_matches('.').to_lowercase());
+        for name in names {
+            if !config.acme.domains.contains(&name) {
+                config.acme.domains.push(name);
+            }
+        }
+        warn("acme.domains", warning);
+    }
+    let is_idle = config.acme.accept_terms && !config.acme.is_enabled();
+    let idle = || "no certificate is obtained without acme.domains".to_owned();
+    warn("acme.accept_terms", is_idle.then(idle));
+    if let Some(domain) = config.acme.domains.first() {
+        (config.advertise.client).get_or_insert_with(|| format!("{domain}:443"));
+        // The ports speak TLS from the start, and other names get a certificate of the cluster CA.
+        if config.tls.names.is_empty() {
+            config.tls.names.push("localhost".into());
+        }
+    }
     let tls = &mut config.tls;
     for typed in std::mem::take(&mut tls.names) {
         let (names, warning) = certificate_names(&typed);
@@ -208,6 +230,7 @@ mod tests {
             ("tls.names = ['a, b']", "['a', 'b']", "read as"),
             ("tls.names = ['a;b']", "['a;b']", "matches no"),
             ("tls.names = ['']", "['']", "matches no"),
+            ("acme.accept_terms = true", "true", "without acme.domains"),
             ("node.data = '~/weir'", "'/home/ci/weir'", ""),
             ("node.data = '~weir'", "'~weir'", ""),
             ("tls.key = '~/k.pem'", "'/home/ci/k.pem'", ""),

@@ -28,7 +28,7 @@ pub(crate) use correct::log_filter;
 use read::Override;
 pub use read::{ConfigError, Fault};
 pub use trace::TraceConfig;
-pub use weir_auth::tls::{PeerTlsMode, TlsConfig};
+pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
 pub use weir_net::outbound::OutboundConfig;
 pub use weir_server::config::{ApiConfig, ListenConfig, ShutdownConfig, TrustedProxy};
 
@@ -52,6 +52,7 @@ pub struct Config {
     pub store: StoreConfig,
     pub raft: RaftConfig,
     pub tls: TlsConfig,
+    pub acme: AcmeConfig,
     pub api: ApiConfig,
     pub outbound: OutboundConfig,
     pub shutdown: ShutdownConfig,
@@ -272,7 +273,9 @@ impl Config {
         let others = self.listen.faults().into_iter();
         let others = others.chain(self.raft.faults()).chain(self.api.faults());
         let others = others.chain(self.trace.faults()).chain(self.tls.faults());
-        let others = others.chain(self.outbound.faults());
+        let others = others
+            .chain(self.acme.faults(&self.tls))
+            .chain(self.outbound.faults());
         for (key, message) in others.chain(self.shutdown.faults()) {
             expect(false, key, message);
         }

@@ -221,3 +221,34 @@ fn the_memory_limit_sets_the_budget_for_requests_unless_that_is_given() {
     let too_low = faults("node.memory_limit = 512", &[]);
     assert_eq!(too_low[0].0, "weir.toml node.memory_limit");
 }
+
+#[test]
+fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
+    let parse = |keys: &str| Config::parse("weir.toml", &format!("[acme]\n{keys}"), &[]);
+    assert!(!parse("").unwrap().acme.is_enabled());
+    let typed =
+        "accept_terms = true\ndomains = ['https://Cache.Example.com./', 'cache.example.com']";
+    let config = parse(typed).unwrap();
+    assert_eq!(config.acme.domains, ["cache.example.com"]);
+    assert_eq!(config.addresses().client, "cache.example.com:443");
+    assert!(config.tls.is_issued());
+
+    for (keys, cause) in [
+        (
+            "domains = ['a.example']",
+            "acme.accept_terms: expected true",
+        ),
+        ("domains = ['*.example']", "a wildcard"),
+        ("domains = ['192.0.2.1']", "belong in tls.names"),
+        ("domains = ['bücher.example']", "xn--"),
+        ("directory = 'http://ca.example'", "https://"),
+        ("contact = 'Ops <ops@example.com>'", "one email address"),
+        (
+            "domains = ['a.example']\n[tls]\ncertificate = 'a.pem'",
+            "either",
+        ),
+    ] {
+        let error = parse(keys).unwrap_err().to_string();
+        assert!(error.contains(cause), "{keys}: {error}");
+    }
+}

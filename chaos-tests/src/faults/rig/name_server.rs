@@ -57,7 +57,7 @@ type Names = BTreeMap<String, Vec<Ipv4Addr>>;
 impl NameServer {
     /// Listens at `address` in `namespace`, and makes that the only name server of all
     /// processes that share its mounts. The resolver's files are written to `dir`.
-    pub(super) fn start(namespace: &Namespace, address: Ipv4Addr, dir: &Path) -> Result<Self> {
+    pub(crate) fn start(namespace: &Namespace, address: Ipv4Addr, dir: &Path) -> Result<Self> {
         let socket = namespace.run(move || UdpSocket::bind((address, 53)))??;
         socket.set_read_timeout(Some(POLL))?;
         for (name, text) in [

@@ -293,6 +293,16 @@ pub struct Queues {
 }
 
 impl Queues {
+    /// The elements that the queue `name` has processed, and those that it has skipped.
+    pub fn counts(&self, name: &str) -> Result<[u64; 2]> {
+        let line = self.line(name).unwrap_or_else(|| "0 0".into());
+        let mut numbers = line.split([' ', ',']).filter_map(|word| word.parse().ok());
+        match [numbers.next(), numbers.next()] {
+            [Some(processed), Some(skipped)] => Ok([processed, skipped]),
+            _ => bail!("{}: the {name} queue says {line:?}", self.title),
+        }
+    }
+
     /// Insists that the queue `name` processed so many elements, skipped so
     /// many (a push skips what the server has), and failed none.
     pub fn insist(&self, name: &str, processed: u32, skipped: u32) -> Result<()> {

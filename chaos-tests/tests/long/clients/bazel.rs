@@ -1,7 +1,7 @@
 //! Bazel 9 with the action cache of a cluster, by gRPC and by HTTP.
 //!
 //! Protects: a machine that has never built gets every result that another one has stored, through
-//! any node; and a killed node fails no build.
+//! any node; the Builds page counts as Bazel does; and a killed node fails no build.
 
 use std::{
     fs,
@@ -17,6 +17,7 @@ use weir_chaos_tests::{
     harness::{
         fleet::{Fleet, Options},
         process::Process,
+        round_robin::{RoundRobin, listed_builds},
         tools::require,
         wait::until,
     },
@@ -115,6 +116,7 @@ fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
         let project = trial.dir().join("project");
         write_project(&project)?;
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
+        let balancer = RoundRobin::start(&fleet)?;
         let http = fleet.urls();
         let grpc = |node: usize| http[node].replacen("http", "grpc", 1);
         let builder = |name| Builder {
@@ -124,9 +126,15 @@ fn every_machine_gets_the_results_of_the_others_while_nodes_are_killed() {
             name,
         };
         let all = FILES + OBJECTS;
-        let first = builder("first");
-        let hits = first.end(first.begin(&grpc(0))?)?;
-        ensure!(hits == 0, "{hits} results came from an empty cache");
+        let mut counts = Vec::new();
+        for (name, expected) in [("first", 0), ("balanced", all)] {
+            let machine = builder(name);
+            let hits = machine.end(machine.begin(&balancer.url.replacen("http", "grpc", 1))?)?;
+            ensure!(hits == expected, "{name} had {hits} hits");
+            counts.insert(0, [hits, all - hits, all - hits].map(|it| it as u64));
+        }
+        let listed = listed_builds(&fleet)?;
+        ensure!(listed == counts, "the Builds page has {listed:?}");
 
         fleet.kill(0);
         let second = builder("second");

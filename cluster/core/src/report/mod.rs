@@ -75,6 +75,9 @@ pub struct Report {
     pub traffic: Traffic,
     /// None if clients connect without TLS.
     pub certificate: Option<CertificateReport>,
+    /// Reason why its certificate from an ACME CA is missing or not renewed. Empty if all is well,
+    /// and none if it uses no such CA.
+    pub acme_trouble: Option<String>,
 }
 
 impl Report {

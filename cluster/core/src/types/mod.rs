@@ -9,6 +9,7 @@ pub mod error;
 pub mod glob;
 pub mod hasher;
 pub mod ids;
+pub mod instance_name;
 pub mod key;
 pub mod printable;
 pub mod slot_set;

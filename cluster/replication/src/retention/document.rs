@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use weir_core::types::{
     glob::Glob,
+    instance_name::unlikely_instance,
     printable::printable,
     toml_error::toml_message,
     units::{is_basic_duration, parse_duration},
@@ -132,8 +133,11 @@ impl RuleEntry {
                 warn(format!(
                     "instance = {instance:?} is not a pattern, so the rule keeps nothing; {advice}"
                 ));
+            } else if let Some(advice) = unlikely_instance(instance) {
+                warn(format!("no client sends instance = {instance:?}. {advice}"));
             }
         }
+        self.empty_selections().for_each(&mut warn);
         for (key, time) in [
             ("keep", &self.keep),
             ("older_than", &self.older_than),
@@ -150,6 +154,27 @@ impl RuleEntry {
                 remarks.new_syntax.get_or_insert(value);
             }
         }
+    }
+
+    /// Describes the conditions that no ref of BuildStream or Bazel meets.
+    fn empty_selections(&self) -> impl Iterator<Item = String> {
+        let project = self
+            .project
+            .as_ref()
+            .filter(|it| it.contains(['/', ',', ' ']));
+        let project = project.map(|it| format!("project = {it:?} is not the name of one project"));
+        let element = self.element.as_ref().filter(|it| it.contains(','));
+        let element = element.map(|it| format!("element = {it:?} is not one element"));
+        let uri = self.uri.as_ref().filter(|it| !it.contains([':', '*']));
+        let uri = uri.filter(|it| it.ends_with(".bst") || !it.contains('/'));
+        let uri = uri.map(|it| format!("uri = {it:?} is not a whole URI and has no *"));
+        let time = |text: &Option<String>| parse_duration(text.as_ref()?).ok();
+        let ages = time(&self.older_than).zip(time(&self.keep));
+        let has_ended = ages.is_some_and(|(older_than, keep)| older_than >= keep);
+        let age = (has_ended && self.since == Since::Push && self.keep_last == 0)
+            .then(|| "keep, which counts from the push, ends before older_than begins".to_owned());
+        let causes = [project, element, uri, age].into_iter().flatten();
+        causes.map(|cause| format!("{cause}, so the rule keeps nothing"))
     }
 
     fn read(self) -> Result<Rule, String> {

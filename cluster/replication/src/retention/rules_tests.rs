@@ -233,3 +233,22 @@ proptest! {
         prop_assert!(!better.by.is_empty() || fewer.by == all.by);
     }
 }
+
+#[test]
+fn conditions_that_no_ref_meets_get_a_warning() {
+    for (keys, warns) in [
+        ("instance = 'a, b'", true),
+        ("project = 'os, sdk'", true),
+        ("project = 'os/app'", true),
+        ("element = 'a.bst,b.bst'", true),
+        ("uri = 'tools/app.bst'", true),
+        ("uri = '3f9a01c2'", true),
+        ("older_than = '30d'", true),
+        ("older_than = '30d'\nsince = 'use'", false),
+        ("older_than = '29d'\nproject = 'os-*'\nuri = 'urn:*'", false),
+    ] {
+        let text = format!("[[rule]]\nname = 'a'\nkeep = '30d'\n{keys}");
+        let rules = Rules::parse(&text).unwrap();
+        assert_eq!(rules.warnings().len(), usize::from(warns), "{keys}");
+    }
+}

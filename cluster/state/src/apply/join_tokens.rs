@@ -33,7 +33,9 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
         return Err("this join token is not known, or has expired".into());
     };
     if token.uses == 0 {
-        return Err("this join token was revoked; create another one: weir token create".into());
+        return Err(
+            "this join token was revoked; create another one: weir join-token create".into(),
+        );
     }
     if token.nodes.contains(&id) && !is_over {
         return Ok(UNCHANGED);

@@ -1,19 +1,23 @@
 //! The logs of builds between nodes: the service on the peer port, and the call to every member.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use weir_api::browse::builds::{BuildLogs, Gathered};
-use weir_core::NodeId;
+use weir_core::{NodeId, background::Task, clock::system_now, task::spawn};
 use weir_proto::cluster::{
-    BuildQuery, BuildRecords,
+    BuildQuery, BuildRecords, BuildStarts, BuildStartsNoted,
     build_logs_client::BuildLogsClient,
     build_logs_server::{self, BuildLogsServer},
 };
-use weir_replication::peer::identity;
+use weir_replication::peer::{dial::Channel, identity};
+use weir_server::build_log::BuildLog;
 
 use crate::monitor::Monitor;
 
@@ -21,6 +25,45 @@ use crate::monitor::Monitor;
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 20 << 20;
+
+/// The pause after an announcement, which bounds the calls that clients can cause.
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Tells the other members of each build that starts on this node. One that misses it adds the
+/// build's calls to the previous build.
+pub(crate) async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, task: Task) {
+    loop {
+        let starts = log.next_starts().await;
+        let Some(monitor) = monitor.upgrade() else {
+            return;
+        };
+        let run = task.begin();
+        let state = monitor.cluster.consensus.state().borrow().clone();
+        for (&id, member) in state
+            .members
+            .iter()
+            .filter(|it| *it.0 != monitor.cluster.me)
+        {
+            let (monitor, address) = (Arc::clone(&monitor), member.peer_address.clone());
+            let request = monitor.request_to(
+                id,
+                BuildStarts {
+                    starts: starts.clone(),
+                },
+            );
+            spawn(timeout(CALL_DEADLINE, async move {
+                monitor
+                    .build_log_at(address)
+                    .await?
+                    .announce(request)
+                    .await
+                    .ok()
+            }));
+        }
+        drop((run, monitor));
+        sleep(ANNOUNCEMENT_PAUSE).await;
+    }
+}
 
 pub struct BuildLogsService(Arc<Monitor>);
 
@@ -40,12 +83,20 @@ impl Monitor {
         address: &str,
         query: &BuildQuery,
     ) -> Option<BuildRecords> {
-        let channel = self.ca.peer_tls().dial()(address.to_owned()).await;
-        let client = BuildLogsClient::new(channel.ok()?);
-        let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut request = Request::new(query.clone());
-        identity::stamp(&mut request, self.cluster.id, self.cluster.me, id);
+        let mut client = self.build_log_at(address.to_owned()).await?;
+        let request = self.request_to(id, query.clone());
         Some(client.read(request).await.ok()?.into_inner())
+    }
+
+    async fn build_log_at(&self, address: String) -> Option<BuildLogsClient<Channel>> {
+        let channel = self.ca.peer_tls().dial()(address).await.ok()?;
+        Some(BuildLogsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
+    }
+
+    fn request_to<T>(&self, id: NodeId, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        identity::stamp(&mut request, self.cluster.id, self.cluster.me, id);
+        request
     }
 }
 
@@ -80,13 +131,31 @@ impl BuildLogs for Monitor {
     }
 }
 
+impl BuildLogsService {
+    fn check<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let cluster = &self.0.cluster;
+        identity::check(request.metadata(), cluster.id, cluster.me)?;
+        let state = cluster.consensus.state().borrow().clone();
+        identity::check_sender(request.metadata(), &state.removed)
+    }
+}
+
 #[async_trait]
 impl build_logs_server::BuildLogs for BuildLogsService {
     async fn read(&self, request: Request<BuildQuery>) -> Result<Response<BuildRecords>, Status> {
-        let job = &self.0;
-        identity::check(request.metadata(), job.cluster.id, job.cluster.me)?;
-        let state = job.cluster.consensus.state().borrow().clone();
-        identity::check_sender(request.metadata(), &state.removed)?;
+        self.check(&request)?;
         Ok(Response::new(self.0.own_builds(request.get_ref())))
+    }
+
+    async fn announce(
+        &self,
+        request: Request<BuildStarts>,
+    ) -> Result<Response<BuildStartsNoted>, Status> {
+        self.check(&request)?;
+        if let Some(log) = self.0.metrics.activity.builds() {
+            let now = system_now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            log.note_starts(request.into_inner().starts, now.as_millis() as u64);
+        }
+        Ok(Response::new(BuildStartsNoted {}))
     }
 }

@@ -47,6 +47,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(each(marks_missing));
     weaker.extend(each(bucket_unreadable));
     weaker.extend(each(certificate_expired));
+    weaker.extend(acme_trouble(reports));
     weaker.extend(clocks::wrong_clocks(reports));
     weaker
 }
@@ -151,6 +152,15 @@ fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
         let what = expired_text(&reports.name(id));
         Degraded::new(format!("certificate:{id}"), "P13", what, "it is renewed")
     })
+}
+
+/// A certificate from an ACME CA that is missing or not renewed. Nodes that share one say the same,
+/// so the first of them speaks for all.
+fn acme_trouble(reports: &MemberReports) -> Option<Degraded> {
+    let reports = reports.by_node.values().flatten();
+    let mut troubles = reports.filter_map(|report| report.acme_trouble.as_ref());
+    let what = troubles.find(|it| !it.is_empty())?;
+    Some(Degraded::new("acme", "P13", what, "the CA issues one"))
 }
 
 /// Progress of the move to the current epoch, as the condition that ends it.

@@ -8,6 +8,8 @@ mod cluster;
 mod deprecated;
 mod sources;
 
+use std::collections::BTreeMap;
+
 use std::time::Duration;
 
 use prometheus_client::{
@@ -21,7 +23,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use weir_core::{
-    NodeId,
+    NodeId, background,
     clock::unix_now,
     report::{CertificateReport, Report, VolumeState},
 };
@@ -40,6 +42,11 @@ pub(crate) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     if let Some(certificate) = &own.certificate {
         page.certificate(certificate);
     }
+    if let Some(trouble) = &own.acme_trouble {
+        let help = "0 if the certificate from the ACME CA is missing, or its renewal is failing";
+        page.gauge("acme_ok", help, u64::from(trouble.is_empty()));
+    }
+    page.tasks();
     page.repair(own);
     page.deprecated(own);
     page.cluster(me, reports);
@@ -172,6 +179,19 @@ impl Page {
         );
     }
 
+    fn tasks(&mut self) {
+        let mut failing = BTreeMap::<String, u64>::new();
+        for task in background::list() {
+            *failing.entry(task.name).or_default() |= u64::from(task.failing);
+        }
+        self.gauges(
+            "task_failing",
+            "1 if the last run of a background task has failed",
+            ["task"],
+            failing.into_iter().map(|(name, failing)| ([name], failing)),
+        );
+    }
+
     fn certificate(&mut self, certificate: &CertificateReport) {
         self.gauges(
             "certificate_expiry_timestamp_seconds",
@@ -272,11 +292,11 @@ impl Page {
         name: &str,
         help: &str,
         labels: [&'static str; LABELS],
-        values: impl IntoIterator<Item = ([&'static str; LABELS], u64)>,
+        values: impl IntoIterator<Item = ([impl Into<String>; LABELS], u64)>,
     ) {
-        let family = Family::<Vec<(&'static str, &'static str)>, Gauge>::default();
+        let family = Family::<Vec<(&'static str, String)>, Gauge>::default();
         for (of, value) in values {
-            let labelled = labels.into_iter().zip(of).collect();
+            let labelled = labels.into_iter().zip(of.map(Into::into)).collect();
             let value = value.try_into().unwrap_or(i64::MAX);
             family.get_or_create(&labelled).set(value);
         }

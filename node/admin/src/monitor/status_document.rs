@@ -101,7 +101,22 @@ pub(crate) fn document(
         upstreams: upstreams.collect(),
         damaged_refs: damaged.collect(),
         waiting_for_finalize: waiting_for_finalize(view.state()),
+        purge_pending_on: purge_pending_on(view.state()),
     }
+}
+
+fn purge_pending_on(state: &ClusterState) -> Vec<String> {
+    let purges = &state.blob_purges;
+    let newest = purges
+        .list()
+        .into_keys()
+        .next_back()
+        .map_or(0, |it| it.number);
+    let pending = state
+        .members
+        .iter()
+        .filter(|(id, _)| purges.erased_by(**id) < newest);
+    pending.map(|(_, member)| member.name.clone()).collect()
 }
 
 /// The protections that the cluster version does not have.
@@ -211,6 +226,7 @@ fn row(
         oldest_write_ms: report.oldest_write_ms,
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
+        acme_trouble: report.acme_trouble,
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
         name: member.name.clone(),

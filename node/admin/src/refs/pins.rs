@@ -51,7 +51,13 @@ pub(crate) type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
 enum Change {
     Add(NewPin),
-    Remove { name: Glob, owner: Glob },
+    Remove(Removal),
+}
+
+struct Removal {
+    name: Glob,
+    owner: Glob,
+    is_preview: bool,
 }
 
 impl Refs {
@@ -86,6 +92,7 @@ impl Refs {
         self: &Arc<Self>,
         request: RemovePinsRequest,
         actor: Actor,
+        is_preview: bool,
     ) -> Result<Outcomes, Status> {
         if request.name.len().max(request.owner.len()) > PATTERN_BYTES {
             return Err(Status::invalid_argument(format!(
@@ -98,8 +105,12 @@ impl Refs {
             owner if owner.is_empty() && is_any_owner => "*".to_owned(),
             owner => owner,
         };
-        let (name, owner) = (Glob::new(request.name), Glob::new(owner));
-        self.change_pins(request.filter, actor, Change::Remove { name, owner })
+        let removal = Removal {
+            name: Glob::new(request.name),
+            owner: Glob::new(owner),
+            is_preview,
+        };
+        self.change_pins(request.filter, actor, Change::Remove(removal))
             .await
     }
 
@@ -130,9 +141,7 @@ impl Refs {
                 let (admin, selection, change) = &*context;
                 let outcomes = match change {
                     Change::Add(new) => admin.pin_page(page, new, selection).await?,
-                    Change::Remove { name, owner } => {
-                        admin.unpin_page(page, name, owner, selection).await?
-                    }
+                    Change::Remove(removal) => admin.unpin_page(page, removal, selection).await?,
                 };
                 Ok(stream::iter(outcomes).map(Ok::<_, Status>))
             }
@@ -203,20 +212,19 @@ impl Refs {
     async fn unpin_page(
         &self,
         page: Vec<Selected>,
-        name: &Glob,
-        owner: &Glob,
+        removal: &Removal,
         selection: &Selection,
     ) -> Result<Vec<PinOutcome>, Status> {
         let mut by_pin = BTreeMap::<PinId, Vec<_>>::new();
         for Selected { key, found, .. } in &page {
             for (id, _) in found.pins() {
-                if name.fits(&id.name) && owner.fits(&id.owner) {
+                if removal.name.fits(&id.name) && removal.owner.fits(&id.owner) {
                     let refs = by_pin.entry(id.clone()).or_default();
                     refs.push((key.clone(), found.revision));
                 }
             }
         }
-        for (id, refs) in &by_pin {
+        for (id, refs) in by_pin.iter().filter(|_| !removal.is_preview) {
             for refs in refs.chunks(REF_BATCH_SIZE) {
                 self.cluster
                     .propose(id.clone().removal(refs.to_vec()))
@@ -226,7 +234,7 @@ impl Refs {
         let state = self.cluster.consensus.state().borrow().clone();
         let may_request =
             !selection.actor.is_client() || state.allows_pass_request(self.cluster.now());
-        if may_request && !by_pin.is_empty() {
+        if may_request && !by_pin.is_empty() && !removal.is_preview {
             // Releases the blobs soon, and not at the next daily pass.
             self.cluster.propose(Command::RequestPass).await?;
         }

@@ -112,6 +112,9 @@ pub struct ClusterStatus {
     /// Protections that take effect with `weir finalize`.
     #[serde(default)]
     pub waiting_for_finalize: Vec<String>,
+    /// Names of the members that have not erased all purged blobs yet.
+    #[serde(default)]
+    pub purge_pending_on: Vec<String>,
     /// The background tasks of the node that responds.
     #[serde(default)]
     pub tasks: Vec<TaskStatus>,
@@ -205,6 +208,10 @@ pub struct NodeStatus {
     /// without TLS.
     #[serde(default)]
     pub certificate_seconds: Option<u64>,
+    /// The reason why its certificate from an ACME CA is missing or not renewed. Empty if all is
+    /// well, and none if it uses no such CA.
+    #[serde(default)]
+    pub acme_trouble: Option<String>,
     /// Time since its process started; 0 if it is down.
     #[serde(default)]
     pub up_seconds: u64,

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weir_auth::access::ISSUER_KEYS_TASK;
+use weir_core::types::units::display::names_text;
+
 use super::{
     ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
     guarantees::guarantees_text,
@@ -156,6 +159,8 @@ impl ClusterStatus {
         lines.extend(expiries.filter(is_new));
         lines.extend(self.nodes.iter().flat_map(incidents));
         lines.extend(self.ca_text());
+        lines.extend(self.purge_text());
+        lines.extend(self.issuer_keys_text());
         lines.extend(self.archive_troubles());
         // The only node is all there is to lose.
         if self.nodes.len() > 1 {
@@ -170,6 +175,22 @@ impl ClusterStatus {
     fn archive_troubles(&self) -> Vec<String> {
         let archive = self.archive.as_ref();
         archive.map(ArchiveStatus::troubles).unwrap_or_default()
+    }
+
+    fn purge_text(&self) -> Option<String> {
+        let nodes = names_text(self.purge_pending_on.clone());
+        (!self.purge_pending_on.is_empty())
+            .then(|| format!("purged blobs are not erased yet on {nodes}: weir blob purges"))
+    }
+
+    /// Each node fetches the keys, and this document has the tasks of one.
+    fn issuer_keys_text(&self) -> Option<String> {
+        let mut tasks = self.tasks.iter();
+        let task = tasks.find(|task| task.name == ISSUER_KEYS_TASK && task.failing)?;
+        let (node, error) = (&self.seen_by, task.last_error.as_ref()?);
+        Some(format!(
+            "{node} still accepts an issuer's last known keys: {error}"
+        ))
     }
 
     /// What is left to do of a rotation of the cluster CA.
@@ -254,6 +275,8 @@ impl ClusterStatus {
 fn expiry_text(node: &NodeStatus) -> Option<String> {
     match node.certificate_seconds? {
         0 => Some(expired_text(&node.name)),
+        // It may be short-lived, and a failed renewal has a line of its own.
+        _ if node.acme_trouble.is_some() => None,
         seconds @ ..EXPIRY_NOTICE => Some(format!(
             "the certificate of {} expires in {}",
             node.name,

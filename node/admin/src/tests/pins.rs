@@ -79,7 +79,11 @@ impl Cluster {
     }
 
     pub(super) async fn unpin(&self, request: RemovePinsRequest) -> Vec<PinOutcome> {
-        let outcomes = self.admin.refs.remove_pins(request, Actor::Operator).await;
+        let outcomes = self
+            .admin
+            .refs
+            .remove_pins(request, Actor::Operator, false)
+            .await;
         outcomes.unwrap().try_collect().await.unwrap()
     }
 

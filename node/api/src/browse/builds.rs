@@ -48,6 +48,26 @@ impl Browser {
         builds
     }
 
+    /// A build of the list as its own page counts it. Only the entries show that two nodes have
+    /// each counted a lookup of the same element.
+    pub(crate) async fn recounted(&self, viewer: &Connection, build: &Build) -> Build {
+        if !build.is_merged || build.projects.is_empty() || build.misses == 0 {
+            return build.clone();
+        }
+        let query = BuildQuery {
+            instance: Some(build.instance.clone()),
+            client: build.client.clone(),
+            since_ms: build.first_ms,
+            rebuilds: false,
+        };
+        let mut builds = self.read_builds(viewer, query).await.found.into_iter();
+        let exact = builds.find(|it| it.first_ms == build.first_ms);
+        Build {
+            entries: Vec::new(),
+            ..exact.unwrap_or_else(|| build.clone())
+        }
+    }
+
     /// Guests, who may be anybody, see only the builds of their own identity and address.
     async fn read_builds(&self, viewer: &Connection, query: BuildQuery) -> Gathered<Vec<Build>> {
         let Gathered { mut found, silent } = self.parts.builds.read(query).await;

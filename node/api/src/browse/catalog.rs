@@ -9,6 +9,7 @@ use std::{
 
 use weir_core::{Digest, Error};
 use weir_reapi::inspect::Target;
+use weir_reapi::inspect::closest::MAX_CANDIDATES;
 use weir_replication::retention::RulesSource;
 use weir_state::{
     Ref, RefKey, RefKind,
@@ -158,6 +159,22 @@ impl Instance {
             all.is_partial = found.is_partial || all.listed.len() > MAX_ELEMENT_REFS;
         }
         Ok(all.sorted())
+    }
+
+    /// The artifacts of the same element that were pushed before this one, newest first.
+    pub(crate) async fn earlier_artifacts(
+        &self,
+        name: &str,
+    ) -> Result<Vec<(String, Target)>, Error> {
+        let start = &name[..name.rfind('/').map_or(name.len(), |at| at + 1)];
+        let all = self.artifacts(start, MAX_ELEMENT_REFS).await?.listed;
+        let from_it = all
+            .into_iter()
+            .skip_while(|it| !it.names.iter().any(|it| it == name));
+        let earlier = from_it.skip(1).take(MAX_CANDIDATES);
+        Ok(Vec::from_iter(
+            earlier.filter_map(|mut it| Some((it.names.pop()?, it.target))),
+        ))
     }
 
     /// The artifacts whose names start with this, from up to `most` refs.

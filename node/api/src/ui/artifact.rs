@@ -16,10 +16,7 @@ use super::{
     releases,
     widgets::{self, short_key, text, time},
 };
-use crate::browse::{
-    Instance,
-    catalog::{ArtifactRef, MAX_ELEMENT_REFS},
-};
+use crate::browse::{Instance, catalog::ArtifactRef};
 
 /// Longest wait for the nodes to say when an artifact was last used, which rules depend on.
 const RULES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,11 +40,11 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         Some(files::preview(instance, &tree).await)
     };
     let excerpt = async { Some(log::excerpt(instance, artifact.log?).await) };
-    let (files, excerpt, keepers, previous, warning) = tokio::join!(
+    let (files, excerpt, keepers, earlier, warning) = tokio::join!(
         files,
         excerpt,
         keepers(visit, instance, &refs),
-        previous(instance, &element, &own),
+        instance.earlier_artifacts(name),
         rebuild_warning(instance, &element),
     );
     let (dependencies, pager) = widgets::paged(visit, &artifact.dependencies);
@@ -56,8 +53,8 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         (widgets::trail(instance, name))
         .heading {
             h1 { (text(parsed.element)) " " (short_key(&artifact.strong_key)) " " (widgets::outcome(artifact.succeeded)) }
-            @if let Some(old) = previous {
-                a href=(Link::within(instance, "compare").with("old", old).with("new", name)) { "Why did this rebuild?" }
+            @if earlier.is_ok_and(|it| !it.is_empty()) {
+                a href=(Link::within(instance, "compare").with("new", name)) { "Why did this rebuild?" }
             }
         }
         (warning)
@@ -110,19 +107,6 @@ fn refs_of(
         refs.extend(other.filter(|it| it.key != own.key && it.target() == own.target()));
     }
     Ok(refs)
-}
-
-/// The name of the artifact that was pushed before this one.
-async fn previous(instance: &Instance, element: &str, own: &ArtifactRef) -> Option<String> {
-    let all = instance
-        .artifacts(&format!("{element}/"), MAX_ELEMENT_REFS)
-        .await
-        .ok()?;
-    let mut from_own = all
-        .listed
-        .into_iter()
-        .skip_while(|it| it.target != own.target());
-    from_own.nth(1)?.names.pop()
 }
 
 async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {

@@ -1,5 +1,6 @@
 //! Recent builds, and what one of them looked up and pushed.
 
+use futures::{StreamExt, stream};
 use maud::{Markup, html};
 use weir_core::types::units::display::{bytes_text, duration_text};
 use weir_proto::cluster::{Build, BuildClient, BuildEntry, build_entry::Cache};
@@ -14,11 +15,15 @@ use super::{
 };
 use crate::browse::Instance;
 
-const CLASSES: [(Class, &str); 3] = [
+const CLASSES: [(Class, &str); 4] = [
     (Class::Misses, "Misses"),
     (Class::Hits, "Hits"),
     (Class::Pushes, "Pushes"),
+    (Class::Sources, "Sources"),
 ];
+
+/// Builds whose entries are fetched at once.
+const CONCURRENT_RECOUNTS: usize = 4;
 
 pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
     let mut builds = visit.browser().builds(visit.viewer).await;
@@ -34,16 +39,21 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
             &client.invocation,
             &build.address,
             &build.instance,
-            &build.tool,
+            &tool(build),
         ];
         texts.iter().any(|text| text.contains(wanted))
     });
     let (shown, pager) = widgets::paged(visit, &builds.found);
+    let recounts = shown
+        .iter()
+        .map(|it| visit.browser().recounted(visit.viewer, it));
+    let recounts = stream::iter(Vec::from_iter(recounts)).buffered(CONCURRENT_RECOUNTS);
+    let shown: Vec<_> = recounts.collect().await;
     let content = html! {
         h1 { "Builds" }
         form action="builds" role="search" {
             input type="search" name="q" value=(wanted) aria-label="Filter"
-                placeholder="Invocation id, identity, address, instance or tool";
+                placeholder="Invocation id, identity, address, instance, project or tool";
             button { "Filter" }
         }
         (widgets::silent_nodes(&builds.silent))
@@ -58,7 +68,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
                     th.number { "Hits" } th.number { "Misses" } th.number.wide { "Pushes" }
                     th.number.wide { "Down" } th.number.wide { "Up" }
                 }
-                @for build in shown { (row(build)) }
+                @for build in &shown { (row(build)) }
             }
         }
         (pager)
@@ -68,6 +78,15 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
 
 fn client(build: &Build) -> BuildClient {
     build.client.clone().unwrap_or_default()
+}
+
+/// BuildStream calls by the name of its helper, or by none.
+fn tool(build: &Build) -> String {
+    match &build.projects[..] {
+        [] if build.sources == 0 => build.tool.clone(),
+        [] => "BuildStream".into(),
+        projects => format!("BuildStream: {}", projects.join(", ")),
+    }
 }
 
 fn rejected_calls(build: &Build) -> u64 {
@@ -82,7 +101,8 @@ fn row(build: &Build) -> Markup {
         .with("invocation", &client.invocation)
         .with("address", &client.address)
         .with("since", build.first_ms);
-    let mut facts = vec![&*build.address, &*build.tool, &*build.instance];
+    let tool = tool(build);
+    let mut facts = vec![&*build.address, &*tool, &*build.instance];
     facts.retain(|fact| !fact.is_empty());
     html! {
         tr {
@@ -118,6 +138,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     build.entries.retain(|entry| Class::of(entry) == query.show);
     let (entries, pager) = widgets::paged(visit, &build.entries);
     let reasons = instance.reasons(entries).await;
+    let tool = tool(&build);
     let hit_rate = (100 * build.hits).checked_div(build.hits + build.misses);
     let hit_rate = hit_rate.map_or("–".into(), |percent| format!("{percent} %"));
     let content = html! {
@@ -126,7 +147,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         (widgets::silent_nodes(&gathered.silent))
         dl {
             dt { "Started" } dd { (time(build.first_ms / 1_000)) ", took " (duration(&build)) }
-            dt { "From" } dd { (text(&build.address)) @if !build.tool.is_empty() { ", with " (text(&build.tool)) } }
+            dt { "From" } dd { (text(&build.address)) @if !tool.is_empty() { ", with " (text(&tool)) } }
             @if !build.instance.is_empty() { dt { "Instance" } dd { (text(&build.instance)) } }
             @if !query.invocation.is_empty() { dt { "Invocation" } dd { code { (text(&query.invocation)) } } }
         }
@@ -140,7 +161,9 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         p.tabs {
             @for (class, title) in CLASSES {
                 @let link = visit.here().with("show", title.to_lowercase()).with("page", 0);
-                (widgets::tab(link, &format!("{title} ({})", number(class.count(&build))), class == query.show))
+                @if class != Class::Sources || build.sources > 0 {
+                    (widgets::tab(link, &format!("{title} ({})", number(class.count(&build))), class == query.show))
+                }
             }
         }
         table {
@@ -153,7 +176,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
             }
         }
         (pager)
-        @if query.show.count(&build) > build.entries.len() as u64 {
+        @if (NAMES_PER_CLASS..query.show.count(&build)).contains(&(build.entries.len() as u64)) {
             p.note { "Each node keeps the first " (number(NAMES_PER_CLASS)) " names." }
         }
     };

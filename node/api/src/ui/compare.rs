@@ -5,6 +5,7 @@ use weir_core::Digest;
 use weir_proto::cluster::{Rebuild, rebuild::Push};
 use weir_reapi::inspect::{
     self, Artifact, Target,
+    closest::closest,
     comparison::{Changed, Comparison},
     file_changes::{FileChange, FileChanges},
 };
@@ -23,13 +24,15 @@ const SHOWN_CAUSES: usize = 20;
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let query = &visit.query;
-    let (old, new) = tokio::try_join!(
-        read(instance, &query.old, &query.old_digest),
-        read(instance, &query.new, &query.new_digest),
-    )?;
+    let new = read(instance, &query.new, &query.new_digest).await?;
+    let old_name = match &*query.old {
+        "" => closest_earlier(instance, &query.new, &new).await?,
+        name => name.to_owned(),
+    };
+    let old = read(instance, &old_name, &query.old_digest).await?;
     let mut changes = FileChanges::new(old.files, new.files, &query.after);
     let (comparison, changes) = tokio::join!(
-        Comparison::of(instance, (&query.old, &old), (&query.new, &new)),
+        Comparison::of(instance, (&old_name, &old), (&query.new, &new)),
         changes.take(instance, PAGE_ROWS + 1),
     );
     let comparison = comparison?;
@@ -39,7 +42,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     let content = html! {
         (widgets::trail(instance, &query.new))
         h1 { "Why did " (text(root.element())) " rebuild?" }
-        p { "From " (side(instance, &query.old, &old)) " to " (side(instance, &query.new, &new)) }
+        p { "From " (side(instance, &old_name, &old)) " to " (side(instance, &query.new, &new)) }
         @if is_one_key && root.files_differ && old.succeeded && new.succeeded {
             article.unavailable { b { "Not reproducible: " } "the same strong key gave different files." }
         }
@@ -62,6 +65,17 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         (files(visit, changes))
     };
     Ok(Page::new(&format!("{} compared", root.element()), content))
+}
+
+async fn closest_earlier(
+    instance: &Instance,
+    name: &str,
+    new: &Artifact,
+) -> Result<String, Failure> {
+    let earlier = instance.earlier_artifacts(name).await?;
+    let closest = earlier.get(closest(instance, new, &earlier).await?);
+    let (name, _) = closest.ok_or_else(|| Failure::not_found("there is no earlier artifact"))?;
+    Ok(name.clone())
 }
 
 /// An artifact that was replaced has no ref any more, and is named by its digest too.
@@ -125,6 +139,7 @@ fn cause(instance: &Instance, changed: &Changed) -> Markup {
                     }
                 }
                 @if changed.more_differences > 0 { p.note { "and more" } }
+                @if let Some(caveat) = changed.caveat() { p.note { (caveat) "." } }
             }
         }
     }

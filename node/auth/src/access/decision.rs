@@ -146,7 +146,7 @@ impl Verdict {
         Err(match (identity, self.may) {
             (Identity::Expired, _) => Denied::Unauthenticated(format!(
                 "the token has expired, and this needs permission to {needed}{place}: renew it \
-                 during the build (`weir token --help`)"
+                 during the build (`weir client-token write --help`)"
             )),
             // Whoever may do something without credentials has not forgotten them.
             (Identity::Anonymous, None) => Denied::Unauthenticated(format!(

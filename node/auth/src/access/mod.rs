@@ -81,3 +81,6 @@ impl Permission {
         }
     }
 }
+
+/// The name of the background tasks that fetch the keys of issuers.
+pub const ISSUER_KEYS_TASK: &str = "issuer-keys";

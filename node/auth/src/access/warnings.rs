@@ -1,5 +1,7 @@
 //! Warnings about rules that are valid, and probably not what their author meant.
 
+use weir_core::types::instance_name;
+
 use weir_state::refs::is_within;
 
 use super::{Access, Identity, Permission, document::Rule, identity::Who};
@@ -82,16 +84,7 @@ impl Access {
 
 /// Describes an instance name that no client would send.
 fn unlikely_instance(name: &str) -> Option<String> {
-    let is_odd = |part: &str| {
-        matches!(part, "" | "." | "..") || part.trim() != part || part.contains(char::is_control)
-    };
-    let advice = if name.contains([',', ';', '|']) {
-        "A rule has one instance: write a rule for each"
-    } else if name.contains('\\') || (!name.is_empty() && name.split('/').any(is_odd)) {
-        "Write it as clients do, such as \"team/project\""
-    } else {
-        return None;
-    };
+    let advice = instance_name::unlikely_instance(name)?;
     Some(format!(
         "applies only to an instance named exactly {name:?}, and those below it. {advice}"
     ))

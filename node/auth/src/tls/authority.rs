@@ -161,6 +161,15 @@ impl Authority {
 
     /// Revokes every certificate that was issued for a name; returns their number.
     pub fn revoke_name(&self, name: &str) -> anyhow::Result<usize> {
+        let found = self.issued_for(name)?;
+        if !found.is_empty() {
+            self.revoke(&found)?;
+        }
+        Ok(found.len())
+    }
+
+    /// The certificates that were issued for a name.
+    pub fn issued_for(&self, name: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let issued = self.dir.join(ISSUED);
         let all = match issued.exists() {
             true => read_certificates(&issued)?,
@@ -170,11 +179,7 @@ impl Authority {
             let known = CertificateNames::of(certificate);
             known.common.as_deref() == Some(name)
         };
-        let found: Vec<_> = all.into_iter().filter(is_it).collect();
-        if !found.is_empty() {
-            self.revoke(&found)?;
-        }
-        Ok(found.len())
+        Ok(all.into_iter().filter(is_it).collect())
     }
 
     /// Adds certificates to the list of revoked ones.

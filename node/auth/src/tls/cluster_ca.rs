@@ -116,6 +116,11 @@ impl ClusterCa {
         self.current.id()
     }
 
+    /// The fingerprint of the oldest CA that the node trusts. It changes when a rotation ends.
+    pub(super) fn oldest_id(&self) -> anyhow::Result<CaId> {
+        self.previous.as_ref().unwrap_or(&self.current).id()
+    }
+
     /// The certificate of the current CA (PEM).
     #[doc(hidden)]
     pub fn public_pem(&self) -> &str {

@@ -9,6 +9,7 @@
 //!   longer accepted: they are closed at once;
 //! - a connection ends within seconds after its client's certificate has expired.
 
+pub mod acme;
 mod any_time;
 pub mod authority;
 mod between_nodes;
@@ -77,6 +78,8 @@ pub struct Tls {
     config: TlsConfig,
     /// The certificate for `tls.names`, with its key.
     issued: Mutex<Option<String>>,
+    /// Takes precedence over the certificates of `current`.
+    acme: Arc<acme::Served>,
     current: ArcSwap<Loaded>,
     /// Client certificates of open connections.
     clients: Mutex<Vec<Weak<ClientCertificate>>>,
@@ -115,10 +118,12 @@ impl Tls {
         let Some(files) = PemFiles::read(config, issued.as_deref())? else {
             return Ok(None);
         };
+        let acme = Arc::default();
         Ok(Some(Arc::new(Self {
             config: config.clone(),
             issued: Mutex::new(issued),
-            current: ArcSwap::from_pointee(files.load()?),
+            current: ArcSwap::from_pointee(files.load(&acme)?),
+            acme,
             clients: Mutex::default(),
             failed_reloads: AtomicU64::new(0),
         })))
@@ -132,7 +137,7 @@ impl Tls {
     /// Replaces the certificate for `tls.names`. No connection breaks.
     fn reissue(&self, issued: String) -> Result<(), TlsError> {
         let files = self.current.load().files.with_issued(&issued);
-        let loaded = files.load()?;
+        let loaded = files.load(&self.acme)?;
         *self.issued.lock() = Some(issued);
         self.replace(loaded);
         Ok(())
@@ -141,7 +146,11 @@ impl Tls {
     /// Those of the names in the issued certificate for which clients get it.
     fn issued_names(&self, names: &[String]) -> IssuedNames {
         if self.config.certificate.is_none() {
-            return IssuedNames::All;
+            let others = Vec::from_iter(names.iter().filter(|it| !self.acme.covers(it)).cloned());
+            return match self.acme.is_enabled() {
+                true => IssuedNames::Only(others),
+                false => IssuedNames::All,
+            };
         }
         let certificates = &self.current.load().certificates;
         // Any label stands for a wildcard.
@@ -192,7 +201,7 @@ impl Tls {
     #[doc(hidden)]
     pub fn report(&self) -> CertificateReport {
         CertificateReport {
-            expires_at: self.current.load().expires_at,
+            expires_at: (self.acme.expires_at()).unwrap_or(self.current.load().expires_at),
             failed_reloads: self.failed_reloads.load(Relaxed),
         }
     }

@@ -12,10 +12,15 @@ use rustls::{
 use weir_net::pem::{PemFile, TlsError};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use crate::tls::{Loaded, TlsConfig, identity::identity, server_names::ServerCertificates};
+use crate::tls::{
+    Loaded, TlsConfig,
+    acme::{CHALLENGE_PROTOCOL, Served},
+    identity::identity,
+    server_names::ServerCertificates,
+};
 
 /// Protocols that are announced in the handshake (ALPN).
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const PROTOCOLS: [&[u8]; 3] = [b"h2", b"http/1.1", CHALLENGE_PROTOCOL];
 
 /// The bytes of all configured files.
 #[derive(Clone, PartialEq, Eq)]
@@ -57,7 +62,7 @@ impl PemFiles {
     }
 
     /// Checks that the files fit together, and makes a configuration of them.
-    pub(super) fn load(self) -> Result<Loaded, TlsError> {
+    pub(super) fn load(self, acme: &Arc<Served>) -> Result<Loaded, TlsError> {
         let key_file = self.key.as_ref().unwrap_or(&self.certificate);
         let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
         let provider = super::provider();
@@ -67,6 +72,7 @@ impl PemFiles {
             certified.map_err(|error| chain_file.malformed("a certificate", error))
         };
         let certificates = Arc::new(ServerCertificates {
+            acme: Arc::clone(acme),
             main: certified(&self.certificate, key_file)?,
             fallback: self
                 .fallback

@@ -70,7 +70,7 @@ impl Tls {
     /// Loads the files if they are valid, or else keeps what there is.
     pub(super) fn take(&self, read: &Read) -> anyhow::Result<()> {
         let loaded = match read {
-            Ok(Some(files)) => files.clone().load(),
+            Ok(Some(files)) => files.clone().load(&self.acme),
             Ok(None) => return Ok(()),
             Err(error) => Err(error.clone()),
         };

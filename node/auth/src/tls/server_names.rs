@@ -11,9 +11,12 @@ use rustls::{
     sign::CertifiedKey,
 };
 
+use super::acme::Served;
+
 /// The certificates of a node for clients.
 #[derive(Debug)]
 pub(super) struct ServerCertificates {
+    pub(super) acme: Arc<Served>,
     /// The configured one, or else the issued one.
     pub(super) main: Arc<CertifiedKey>,
     /// The issued one, if there are both.
@@ -55,12 +58,14 @@ impl ServerCertificates {
 
 impl ResolvesServerCert for ServerCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let fallback = hello.server_name().and_then(|name| self.fallback_for(name));
-        Some(Arc::clone(fallback.unwrap_or(&self.main)))
+        self.acme.resolve(&hello, || {
+            let fallback = hello.server_name().and_then(|name| self.fallback_for(name));
+            Arc::clone(fallback.unwrap_or(&self.main))
+        })
     }
 }
 
-fn is_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
+pub(super) fn is_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
     let leaf = certificate
         .end_entity_cert()
         .and_then(ParsedCertificate::try_from);

@@ -2,7 +2,8 @@
 //! their changed dependencies, down to the elements where the change began.
 //!
 //! A cache key covers more than an artifact records. Commands and plugin options are never
-//! recorded, and sources only together with a build tree.
+//! recorded, and sources only together with a build tree. An artifact also records more than its
+//! key covers, such as every variable of the project.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -142,6 +143,13 @@ impl Changed {
         }
     }
 
+    /// A reservation about the differences, if they need one.
+    pub fn caveat(&self) -> Option<&'static str> {
+        let has_variable = self.differences.iter().any(|it| it.kind == "variable");
+        (has_variable && self.old != self.new)
+            .then_some("A variable counts only if the element's commands or settings use it")
+    }
+
     /// An artifact that is gone ends the search on this path, and not the comparison.
     async fn follow(mut self, source: &dyn Source) -> Result<Self, Error> {
         let compared = async {
@@ -164,6 +172,11 @@ impl Changed {
     ) -> Result<(), Error> {
         self.files_differ = old.files != new.files;
         self.compare_dependencies(old, new);
+        // The weak key covers all of the strong one, except for the keys of dependencies.
+        let has_same_inputs = !new.weak_key.is_empty() && old.weak_key == new.weak_key;
+        if has_same_inputs && !self.changed_dependencies.is_empty() {
+            return Ok(());
+        }
         if old.is_workspaced != new.is_workspaced {
             let [old, new] = [old, new].map(|it| it.is_workspaced.then(|| "open".to_owned()));
             self.add("workspace", "", old, new);
@@ -259,7 +272,7 @@ async fn read_differing(
 
 /// Drops `max-jobs`, and what differs only by its value, such as `MAKEFLAGS`. It follows from the
 /// machine, so BuildStream keeps it out of cache keys.
-fn ignore_jobs([old, new]: &mut [Values; 2]) {
+pub(super) fn ignore_jobs([old, new]: &mut [Values; 2]) {
     let jobs = |values: &Values| values.get("variables.max-jobs").cloned();
     let Some((before, after)) = jobs(old).zip(jobs(new)) else {
         return;

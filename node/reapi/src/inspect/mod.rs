@@ -5,6 +5,7 @@
 //! become paths.
 
 mod artifact;
+pub mod closest;
 pub mod comparison;
 pub mod directory;
 pub mod file_changes;

@@ -75,7 +75,7 @@ impl Memory {
         let message = ArtifactMessage {
             build_success: true,
             strong_key: key.into(),
-            weak_key: "weak".into(),
+            weak_key: format!("weak{}", variables.replace('/', "")),
             files: Some(to_wire(self.tree(files))),
             build_deps: dependencies.iter().map(dependency).collect(),
             logs: vec![LogFile {

@@ -1,12 +1,12 @@
 //! Joins the parts of builds that different nodes have recorded.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use weir_proto::cluster::{Build, BuildClient};
 
 use super::{
-    Class, is_over,
-    recorded::{add_rejected, identity},
+    is_over,
+    recorded::{Recorded, add_project, add_rejected},
 };
 
 /// The probes of one start may reach several nodes within this time.
@@ -41,6 +41,11 @@ fn absorb(build: &mut Build, part: Build) {
     build.hits += part.hits;
     build.misses += part.misses;
     build.pushes += part.pushes;
+    build.sources += part.sources;
+    build.is_merged = true;
+    for project in &part.projects {
+        add_project(build, project);
+    }
     build.downloaded_bytes += part.downloaded_bytes;
     build.uploaded_bytes += part.uploaded_bytes;
     for calls in part.rejected {
@@ -49,13 +54,9 @@ fn absorb(build: &mut Build, part: Build) {
     let mut entries = std::mem::take(&mut build.entries);
     entries.extend(part.entries);
     entries.sort_by_key(|entry| entry.at);
-    let mut seen = HashSet::new();
+    let mut merged = Recorded::new(std::mem::take(build));
     for entry in entries {
-        if seen.insert(identity(&entry)) {
-            build.entries.push(entry);
-        } else {
-            let count = Class::of(&entry).counter(build);
-            *count = count.saturating_sub(1);
-        }
+        merged.list(entry, u64::MAX);
     }
+    *build = merged.build;
 }

@@ -2,7 +2,7 @@
 //!
 //! Calls belong to one build if they have the same instance, identity and invocation id. Without
 //! an id the address stands in for it, and a build ends with a pause or with the probe that
-//! BuildStream sends when it starts. [`merge()`] joins the parts that different nodes have seen.
+//! BuildStream sends when it starts, of which a node tells the others. [`merge()`] joins the parts that different nodes have seen.
 //!
 //! Nothing depends on the log. It is bounded, drops the clients that were idle longest, and is
 //! saved now and then, so a crash loses its end.
@@ -17,11 +17,14 @@ use std::{collections::VecDeque, io, path::Path};
 use lru::LruCache;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::Notify;
 use weir_core::{
     disk::{Disk, read_exact_at, replace_file},
     memory,
 };
-use weir_proto::cluster::{Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls};
+use weir_proto::cluster::{
+    Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls, build_starts::Start,
+};
 
 use self::recorded::Recorded;
 pub use self::{
@@ -38,6 +41,9 @@ const MAX_BYTES: usize = 15 << 20;
 const MAX_REBUILDS: usize = 500;
 /// One busy client must not push out all others.
 const MAX_BUILDS_PER_CLIENT: usize = 100;
+
+/// Probes that wait to be announced. Further ones are known only to this node.
+const MAX_STARTS: usize = 1_000;
 
 /// Builds with entries in one response. A build that moved between nodes has several parts on each.
 const MAX_DETAILED_BUILDS: usize = 4;
@@ -59,7 +65,7 @@ pub struct Call<'a> {
 
 /// See the [module](self).
 #[derive(Debug)]
-pub struct BuildLog(Mutex<State>);
+pub struct BuildLog(Mutex<State>, Notify);
 
 #[derive(Debug)]
 struct State {
@@ -68,6 +74,8 @@ struct State {
     builds: usize,
     bytes: usize,
     is_saved: bool,
+    /// Probes of which the other nodes have not been told.
+    starts: Vec<Start>,
 }
 
 #[derive(Default, Debug)]
@@ -80,13 +88,17 @@ struct ClientBuilds {
 
 impl Default for BuildLog {
     fn default() -> Self {
-        Self(Mutex::new(State {
-            clients: LruCache::unbounded(),
-            rebuilds: VecDeque::new(),
-            builds: 0,
-            bytes: 0,
-            is_saved: true,
-        }))
+        Self(
+            Mutex::new(State {
+                clients: LruCache::unbounded(),
+                rebuilds: VecDeque::new(),
+                builds: 0,
+                bytes: 0,
+                is_saved: true,
+                starts: Vec::new(),
+            }),
+            Notify::new(),
+        )
     }
 }
 
@@ -143,8 +155,29 @@ impl BuildLog {
             state.rebuilds.retain(is_other);
             state.rebuilds.push_back(*rebuild);
         }
+        if call.noted.is_probe && state.starts.len() < MAX_STARTS {
+            let (client, at_ms) = (Some(call.client.clone()), call.at_ms);
+            state.starts.push(Start { client, at_ms });
+            self.1.notify_one();
+        }
         state.is_saved = false;
         state.add(call);
+        state.trim();
+    }
+
+    /// Waits for probes that the other nodes have to be told of.
+    pub async fn next_starts(&self) -> Vec<Start> {
+        self.1.notified().await;
+        std::mem::take(&mut self.0.lock().starts)
+    }
+
+    /// Notes the probes that another node has received.
+    pub fn note_starts(&self, starts: Vec<Start>, now_ms: u64) {
+        let mut state = self.0.lock();
+        for Start { client, at_ms } in starts {
+            let probed_ms = &mut state.of(client.unwrap_or_default()).probed_ms;
+            *probed_ms = at_ms.min(now_ms).max(*probed_ms);
+        }
         state.trim();
     }
 
@@ -193,7 +226,7 @@ impl State {
             client.builds.push_back(new);
             client.builds.len() - 1
         });
-        self.bytes += client.builds[current].add(call);
+        self.bytes = (self.bytes).saturating_add_signed(client.builds[current].add(call));
     }
 
     fn trim(&mut self) {
@@ -230,14 +263,20 @@ impl ClientBuilds {
     fn begin(&self, call: &Call<'_>) -> Recorded {
         let (address, tool) = (call.origin)();
         let previous_ms = self.builds.back().map_or(0, |it| it.build.first_ms);
+        let is_new_run = self.probed_ms > previous_ms && call.at_ms <= self.probed_ms + PAUSE_MS;
         Recorded::new(Build {
             client: Some(call.client.clone()),
             instance: call.noted.instance.clone().unwrap_or_default(),
             address,
             tool,
-            first_ms: call.at_ms.max(self.probed_ms),
+            // The same on all nodes, whenever their first call comes.
+            first_ms: if is_new_run {
+                self.probed_ms
+            } else {
+                call.at_ms
+            },
             last_ms: call.at_ms,
-            is_new_run: self.probed_ms > previous_ms,
+            is_new_run,
             ..Build::default()
         })
     }

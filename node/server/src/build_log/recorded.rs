@@ -10,6 +10,8 @@ use weir_proto::cluster::{
     build_entry::{Cache, Outcome},
 };
 
+use weir_state::refs::artifact_name::ArtifactName;
+
 use super::Call;
 
 /// Hits, misses and pushes whose names a build keeps on one node. Further ones are only counted.
@@ -17,6 +19,14 @@ pub const NAMES_PER_CLASS: u64 = 2_000;
 
 /// Kinds of rejected calls that a build keeps.
 const MAX_REJECTIONS: usize = 20;
+
+/// Projects that a build names.
+const MAX_PROJECTS: usize = 4;
+
+const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
+
+/// How far back the other lookup of an element is searched, in entries.
+const RECENT_ENTRIES: usize = 64;
 
 /// Memory beside the text, including the spare capacity of lists and tables.
 const BUILD_BYTES: usize = 2_048;
@@ -30,11 +40,14 @@ pub enum Class {
     Misses,
     Hits,
     Pushes,
+    /// Lookups and pushes of BuildStream's sources. Its own summary counts elements.
+    Sources,
 }
 
 impl Class {
     pub fn of(entry: &BuildEntry) -> Self {
         match entry.outcome() {
+            _ if entry.name.starts_with(SOURCE_PREFIX) => Self::Sources,
             Outcome::Hit => Self::Hits,
             Outcome::Pushed | Outcome::Dropped => Self::Pushes,
             _ => Self::Misses,
@@ -46,38 +59,65 @@ impl Class {
             Self::Misses => build.misses,
             Self::Hits => build.hits,
             Self::Pushes => build.pushes,
+            Self::Sources => build.sources,
         }
     }
 
-    pub(super) fn counter(self, build: &mut Build) -> &mut u64 {
+    fn counter(self, build: &mut Build) -> &mut u64 {
         match self {
             Self::Misses => &mut build.misses,
             Self::Hits => &mut build.hits,
             Self::Pushes => &mut build.pushes,
+            Self::Sources => &mut build.sources,
         }
     }
 }
 
 /// What makes two entries the same. Only the first lookup of a name counts, since clients retry.
 /// Clients of values do not, and have no invocation id that would end the build in which they missed.
-pub(super) fn identity(entry: &BuildEntry) -> u64 {
+fn identity(entry: &BuildEntry) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let class = Class::of(entry);
-    let is_value_hit = entry.cache() == Cache::Values && class == Class::Hits;
-    (&entry.name, class == Class::Pushes, is_value_hit).hash(&mut hasher);
+    let is_push = matches!(entry.outcome(), Outcome::Pushed | Outcome::Dropped);
+    let is_value_hit = entry.cache() == Cache::Values && entry.outcome() == Outcome::Hit;
+    (&entry.name, is_push, is_value_hit).hash(&mut hasher);
     hasher.finish()
+}
+
+fn artifact(entry: &BuildEntry) -> Option<ArtifactName<'_>> {
+    ArtifactName::of_uri(&entry.name).filter(|_| entry.cache() == Cache::Refs)
+}
+
+/// `true` for two lookups that BuildStream counts as one: without strict mode, it follows a miss at
+/// once with the element's weak key.
+fn is_one_pull(first: &BuildEntry, second: &BuildEntry) -> bool {
+    let element = |it| artifact(it).map(|name| (name.project, name.element));
+    let classes = [first, second].map(Class::of);
+    matches!(
+        classes,
+        [Class::Misses, Class::Misses | Class::Hits] | [Class::Hits, Class::Misses]
+    ) && element(first).is_some_and(|it| Some(it) == element(second))
 }
 
 #[derive(Debug)]
 pub(super) struct Recorded {
     pub(super) build: Build,
     seen: HashSet<u64>,
+    /// Entries by class.
+    listed: [u64; 4],
 }
 
 impl Recorded {
     pub(super) fn new(build: Build) -> Self {
         let seen = build.entries.iter().map(identity).collect();
-        Self { build, seen }
+        let mut listed = [0; 4];
+        for entry in &build.entries {
+            listed[Class::of(entry) as usize] += 1;
+        }
+        Self {
+            build,
+            seen,
+            listed,
+        }
     }
 
     /// An estimate of its memory.
@@ -95,27 +135,78 @@ impl Recorded {
         summary
     }
 
-    /// Returns by how much [`Self::bytes`] grows.
-    pub(super) fn add(&mut self, call: Call<'_>) -> usize {
+    /// Returns by how much [`Self::bytes`] changes.
+    pub(super) fn add(&mut self, call: Call<'_>) -> isize {
         let build = &mut self.build;
         build.last_ms = build.last_ms.max(call.at_ms);
         build.downloaded_bytes += call.sent_bytes;
         build.uploaded_bytes += call.noted.received_bytes;
-        let mut bytes = call.rejected.map_or(0, |calls| add_rejected(build, calls));
-        if let Some(entry) = call.noted.entry
-            && let id = identity(&entry)
-            && !self.seen.contains(&id)
-        {
-            let count = Class::of(&entry).counter(build);
-            *count += 1;
-            if *count <= NAMES_PER_CLASS {
-                self.seen.insert(id);
-                bytes += entry_bytes(&entry);
-                let at = call.at_ms / 1_000;
-                build.entries.push(BuildEntry { at, ..entry });
+        let bytes = call.rejected.map_or(0, |calls| add_rejected(build, calls));
+        let Some(entry) = call.noted.entry else {
+            return bytes.cast_signed();
+        };
+        if let Some(name) = artifact(&entry) {
+            add_project(build, name.project);
+        }
+        *Class::of(&entry).counter(build) += 1;
+        let at = call.at_ms / 1_000;
+        bytes.cast_signed() + self.list(BuildEntry { at, ..entry }, NAMES_PER_CLASS)
+    }
+
+    /// Lists an entry that is counted already, and takes back what its client would not count.
+    /// Returns by how much [`Self::bytes`] changes.
+    pub(super) fn list(&mut self, entry: BuildEntry, limit: u64) -> isize {
+        let (id, class) = (identity(&entry), Class::of(&entry));
+        if self.seen.contains(&id) {
+            // Clients of values count every read.
+            if entry.cache() != Cache::Values {
+                self.uncount(class);
             }
+            return 0;
+        }
+        let mut bytes = 0;
+        if let Some(index) = self.same_pull(&entry) {
+            self.uncount(Class::Misses);
+            if class == Class::Misses {
+                return 0;
+            }
+            let miss = self.build.entries.remove(index);
+            self.seen.remove(&identity(&miss));
+            self.listed[Class::Misses as usize] -= 1;
+            bytes -= entry_bytes(&miss).cast_signed();
+        }
+        if self.listed[class as usize] < limit {
+            self.listed[class as usize] += 1;
+            self.seen.insert(id);
+            bytes += entry_bytes(&entry).cast_signed();
+            self.build.entries.push(entry);
         }
         bytes
+    }
+
+    /// The index of the other lookup of this entry's pull, in this second or the one before.
+    fn same_pull(&self, entry: &BuildEntry) -> Option<usize> {
+        artifact(entry)?;
+        let recent = self
+            .build
+            .entries
+            .iter()
+            .enumerate()
+            .rev()
+            .take(RECENT_ENTRIES);
+        let mut recent = recent.take_while(|(_, it)| it.at + 1 >= entry.at);
+        recent.find_map(|(index, it)| is_one_pull(it, entry).then_some(index))
+    }
+
+    fn uncount(&mut self, class: Class) {
+        let count = class.counter(&mut self.build);
+        *count = count.saturating_sub(1);
+    }
+}
+
+pub(super) fn add_project(build: &mut Build, project: &str) {
+    if build.projects.len() < MAX_PROJECTS && !build.projects.iter().any(|it| it == project) {
+        build.projects.push(project.to_owned());
     }
 }
 

@@ -138,7 +138,7 @@ mod slow {
 }
 
 #[test]
-fn the_hit_of_a_value_counts_after_its_miss() {
+fn every_read_of_a_value_counts() {
     let log = BuildLog::default();
     for outcome in [Outcome::Absent, Outcome::Pushed, Outcome::Hit, Outcome::Hit] {
         let mut noted = entry(outcome, "/kv/ccache/a");
@@ -146,5 +146,46 @@ fn the_hit_of_a_value_counts_after_its_miss() {
         record(&log, "", 1_000, noted);
     }
     let build = &detailed(&log, "")[0];
-    assert_eq!((build.misses, build.pushes, build.hits), (1, 1, 1));
+    assert_eq!((build.misses, build.pushes, build.hits), (1, 1, 2));
+    assert_eq!(build.entries.len(), 3);
+}
+
+#[test]
+fn buildstream_counts_elements_however_a_balancer_spreads_their_lookups() {
+    let artifact = |name| format!("urn:fdc:buildstream.build:2020:artifact:os/{name}");
+    let source = "urn:fdc:buildstream.build:2020:source:local/1".to_owned();
+    let calls = [
+        (Outcome::Absent, artifact("lib/strict")),
+        (Outcome::Hit, artifact("lib/weak")),
+        (Outcome::Absent, artifact("app/strict")),
+        (Outcome::Absent, artifact("app/weak")),
+        (Outcome::Absent, source.clone()),
+        (Outcome::Pushed, source),
+        (Outcome::Pushed, artifact("app/strong")),
+    ];
+    for spread in 0..1_usize << calls.len() {
+        let nodes = [BuildLog::default(), BuildLog::default()];
+        for (index, (outcome, name)) in calls.iter().enumerate() {
+            let node = &nodes[(spread >> index) & 1];
+            record(node, "", 1_000 + index as u64, entry(*outcome, name));
+        }
+        let builds = merge(nodes.iter().flat_map(|log| detailed(log, "")).collect());
+        assert_eq!(counts(&builds), [[1, 1, 1]], "{spread:b}");
+        assert_eq!(builds[0].sources, 2);
+        assert_eq!(builds[0].projects, ["os"]);
+    }
+}
+
+#[tokio::test]
+async fn a_start_on_one_node_ends_the_previous_build_on_all() {
+    let nodes = [BuildLog::default(), BuildLog::default()];
+    record(&nodes[0], "", 1_000, probe());
+    record(&nodes[0], "", 1_001, entry(Outcome::Pushed, "a"));
+    record(&nodes[1], "", 5_000, probe());
+    nodes[0].note_starts(nodes[1].next_starts().await, 5_002);
+    record(&nodes[1], "", 5_010, entry(Outcome::Absent, "a"));
+    record(&nodes[0], "", 300_000, entry(Outcome::Pushed, "a"));
+    let builds = merge(nodes.iter().flat_map(|log| detailed(log, "")).collect());
+    assert_eq!(counts(&builds), [[0, 0, 1], [0, 1, 1]]);
+    assert_eq!(builds[0].last_ms, 1_001);
 }

@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use weir_auth::{
     access::Identity,
-    tls::{CertificateNames, Revocation},
+    tls::{CertificateNames, Revocation, acme::CHALLENGE_PROTOCOL},
 };
 use weir_net::http2::{self, ClientLink, TLS_BUFFER_BYTES, WindowBudget};
 
@@ -166,6 +166,9 @@ impl Handshake {
         let stream = http2::prepare_for_client(stream, link.clone())?;
         let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
         let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
+        if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE_PROTOCOL) {
+            return Err(io::Error::other("it was a CA that validates a name").into());
+        }
         stream
             .get_mut()
             .1

@@ -178,10 +178,11 @@ const OTHER_SERVICES: &[Service] = &[
     (
         "weir.cluster.v1",
         "Pins",
-        &["AddPin", "RemovePins", "ListPins"],
+        &["AddPin", "RemovePins", "PreviewRemovePins", "ListPins"],
     ),
     ("weir.cluster.v1", "Browse", &["FindArtifacts", "PeekBlobs"]),
-    ("weir.cluster.v1", "BuildLogs", &["Read"]),
+    ("weir.cluster.v1", "Acme", &["Exchange"]),
+    ("weir.cluster.v1", "BuildLogs", &["Read", "Announce"]),
     ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
     ("weir.cluster.v1", "Joining", &["Join", "Identify"]),
     ("grpc.health.v1", "Health", &["Check", "Watch"]),

@@ -11,7 +11,7 @@ use weir_auth::access::{
 };
 
 use super::{change, get, new_token};
-use crate::cli::{NodeArgs, say, say_json, terminal::note};
+use crate::cli::{NodeArgs, removal::Immediate, say, say_json, terminal::note};
 
 /// Create, list and revoke the tokens of clients
 ///
@@ -51,6 +51,8 @@ enum TokenCommand {
     Revoke {
         /// Its name, with or without token:
         name: String,
+        #[command(flatten)]
+        removal: Immediate,
     },
 }
 
@@ -93,7 +95,9 @@ impl Tokens {
                 create(node, &name, options, json).await
             }
             (Some(TokenCommand::List), None) => list(node, json).await,
-            (Some(TokenCommand::Revoke { name }), None) => revoke(node, &name, json).await,
+            (Some(TokenCommand::Revoke { name, removal }), None) => {
+                revoke(node, &name, removal, json).await
+            }
             _ => bail!("expected one of `create NAME`, `list` and `revoke NAME`"),
         }
     }
@@ -150,8 +154,25 @@ pub(in crate::cli) async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<
     Ok(())
 }
 
-pub(in crate::cli) async fn revoke(node: &NodeArgs, name: &str, json: bool) -> anyhow::Result<()> {
+pub(in crate::cli) async fn revoke(
+    node: &NodeArgs,
+    name: &str,
+    removal: Immediate,
+    json: bool,
+) -> anyhow::Result<()> {
     let name = without_prefix(name);
+    if removal.dry_run {
+        let rules = get(node).await?.text;
+        edit::remove_token(&rules, name)?;
+        let rights = rights_text(&Access::parse(&rules)?, name);
+        match json {
+            true => say_json(&json!({"name": name, "revoked": false})),
+            false => say(format_args!(
+                "token:{name} would be revoked. It may: {rights}."
+            )),
+        }
+        return Ok(());
+    }
     let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
     if !access.has_rules() {
         note("warning: there are no rules, so everyone may do everything, also without a token");

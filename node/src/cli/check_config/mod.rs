@@ -125,6 +125,7 @@ impl Findings {
             let error = apply_setting(&mut settings, text).err();
             self.errors.extend(error.map(|error| error.to_string()));
         }
+        self.warnings.extend(super::settings::warnings(assignments));
         let error = settings.check().err();
         self.errors
             .extend(error.map(|why| format!("settings: {why}")));

@@ -51,6 +51,14 @@ impl FirstRules {
         }
     }
 
+    /// Nobody may do anything, until an operator creates tokens.
+    pub(in crate::cli) fn private() -> Self {
+        Self {
+            text: "[[rule]]\nwho = \"anyone\"\nmay = \"nothing\"\n".into(),
+            token: None,
+        }
+    }
+
     pub(in crate::cli) fn read(file: &Path) -> anyhow::Result<Self> {
         let text = text_file::read(file);
         let text = text.with_context(|| format!("cannot read {}", file.display()))?;

@@ -72,12 +72,15 @@ pub(super) fn introduction(
     let port = config.listen.client.port();
     let told = config.advertise.client.clone();
     let address = told.unwrap_or_else(|| format!("localhost:{port}"));
-    let is_issued = config.tls.is_issued();
-    let has_tls = is_issued || config.tls.certificate.is_some();
+    let has_tls = config.tls.is_issued() || config.tls.certificate.is_some();
+    let is_issued = config.tls.is_issued() && !config.acme.is_enabled();
     let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
     let mut text = String::from("\nThis cache is new.");
     if token.is_some() {
         text += " Anyone may pull, and whoever has its token may push.";
+    }
+    if anonymous.is_none() {
+        text += " Clients need credentials, such as those of `weir client-token create`.";
     }
     if is_issued || token.is_some() {
         text += " On each machine that builds:\n\nmkdir -p ~/.config/weir\n";
@@ -89,6 +92,9 @@ pub(super) fn introduction(
         text += "# Only for CI. The first command runs where this node does; copy its output.\n";
         text += &format!("{} > ~/.config/weir/token\n", token.command());
         text += "chmod 600 ~/.config/weir/token\n";
+    }
+    if !text.ends_with('\n') {
+        text.push('\n');
     }
     for (who, role, right) in [
         (

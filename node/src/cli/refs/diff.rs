@@ -17,7 +17,8 @@ use crate::cli::{say, say_json};
 ///
 /// Compares what two artifacts record: dependency keys, variables, environment, public
 /// data and, with build trees, sources. Changed dependencies are followed down to the
-/// first cause. With one artifact, compares it with the one pushed before it.
+/// first cause. With one artifact, compares it with the closest earlier one, which is of
+/// the same variant if the project builds several.
 ///
 /// Examples:
 ///   weir ref diff app.bst
@@ -128,5 +129,6 @@ fn cause(title: &str, changed: &Changed) -> Vec<String> {
         lines.push(format!("  {} {}: {change}", it.kind, it.name));
     }
     lines.extend((changed.more_differences > 0).then(|| "  and more".into()));
+    lines.extend(changed.caveat().map(|caveat| format!("  {caveat}.")));
     lines
 }

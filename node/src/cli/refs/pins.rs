@@ -97,6 +97,8 @@ pub(super) struct Unpin {
     /// Succeed if there is no such pin or ref
     #[arg(long)]
     allow_empty: bool,
+    #[command(flatten)]
+    removal: crate::cli::removal::Immediate,
 }
 
 /// The value of `--until`.
@@ -244,7 +246,16 @@ impl Unpin {
         };
         let connection = selection.node.connect().await?;
         let mut client = PinsClient::new(connection.clone());
-        let mut outcomes = match started(client.remove_pins(request.clone()).await).await {
+        let response = match self.removal.dry_run {
+            true => client.preview_remove_pins(request.clone()).await,
+            false => client.remove_pins(request.clone()).await,
+        };
+        let mut outcomes = match started(response).await {
+            Err(status) if status.code() == Code::Unimplemented && self.removal.dry_run => {
+                bail!(
+                    "this node is too old for --dry-run; `weir ref list --pin NAME` shows the refs"
+                )
+            }
             Err(status) if status.code() == Code::Unimplemented => {
                 previous_release::remove_pins(connection, request).await?
             }
@@ -274,8 +285,12 @@ impl Unpin {
                 lines.print(&row);
             }
         }
-        removed.print("were pinned");
-        left.print("are still pinned");
+        let [before, still, after] = match self.removal.dry_run {
+            true => ["are pinned", "would still be pinned", "would not be"],
+            false => ["were pinned", "are still pinned", "are not"],
+        };
+        removed.print(before);
+        left.print(still);
         if removed.0.is_empty() && !self.allow_empty {
             ensure!(
                 name.is_empty(),
@@ -287,7 +302,7 @@ impl Unpin {
                 "no pin was removed; select one with --name, or add --allow-empty"
             );
         }
-        note(&format!("{unpinned} refs are not pinned any more"));
+        note(&format!("{unpinned} refs {after} pinned any more"));
         tally.finish(Empty::of_removal(self.allow_empty))
     }
 }

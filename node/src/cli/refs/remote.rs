@@ -11,6 +11,7 @@ use weir_core::{Digest, types::digest};
 use weir_proto::cluster::{
     FindArtifactsRequest, PeekBlobsRequest, ReadBlobsResponse, browse_client::BrowseClient,
 };
+use weir_reapi::inspect::closest::closest;
 use weir_reapi::inspect::{Artifact, Content, Error, Source, Target};
 
 use crate::cli::{NodeArgs, connection::Connection};
@@ -98,7 +99,7 @@ impl Remote {
         Ok(newest.clone())
     }
 
-    /// The artifact of the same element that was pushed before this one.
+    /// The closest of the artifacts of the same element that were pushed before this one.
     pub(super) async fn previous(&self, of: &Found) -> anyhow::Result<Found> {
         let mut selector = Selector::parse(&of.name);
         selector.key.clear();
@@ -109,8 +110,15 @@ impl Remote {
             "{} is too old; name both artifacts",
             of.name
         );
-        let previous = from_it.next();
-        previous.ok_or_else(|| anyhow::anyhow!("{} is the oldest artifact of its element", of.name))
+        let mut earlier = Vec::from_iter(from_it.map(|it| (it.name, it.target)));
+        ensure!(
+            !earlier.is_empty(),
+            "{} is the oldest artifact of its element",
+            of.name
+        );
+        let closest = closest(self, &of.read(self).await?, &earlier).await?;
+        let (name, target) = earlier.swap_remove(closest);
+        Ok(Found { name, target })
     }
 
     async fn list(&self, selector: Selector) -> Result<Vec<Found>, Error> {

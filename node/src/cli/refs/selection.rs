@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use tonic::{Code, Status, Streaming};
 use weir_admin::{artifact_keys::ArtifactKeys, pin_label};
-use weir_core::types::{glob::Glob, printable::printable};
+use weir_core::types::{glob::Glob, instance_name::unlikely_instance, printable::printable};
 use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
 use weir_state::refs::{
     artifact_name::{ArtifactName, normal_element},
@@ -184,6 +184,21 @@ impl Selection {
         {
             hints.push("--instance takes no pattern: it includes the instances below it".into());
         }
+        if self
+            .instance
+            .as_deref()
+            .and_then(unlikely_instance)
+            .is_some()
+        {
+            hints.push("--instance is one name as clients send it, such as team/project".into());
+        }
+        if self
+            .project
+            .as_ref()
+            .is_some_and(|it| it.contains(['/', ',']))
+        {
+            hints.push("--project is the name in one project.conf".into());
+        }
         match self.uri.as_deref() {
             Some(uri) if uri.ends_with(".bst") => {
                 hints.push(format!("to select an element, use --element {uri}"));
@@ -304,6 +319,8 @@ mod tests {
         for (word, expected) in [
             ("--by=ci", "--by token:ci"),
             ("--instance=*", "no pattern"),
+            ("--instance=/team", "as clients send it"),
+            ("--project=os/app", "project.conf"),
             ("base.bst", "--element base.bst"),
             ("3710ab12", "'*3710ab12'"),
             ("--element=elements/base.bst", "element-path"),

@@ -49,8 +49,21 @@ impl Pins for PinsService {
         let request = request.into_inner();
         let actor = Actor::changing(caller.clone(), instance(request.filter.as_ref()))?;
         let name = request.name.clone();
-        let outcomes = self.0.remove_pins(request, actor).await?;
+        let outcomes = self.0.remove_pins(request, actor, false).await?;
         tracing::info!(%caller, ?name, "pins are removed");
+        Ok(Response::new(outcomes))
+    }
+
+    type PreviewRemovePinsStream = Outcomes;
+
+    async fn preview_remove_pins(
+        &self,
+        request: Request<RemovePinsRequest>,
+    ) -> Result<Response<Outcomes>, Status> {
+        let caller = connection(request.extensions())?;
+        let request = request.into_inner();
+        let actor = Actor::changing(caller, instance(request.filter.as_ref()))?;
+        let outcomes = self.0.remove_pins(request, actor, true).await?;
         Ok(Response::new(outcomes))
     }
 

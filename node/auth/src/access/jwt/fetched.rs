@@ -22,6 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use weir_core::{
+    background::{self, Task},
     task::{spawn, spawn_blocking},
     text_file,
 };
@@ -29,6 +30,7 @@ use weir_core::{
 use super::keys::{Expected, Key};
 use crate::{
     access::{
+        ISSUER_KEYS_TASK,
         https::{self, SecureUrl},
         token_hash,
     },
@@ -119,11 +121,11 @@ impl FetchedKeys {
         let name = token_hash(&self.source.url.with_query());
         state.file = cache.map(|cache| cache.join(format!("{name}.json")));
         let this = Arc::clone(self);
-        spawn(async move {
+        background::spawn(ISSUER_KEYS_TASK, |task| async move {
             this.load(&mut state).await;
             let weak = Arc::downgrade(&this);
             drop((state, this));
-            refresh_periodically(weak).await;
+            refresh_periodically(weak, task).await;
         });
     }
 
@@ -138,7 +140,8 @@ impl FetchedKeys {
             if is_due && !self.has(id.as_deref()) {
                 // In a task: a caller that disconnects must not cancel it, or evade the limit.
                 let fetch = spawn(async move {
-                    self.refresh(&mut state).await;
+                    // It is logged, and the periodic fetch reports what lasts.
+                    let _ = self.refresh(&mut state).await;
                     state.demanded = Some(Instant::now());
                 });
                 drop(fetch.await);
@@ -160,15 +163,14 @@ impl FetchedKeys {
         }
     }
 
-    /// Returns `true` if the fetch has succeeded.
-    async fn refresh(&self, state: &mut State) -> bool {
+    async fn refresh(&self, state: &mut State) -> Result<(), String> {
         let (json, keys) = match self.source.fetch().await {
             Ok(fetched) => fetched,
             Err(error) => {
                 let kept_keys = self.keys.load().len();
                 let error = format!("{error:#}");
                 tracing::warn!(?error, kept_keys, "cannot refresh the keys of an issuer");
-                return false;
+                return Err(error);
             }
         };
         let count = keys.len();
@@ -180,13 +182,14 @@ impl FetchedKeys {
                 Err(error) => tracing::warn!("cannot save the keys for the next start: {error:#}"),
             }
         }
-        true
+        Ok(())
     }
 }
 
-async fn refresh_periodically(keys: Weak<FetchedKeys>) {
+async fn refresh_periodically(keys: Weak<FetchedKeys>, task: Task) {
     while let Some(keys) = keys.upgrade() {
-        let has_succeeded = keys.refresh(&mut *keys.state.lock().await).await;
+        let refresh = async { keys.refresh(&mut *keys.state.lock().await).await };
+        let has_succeeded = task.run(refresh).await.is_ok();
         drop(keys);
         sleep(if has_succeeded {
             REFRESH_INTERVAL

@@ -1,0 +1,71 @@
+//! Protects: with `--dry-run`, a command that unpins or revokes changes nothing; with `--yes` it does.
+
+use std::{fs, time::Duration};
+
+use anyhow::ensure;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        support::{ask, documents, one_node, put_and_get, refused, sample, says},
+    },
+    workloads::client::BlockingClient,
+};
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+#[test]
+fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
+    Trial::run("dry-runs", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        client.push("urn:release", client.upload(sample(1, 99))?)?;
+        let run = |line: &str| ask(&fleet, 0, &Vec::from_iter(line.split(' ')));
+
+        run("ref pin urn:release --name 1.0")?;
+        says(
+            &run("ref unpin --name 1.0 -n")?,
+            "1 refs would not be pinned",
+        )?;
+        says(&run("ref unpin --name 1.0 --yes")?, "1 refs are not pinned")?;
+        refused(
+            &fleet,
+            0,
+            &["ref", "unpin", "--name", "1.0", "-n"],
+            "no pin",
+        )?;
+
+        let create = [
+            "client-token",
+            "create",
+            "ci",
+            "--may",
+            "push",
+            "--others",
+            "nothing",
+        ];
+        let created = documents(&fleet, &create)?.remove(0);
+        let token = created["token"].as_str().unwrap_or_default();
+        says(
+            &run("client-token revoke ci --dry-run")?,
+            "would be revoked",
+        )?;
+        ensure!(put_and_get(&fleet, token)? == [200; 2]);
+        run("client-token revoke ci --yes")?;
+        ensure!(put_and_get(&fleet, token)? == [401; 2]);
+
+        let certs = trial.dir().join("clients");
+        let dir = certs.display();
+        run(&format!("certs client laptop --dir {dir}"))?;
+        let list = fs::read(certs.join("crl.pem"))?;
+        run(&format!("certs revoke laptop --dry-run --dir {dir}"))?;
+        ensure!(fs::read(certs.join("crl.pem"))? == list);
+        run(&format!("certs revoke laptop --yes --dir {dir}"))?;
+        ensure!(fs::read(certs.join("crl.pem"))? != list);
+
+        let invitation = run("join-token create")?;
+        says(&run("join-token revoke --dry-run")?, "would be revoked")?;
+        let node = fleet.make()?;
+        fleet.join_with(node, &[invitation.trim()])
+    });
+}

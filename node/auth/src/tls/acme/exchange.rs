@@ -1,0 +1,124 @@
+//! The one call between nodes about ACME: each side tells the other what it has.
+
+use std::{sync::Arc, sync::atomic::Ordering::SeqCst, time::Duration};
+
+use anyhow::Context;
+use futures::{StreamExt, stream};
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status};
+use weir_core::NodeId;
+use weir_proto::cluster::{
+    AcmeChallenge, AcmeState,
+    acme_client::AcmeClient,
+    acme_server::{self, AcmeServer},
+};
+use weir_replication::peer::identity::{self, stamp};
+
+use super::{Acme, record::Record};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const CONCURRENT_CALLS: usize = 64;
+
+/// What the other members have responded.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Those that want the same certificate.
+    pub(super) partners: Vec<NodeId>,
+    /// `true` if one of those is ordering it.
+    pub(super) is_taken: bool,
+    pub(super) has_silent_members: bool,
+}
+
+impl Acme {
+    /// The service for the peer port, which must admit only callers with a node's certificate to it.
+    pub fn service(self: &Arc<Self>) -> AcmeServer<Self> {
+        AcmeServer::from_arc(Arc::clone(self))
+    }
+
+    /// Sends the record and these challenges to all members, and merges their records.
+    pub(super) async fn exchange(&self, challenges: Vec<AcmeChallenge>) -> Survey {
+        let own = AcmeState {
+            challenges,
+            ..self.state()
+        };
+        let state = self.parts.consensus.state().borrow().clone();
+        let mut calls = Vec::new();
+        for (id, member) in state.members.iter().filter(|it| *it.0 != self.parts.me) {
+            let call = self.call(*id, member.peer_address.clone(), own.clone());
+            calls.push(async { (*id, timeout(CALL_TIMEOUT, call).await) });
+        }
+        let mut responses = stream::iter(calls).buffer_unordered(CONCURRENT_CALLS);
+        let mut survey = Survey::default();
+        while let Some((id, response)) = responses.next().await {
+            match response.context("no response").flatten() {
+                Ok(other) if self.merge(&other) => {
+                    survey.partners.push(id);
+                    survey.is_taken |= other.is_ordering;
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::debug!(node = %id, "cannot exchange the ACME state: {error:#}");
+                    survey.has_silent_members = true;
+                }
+            }
+        }
+        survey
+    }
+
+    async fn call(&self, id: NodeId, address: String, own: AcmeState) -> anyhow::Result<AcmeState> {
+        // With TLS in every mode of `tls.peer`.
+        let dial = self.parts.peer_tls.dial_only(id);
+        let channel = dial(address).await.map_err(anyhow::Error::msg)?;
+        let mut request = Request::new(own);
+        stamp(&mut request, self.parts.cluster, self.parts.me, id);
+        match AcmeClient::new(channel).exchange(request).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(AcmeState::default()),
+            response => Ok(response?.into_inner()),
+        }
+    }
+
+    fn state(&self) -> AcmeState {
+        // The flag first: once it is down, the record has the outcome.
+        let is_ordering = self.is_ordering.load(SeqCst);
+        let record = serde_json::to_vec(&*self.record.lock());
+        AcmeState {
+            record: record.unwrap_or_default().into(),
+            challenges: Vec::new(),
+            is_ordering,
+        }
+    }
+
+    /// `true` if the other node has the same scope.
+    fn merge(&self, other: &AcmeState) -> bool {
+        let Ok(other) = serde_json::from_slice::<Record>(&other.record) else {
+            return false;
+        };
+        self.parts.config.is_enabled()
+            && self.update(|record| {
+                let is_partner = record.scope == other.scope;
+                record.merge(other);
+                is_partner
+            })
+    }
+}
+
+#[tonic::async_trait]
+impl acme_server::Acme for Acme {
+    async fn exchange(&self, request: Request<AcmeState>) -> Result<Response<AcmeState>, Status> {
+        identity::check(request.metadata(), self.parts.cluster, self.parts.me)?;
+        let state = self.parts.consensus.state().borrow().clone();
+        let sender = identity::sender(request.metadata());
+        if !sender.is_some_and(|id| state.members.contains_key(&id)) {
+            return Err(Status::permission_denied("the caller is not a member"));
+        }
+        let other = request.into_inner();
+        for challenge in &other.challenges {
+            let accepted = self.served.accept(challenge);
+            accepted.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        }
+        Ok(Response::new(match self.merge(&other) {
+            true => self.state(),
+            false => AcmeState::default(),
+        }))
+    }
+}
