@@ -44,6 +44,7 @@ nav:
   - http.md
   - browsing.md
 - Deploy:
+  - operations/deploy.md
   - operations/sizing.md
   - operations/machines.md
   - operations/load-balancers.md
@@ -65,6 +66,7 @@ nav:
   - operations/backup.md
   - operations/disaster-recovery.md
   - operations/upgrade.md
+  - operations/format-1.md
   - operations/troubleshooting.md
 - Reference:
   - configuration.md
@@ -121,3 +123,4 @@ nav:
     - adr/0037-slow-clients-hold-no-working-memory.md
     - adr/0038-the-allocator-is-told-to-return-memory.md
     - adr/0039-hashing-in-lanes.md
+    - adr/0040-acme-without-raft.md

@@ -23,9 +23,12 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
+      - uses: ./.github/actions/cache
+        with:
+          name: test
       - run: bash .ci/test
 
   run:
@@ -36,8 +39,11 @@ jobs:
       # The fault rig needs namespaces, loop devices, FUSE and TUN.
       options: --init --privileged --volume /dev:/dev
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - uses: ./.github/actions/cache
+        with:
+          name: run
       - run: bash .ci/run

@@ -15,7 +15,7 @@ jobs:
     outputs:
       steps: ${{ steps.list.outputs.steps }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - id: list
@@ -38,17 +38,20 @@ jobs:
       # A hosted job ends after six hours, including its build.
       WEIR_MINUTES: ${{ matrix.step == 'endurance' && 300 || 60 }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           # The upgrade test builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - uses: ./.github/actions/cache
+        with:
+          name: long
       - if: matrix.step == 'fuzz'
         run: rustup toolchain install nightly --profile minimal --no-self-update
       - run: bash .ci/long "$STEP"
       - if: failure() && matrix.step == 'fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: fuzz-inputs
           path: target/fuzz/*-*-*
@@ -57,10 +60,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
       - run: bash .ci/tools

@@ -24,7 +24,7 @@ jobs:
     # The program needs at least the glibc that it was linked with: that of Debian 12.
     container: rust:1.95-bookworm
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - name: Build the program and the Debian package
@@ -51,13 +51,13 @@ jobs:
           sh deploy/licenses weir-chaos-tests >"$name/licenses"
           "$name/chaos" --version
           tar -czf "dist/$name.tar.gz" "$name"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: dist-${{ matrix.runner }}
           path: dist
           if-no-files-found: error
 
-  # Builds have no write permission; only `publish` has.
+  # Builds have no write permission; only `draft` has.
   image:
     strategy:
       matrix:
@@ -69,49 +69,35 @@ jobs:
     env:
       ARCH: ${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - run: |
           docker build --tag "weir:$ARCH" --file deploy/docker/Dockerfile \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
           docker run --rm "weir:$ARCH" --version
-          docker save --output "$ARCH.tar" "weir:$ARCH"
-      - uses: actions/upload-artifact@v4
+          docker save "weir:$ARCH" | gzip >"weir-image-$ARCH.tar.gz"
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
-          name: image-${{ matrix.arch }}
-          path: ${{ matrix.arch }}.tar
+          name: dist-image-${{ matrix.arch }}
+          path: weir-image-${{ matrix.arch }}.tar.gz
 
-  publish:
+  # Nothing is public until a person publishes the draft, which starts publish.yml.
+  draft:
     needs: [ci, packages, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
       contents: write
-      packages: write
     env:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
         with:
           pattern: dist-*
           path: dist
           merge-multiple: true
-      - uses: actions/download-artifact@v5
-        with:
-          pattern: image-*
-          merge-multiple: true
-      - name: Push the image
-        run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          for arch in amd64 arm64; do
-            docker load --input "$arch.tar"
-            docker tag "weir:$arch" "$image-$arch"
-            docker push "$image-$arch"
-          done
-          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
       - name: Draft the release
         working-directory: dist
         run: |

@@ -1,17 +1,12 @@
 # A three-node cluster in three zones on one machine, for evaluation and as a template.
 #
-#   openssl rand -hex 32 > join.secret
+#   openssl rand -hex 32 | sudo install -o 1000 -m 400 /dev/stdin join.secret
 #   docker compose --file three-zones.yaml up --detach
 #
-# User 1000 must be able to read join.secret. To exclude other users, run
-# `chown 1000 join.secret && chmod 400 join.secret` as root.
+# For ten years, whoever has join.secret can add a node, which can read and change everything.
 #
 # Clients use port 8979, which fails over between the nodes. Ports 8980, 8983 and 8986 each reach
-# one node.
-#
-# For three machines, run one service on each. Open port 8981 between them, list their addresses
-# in WEIR_PEERS, and set WEIR_ADVERTISE__PEER to each machine's own entry. Instead of the balancer,
-# give the machines one DNS name, and set it in WEIR_ADVERTISE__CLIENT and WEIR_TLS__NAMES.
+# one node. For three machines, see docs/operations/deploy.md.
 
 x-node: &node
   image: weir

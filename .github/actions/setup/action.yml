@@ -3,7 +3,7 @@ description: Prepares a rust container for .ci/run and .ci/long.
 runs:
   using: composite
   steps:
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       with:
         init-shell: none
     # The checkout belongs to the runner's user, and the container runs as root.

@@ -54,7 +54,8 @@ fn a_purge_holds_after_a_restart_without_a_quorum_until_it_is_lifted() {
         };
         fleet.kill(2);
         fleet.wait_other_leader(2)?;
-        let _purge = fleet.begin_weir(0, &["blob", "purge", &digest.hex(), "--yes"])?;
+        let (blob, admin) = (digest.hex(), fleet.node(0).admin.clone());
+        let _purge = fleet.begin_weir(0, &["blob", "purge", &blob, "--yes", "--node", &admin])?;
         until("the pending purge in the status", STEP_LIMIT, || {
             Ok(is_pending(&fleet)?.then_some(()))
         })?;

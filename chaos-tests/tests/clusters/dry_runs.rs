@@ -55,12 +55,14 @@ fn unpinning_and_revoking_change_nothing_in_a_dry_run() {
         ensure!(put_and_get(&fleet, token)? == [401; 2]);
 
         let certs = trial.dir().join("clients");
-        let dir = certs.display();
-        run(&format!("certs client laptop --dir {dir}"))?;
+        let dir = certs.display().to_string();
+        let in_certs =
+            |words: &[&str]| fleet.weir(0, &[&["certs"], words, &["--dir", &dir]].concat(), LIMIT);
+        in_certs(&["client", "laptop"])?;
         let list = fs::read(certs.join("crl.pem"))?;
-        run(&format!("certs revoke laptop --dry-run --dir {dir}"))?;
+        in_certs(&["revoke", "laptop", "--dry-run"])?;
         ensure!(fs::read(certs.join("crl.pem"))? == list);
-        run(&format!("certs revoke laptop --yes --dir {dir}"))?;
+        in_certs(&["revoke", "laptop", "--yes"])?;
         ensure!(fs::read(certs.join("crl.pem"))? != list);
 
         let invitation = run("join-token create")?;

@@ -2,10 +2,11 @@
 //! helpers for `before:` notes.
 
 /// Script names and contents.
-pub(crate) const ALL: [(&str, &str); 12] = [
+pub(crate) const ALL: [(&str, &str); 13] = [
     ("weir", WEIR),
     ("cargo", CARGO),
     ("docker", DOCKER),
+    ("sudo", SUDO),
     ("await", AWAIT),
     ("await-healthy", AWAIT_HEALTHY),
     ("stop", STOP),
@@ -52,6 +53,9 @@ compose) shift; exec docker-compose "$@" ;;
 *) exec /usr/bin/docker "$@" ;;
 esac
 "#;
+
+/// `sudo`: the pages that use it are tested as root.
+const SUDO: &str = "#!/bin/sh\nexec \"$@\"\n";
 
 /// `await PATTERN`: waits for a matching line in the node list or the status.
 const AWAIT: &str = r#"#!/bin/sh

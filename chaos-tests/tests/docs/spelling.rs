@@ -115,8 +115,9 @@ pub(crate) fn advice(source: &str) -> Vec<String> {
         let end = rest
             .find(['`', '"', '\n', '\\', ';', ')'])
             .unwrap_or(rest.len());
-        let is_literal =
-            |word: &&str| !word.contains(['{', '$', '…']) && !["--", ">>", "&&"].contains(word);
+        let is_literal = |word: &&str| {
+            !word.contains(['{', '$', '…']) && !["--", ">>", "&&", "||", "COMMAND"].contains(word)
+        };
         let words = Vec::from_iter(rest[..end].split(' ').take_while(is_literal));
         format!("weir {}", words.join(" ").trim_end_matches(['.', ',']))
     };
@@ -126,6 +127,7 @@ pub(crate) fn advice(source: &str) -> Vec<String> {
 /// The program and its arguments, if a line calls one of [`NAMES`].
 fn command(line: &str) -> Option<(&str, Vec<String>)> {
     let line = line.split(" #").next().unwrap_or_default();
+    let line = line.trim_start_matches("(umask 077; ");
     let is_variable = |word: &&str| {
         let name = word.split('/').next();
         name.is_some_and(|name| name.contains('='))

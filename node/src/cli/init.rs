@@ -206,7 +206,9 @@ impl Init {
         }
         lines.push(format!("Start it: weir serve --config {file}"));
         if let Some(hints) = archive_hints.filter(|hints| !hints.is_empty()) {
-            lines.push("Add nodes: weir join-token create, then weir join on each".into());
+            lines.push(
+                "To add nodes, run `weir join-token create` here, and `weir join` on each".into(),
+            );
             lines.extend(hints);
         }
         let mut document = serde_json::json!({

@@ -60,7 +60,7 @@ const INVITATION_TIME: Duration = Duration::from_secs(600);
 /// advertise.peer to an address that every node can reach.
 ///
 /// Examples:
-///   weir join --config /etc/weir/weir.toml SECRET@cache-1:8981
+///   WEIR_JOIN_TOKEN=$(cat join.token) weir join --config /etc/weir/weir.toml
 ///   weir join --secret /run/secrets/weir-join --peer weir-0.weir:8981
 ///   weir serve --config /etc/weir/weir.toml
 #[derive(Args)]
@@ -69,7 +69,8 @@ pub(super) struct Join {
     #[command(flatten)]
     config: ConfigArgs,
 
-    /// Join token, as `weir join-token create` prints it
+    /// Join token, as `weir join-token create` prints it (other users can see an argument in `ps`:
+    /// prefer the variable)
     #[arg(value_name = "TOKEN", env = "WEIR_JOIN_TOKEN", hide_env_values = true)]
     invitation: Option<String>,
 

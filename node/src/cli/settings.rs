@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn instances_that_no_client_sends_get_a_warning() {
-        for (value, count) in [("a;b", 1), ("a//b,./c", 2), ("a,team/b", 0), ("*", 0)] {
+        for (value, count) in [("a;b", 1), ("a\\b,./c", 2), ("a,team/b", 0), ("*", 0)] {
             let found = warnings(&[format!("refs.index_only={value}")]);
             assert_eq!(found.len(), count, "{value}: {found:?}");
         }

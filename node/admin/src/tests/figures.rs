@@ -136,6 +136,7 @@ async fn every_metric_is_documented() {
             ..StoreUsage::default()
         },
         certificate: Some(CertificateReport::default()),
+        acme_trouble: Some(String::new()),
         ..Report::default()
     };
     let page = page(&with_load(with_sources().await), &own).await;

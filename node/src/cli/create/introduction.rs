@@ -112,7 +112,7 @@ pub(super) fn introduction(
         text += &format!("\n~/.config/buildstream.conf for {who}:\n\n");
         text += &buildstream_config(&url, is_issued, role, auth);
     }
-    text += "\nFor other tools: weir client-config TOOL --read-only, or --push\n";
+    text += "\nFor other tools: weir client-config --help\n";
     if !has_tls && !config.tls.allow_insecure_push {
         text += "\nOther machines can push only over TLS: set tls.names, and restart this node.\n";
     }

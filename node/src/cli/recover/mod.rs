@@ -137,7 +137,7 @@ impl Recover {
     fn next_steps(&self, survivors: &[String]) -> String {
         let config = self.config.config.display();
         let mut text = format!("Start it: weir serve --config {config}\n");
-        text += "Then create a join token here: weir join-token create --uses NODES\n";
+        text += "Then create a join token here for each other node: weir join-token create\n";
         if !survivors.is_empty() {
             let names = names_text(survivors.to_vec());
             text += &format!(

@@ -1,0 +1,12 @@
+version: 2
+updates:
+  - package-ecosystem: github-actions
+    directories: [/, /.github/actions/*]
+    schedule: {interval: monthly}
+    groups:
+      actions: {patterns: ["*"]}
+  - package-ecosystem: cargo
+    directory: /
+    schedule: {interval: monthly}
+    groups:
+      compatible: {update-types: [minor, patch]}
