@@ -111,7 +111,7 @@ def builds():
     look(page, "builds")
     follow(page.get_by_role("row").nth(2))
     expect(row("os/broken")).to_contain_text("an operator removed it")
-    shows("Hits (1)", "with buildbox-casd")
+    shows("Hits (1)", "with BuildStream: os")
     look(page, "build-bst")
 
     build("8000-000000000000")
