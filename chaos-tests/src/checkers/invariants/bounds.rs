@@ -40,8 +40,14 @@ pub struct Limits {
     pub growth_per_hour: f64,
 }
 
-/// Least duration of a run for judging growth.
-const GROWTH_AFTER: Duration = Duration::from_secs(600);
+/// The time in which the allocator's free space reaches its level (docs/performance.md).
+const WARM_UP: Duration = Duration::from_secs(45 * 60);
+
+/// Least time after the warm-up for judging growth.
+const LEAST_OBSERVATION: Duration = Duration::from_secs(30 * 60);
+
+/// By so much the medians of one process differ without a trend. The mean of several differs less.
+const NOISE_BYTES: f64 = 4.0 * 1_048_576.0;
 
 /// Samples of each process, by number.
 pub type Series = BTreeMap<u32, Vec<(Duration, Sample)>>;
@@ -150,31 +156,56 @@ pub fn check(series: &Series, limits: Limits) -> Result<()> {
                 faults.push(format!("process {pid} had {peak} {what}, limit {limit}"));
             }
         }
-        let growth = growth_per_hour(samples).unwrap_or(0.0);
-        if growth > limits.growth_per_hour {
-            faults.push(format!(
-                "process {pid} grew by {growth:.3} of its memory an hour"
-            ));
-        }
     }
+    let trends = series
+        .iter()
+        .filter_map(|(pid, samples)| Some((pid, Trend::of(samples)?)));
+    let (pids, trends): (Vec<&u32>, Vec<_>) = trends.unzip();
+    for (pid, trend) in pids.into_iter().zip(&trends) {
+        let growth = excess_growth(std::slice::from_ref(trend), limits);
+        faults.extend(growth.map(|growth| format!("process {pid} {growth}")));
+    }
+    let growth = excess_growth(&trends, limits);
+    faults.extend(growth.map(|growth| format!("the mean of all processes {growth}")));
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
     Ok(())
 }
 
-/// Growth of memory in an hour: from the middle of the second quarter (the first is for
-/// warming up) to the middle of the last, by medians.
-fn growth_per_hour(samples: &[(Duration, Sample)]) -> Option<f64> {
-    let length = samples.last()?.0.checked_sub(samples.first()?.0)?;
-    if length < GROWTH_AFTER {
-        return None;
+/// The memory of a process in the first and the last third of its time after the warm-up.
+struct Trend {
+    early: f64,
+    late: f64,
+    hours: f64,
+}
+
+impl Trend {
+    /// A long life gets its first quarter to warm up.
+    fn of(samples: &[(Duration, Sample)]) -> Option<Self> {
+        let (first, last) = (samples.first()?.0, samples.last()?.0);
+        let warm = first + WARM_UP.max((last - first) / 4);
+        let observed = last
+            .checked_sub(warm)
+            .filter(|it| *it >= LEAST_OBSERVATION)?;
+        let samples = &samples[samples.partition_point(|(at, _)| *at < warm)..];
+        let third = samples.len() / 3;
+        Some(Self {
+            early: median(&samples[..third])?,
+            late: median(&samples[2 * third..])?,
+            hours: observed.as_secs_f64() * 2.0 / 3.0 / 3_600.0,
+        })
     }
-    let quarter = samples.len() / 4;
-    let early = median(&samples[quarter..2 * quarter])?;
-    let late = median(&samples[3 * quarter..])?;
-    let hours = length.as_secs_f64() / 2.0 / 3600.0;
-    Some((late - early) / early / hours)
+}
+
+/// Describes the growth of these processes together, if it is above both the limit and the noise.
+fn excess_growth(trends: &[Trend], limits: Limits) -> Option<String> {
+    let sum = |of: fn(&Trend) -> f64| trends.iter().map(of).sum::<f64>();
+    let grown = sum(|it| it.late - it.early);
+    let rate = grown / sum(|it| it.early * it.hours);
+    let noise = NOISE_BYTES * (trends.len() as f64).sqrt();
+    (grown > noise && rate > limits.growth_per_hour)
+        .then(|| format!("grew by {rate:.3} of its memory an hour"))
 }
 
 fn median(samples: &[(Duration, Sample)]) -> Option<f64> {
@@ -194,16 +225,18 @@ mod tests {
         growth_per_hour: 0.02,
     };
 
-    fn grown(share: f64) -> Series {
-        let samples = (0..400_u64).map(|at| {
-            let grown = 1.0 + share * at as f64 / 400.0;
+    /// Processes of 100 MB, each of which grows by a share that depends on the hour.
+    fn grown(processes: u32, minutes: u32, share: fn(f64) -> f64) -> Series {
+        let samples = (0..=minutes).map(|minute| {
             let sample = Sample {
-                rss_bytes: (1e8 * grown) as u64,
+                rss_bytes: (1e8 * (1.0 + share(f64::from(minute) / 60.0))) as u64,
                 ..Sample::default()
             };
-            (Duration::from_secs(at * 9), sample)
+            (Duration::from_secs(60) * minute, sample)
         });
-        Series::from([(1, samples.collect())])
+        (0..processes)
+            .map(|pid| (pid, samples.clone().collect()))
+            .collect()
     }
 
     #[test]
@@ -229,10 +262,14 @@ mod tests {
 
     #[test]
     fn growth_is_noticed_in_long_runs() {
-        check(&grown(0.01), LIMITS).unwrap();
-        assert!(check(&grown(0.2), LIMITS).is_err());
-        let short: Series = Series::from([(1, grown(9.0)[&1][..50].to_vec())]);
-        check(&short, LIMITS).unwrap();
+        let passes = |series| check(&series, LIMITS).is_ok();
+        assert!(passes(grown(1, 360, |hour| 0.015 * hour)));
+        assert!(!passes(grown(1, 360, |hour| 0.025 * hour)));
+        assert!(passes(grown(5, 90, |hour| hour.min(0.75))), "the warm-up");
+        assert!(passes(grown(1, 90, |hour| 0.05 * hour)), "within the noise");
+        assert!(!passes(grown(5, 90, |hour| 0.05 * hour)));
+        assert!(!passes(grown(1, 90, |hour| 0.1 * hour)));
+        assert!(passes(grown(1, 60, |hour| hour)), "too short to tell");
     }
 
     #[test]

@@ -148,6 +148,10 @@ impl Recorded {
         if let Some(name) = artifact(&entry) {
             add_project(build, name.project);
         }
+        // Its outcome saves or costs no build.
+        if call.noted.precedes_push {
+            return bytes.cast_signed();
+        }
         *Class::of(&entry).counter(build) += 1;
         let at = call.at_ms / 1_000;
         bytes.cast_signed() + self.list(BuildEntry { at, ..entry }, NAMES_PER_CLASS)

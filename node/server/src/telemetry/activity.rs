@@ -224,8 +224,6 @@ impl Details {
         let invocation = printable(metadata.invocation.to_owned());
         let address = self.address.map(|address| address.ip().to_canonical());
         let address = || address.map(|it| it.to_string()).unwrap_or_default();
-        // Its outcome saves or costs no build.
-        noted.entry.take_if(|_| noted.precedes_push);
         if let Some(entry) = &mut noted.entry {
             entry.label = label(&metadata);
         }

@@ -44,7 +44,8 @@ pub(in crate::cli) enum DialError {
     NeedsTls,
     #[error(
         "its certificate is from a CA that is not trusted here. Name the CA with --ca: the output \
-         of `weir client-config --print-ca`, or the ca.pem of `weir certs`"
+         of `weir client-config --print-ca`, or the ca.pem of `weir certs`. With acme.domains, \
+         `weir status` says why the node has no public one"
     )]
     Untrusted,
     #[error("{0}; use one of its names, or add this one to tls.names or to the certificate")]
