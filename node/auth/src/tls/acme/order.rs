@@ -11,12 +11,14 @@ use std::{
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response, header::RETRY_AFTER};
-use http_body_util::Limited;
+use http::{HeaderMap, Request, Uri, header::RETRY_AFTER};
+use http_body_util::{BodyExt, Limited};
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error, Identifier,
     NewAccount, NewOrder, OrderStatus, Problem, RetryPolicy,
 };
+use serde_json::Value;
+use tonic::codegen::StdError;
 use weir_core::{clock::system_now, types::printable::printable};
 use weir_net::outbound::http::{Connector, HttpClient};
 use weir_proto::cluster::AcmeChallenge;
@@ -187,18 +189,33 @@ impl instant_acme::HttpClient for Transport {
         request: Request<BodyWrapper<Bytes>>,
     ) -> BoxFuture<'static, Result<BytesResponse, Error>> {
         let this = self.clone();
-        Box::pin(async move {
-            let response = this.client.send(request).await;
-            let response: Response<_> = response.map_err(|error| Error::Other(error.into()))?;
-            let status = response.status();
-            if !status.is_success() {
-                let seconds = retry_after(response.headers()).unwrap_or_default();
-                this.retry_after.fetch_max(seconds, Relaxed);
-            }
-            Ok(response
-                .map(|it| Limited::new(it, MAX_RESPONSE_BYTES))
-                .into())
-        })
+        Box::pin(async move { this.send(request).await.map_err(Error::Other) })
+    }
+}
+
+impl Transport {
+    async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, StdError> {
+        let (parts, body) = self.client.send(request).await?.into_parts();
+        let status = parts.status;
+        if !status.is_success() {
+            let seconds = retry_after(&parts.headers).unwrap_or_default();
+            self.retry_after.fetch_max(seconds, Relaxed);
+        }
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+        let body = body.to_bytes();
+        let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+        if !status.is_success() && !document.is_object() {
+            return Err(format!("the server responded with HTTP status {status}").into());
+        }
+        // The library would panic.
+        if let Some(url) = document["newNonce"]
+            .as_str()
+            .filter(|it| it.parse::<Uri>().is_err())
+        {
+            return Err(format!("the directory has the malformed URL {url:?}").into());
+        }
+        let body = Box::new(body);
+        Ok(BytesResponse { parts, body })
     }
 }
 
@@ -219,30 +236,23 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_rate_limit_is_reported_with_its_pause() {
+    /// The error and the pause of an order from a CA that sends these responses, with its own URL in
+    /// place of `URL`.
+    async fn order_from(responses: &[(&str, &str)]) -> (String, u64) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let directory =
-            format!(r#"{{"newNonce": "{url}", "newAccount": "{url}", "newOrder": "{url}"}}"#);
-        let problem =
-            r#"{"type": "urn:ietf:params:acme:error:rateLimited", "detail": "slow\u001b down"}"#;
         let ca = async {
-            for (status, body) in [
-                ("200 OK", &*directory),
-                ("200 OK", ""),
-                ("429 Later", problem),
-            ] {
+            for (status, body) in responses {
                 let (mut socket, _) = listener.accept().await.unwrap();
                 let mut request = vec![0; 1 << 16];
                 assert!(socket.read(&mut request).await.unwrap() > 0);
                 let headers = "Replay-Nonce: 1\r\nRetry-After: 7200\r\nConnection: close";
-                let length = body.len();
-                let response = format!(
-                    "HTTP/1.1 {status}\r\n{headers}\r\nContent-Length: {length}\r\n\r\n{body}"
-                );
+                let body = body.replace("URL", &url);
+                let length = format!("Content-Length: {}", body.len());
+                let response = format!("HTTP/1.1 {status}\r\n{headers}\r\n{length}\r\n\r\n{body}");
                 socket.write_all(response.as_bytes()).await.unwrap();
-                socket.read_to_end(&mut request).await.unwrap();
+                // The client closes or resets it.
+                let _ = socket.read_to_end(&mut request).await;
             }
         };
         let config = AcmeConfig {
@@ -251,8 +261,34 @@ mod tests {
         };
         let mut order = Order::new(&config, None);
         let (outcome, ()) = tokio::join!(order.place(|_| async {}), ca);
-        let error = outcome.err().unwrap();
-        assert_eq!(error, "the CA responded: slow\\u001b down (rateLimited)");
-        assert_eq!(order.retry_after(), 7_200);
+        (outcome.err().unwrap(), order.retry_after())
+    }
+
+    const DIRECTORY: &str = r#"{"newNonce": "URL", "newAccount": "URL", "newOrder": "URL"}"#;
+
+    #[tokio::test]
+    async fn a_rate_limit_is_reported_with_its_pause() {
+        let problem =
+            r#"{"type": "urn:ietf:params:acme:error:rateLimited", "detail": "slow\u001b"}"#;
+        let responses = [
+            ("200 OK", DIRECTORY),
+            ("200 OK", ""),
+            ("429 Later", problem),
+        ];
+        let (error, pause) = order_from(&responses).await;
+        assert_eq!(error, "the CA responded: slow\\u001b (rateLimited)");
+        assert_eq!(pause, 7_200);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_is_no_working_ca_is_an_error() {
+        let malformed = DIRECTORY.replace("URL", "a b");
+        for (response, cause) in [
+            (("200 OK", &*malformed), "malformed URL"),
+            (("404 Not Found", "<html>"), "HTTP status 404"),
+        ] {
+            let (error, _) = order_from(&[response]).await;
+            assert!(error.contains(cause), "{error}");
+        }
     }
 }
