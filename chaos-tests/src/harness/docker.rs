@@ -36,7 +36,7 @@ const HAPROXY_CONFIG: &str = "/usr/local/etc/haproxy/haproxy.cfg";
 
 /// Writes the program `$1` and its libraries to the archive `$2`. glibc loads `libgcc_s` on demand.
 const PACK_WITH_LIBRARIES: &str =
-    r#"tar -chf "$2" "$1" $(ldd "$1" | grep -o '/[^ ]*') /lib/*/libgcc_s.so.1"#;
+    r#"tar -chf "$2" "$1" $(ls $(ldd "$1" | grep -o '/[^ ]*') /lib/*/libgcc_s.so.1 | uniq)"#;
 
 /// Programs that an engine and its trials need, with their Debian packages.
 const PROGRAMS: [(&str, &str); 7] = [
@@ -167,6 +167,11 @@ impl Docker {
     /// The value of `DOCKER_HOST` for its clients.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket.display())
+    }
+
+    /// Its network and its mounts.
+    pub fn namespace(&self) -> Arc<Namespace> {
+        Arc::clone(&self.network)
     }
 
     /// Moves the calling thread into its network, until the guard is dropped.

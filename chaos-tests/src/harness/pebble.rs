@@ -31,6 +31,9 @@ use crate::{
 pub const DIRECTORY: &str = "https://127.0.0.1:14000/dir";
 const ROOT_URL: &str = "https://127.0.0.1:15000/roots/0";
 
+/// An address that a trial may forward to loopback. The certificate of the directory has it too.
+pub const FROM_CONTAINERS: &str = "10.0.0.1";
+
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// A running CA. Dropping it kills the process.
@@ -44,16 +47,28 @@ pub struct Pebble {
 impl Pebble {
     /// Starts a CA whose certificates last this long.
     pub fn start(trial: &Trial, validity: Duration) -> Result<Self> {
-        let mut command = Command::new(require("pebble", "pebble")?);
-        let curl = require("curl", "curl")?;
         let namespace = Namespace::with_mounts().and_then(|it| it.with_network());
         let namespace = namespace.map_err(|error| Missing(format!("no namespaces: {error}")))?;
+        Self::start_in(trial, namespace, validity)
+    }
+
+    /// Like [`start`](Self::start), in a network and with mounts that the trial has made.
+    pub fn start_in(trial: &Trial, namespace: Arc<Namespace>, validity: Duration) -> Result<Self> {
+        let mut command = Command::new(require("pebble", "pebble")?);
+        let curl = require("curl", "curl")?;
         let dir = trial.dir().join("pebble");
         fs::create_dir(&dir)?;
         let names = NameServer::start(&namespace, [127, 0, 0, 1].into(), &dir)?;
 
         let weir = text(&program::weir(trial)?);
-        let issue = ["certs", "server", "127.0.0.1", "--dir", &text(&dir)];
+        let issue = [
+            "certs",
+            "server",
+            "127.0.0.1",
+            FROM_CONTAINERS,
+            "--dir",
+            &text(&dir),
+        ];
         namespace.command(&weir, &issue)?;
         let config = json!({"pebble": {
             "listenAddress": "127.0.0.1:14000",

@@ -2,7 +2,7 @@
 //! no step opens the cache or exposes a secret.
 //!
 //! The machines share one network with the CA. `docker` and `ssh` are the scripts in `deployment/`,
-//! which run Weir as plain processes with the image's configuration.
+//! which run Weir as plain processes with the image's configuration, or on one real engine.
 
 use std::{
     env, fs,
@@ -20,8 +20,9 @@ use weir_chaos_tests::{
     Trial,
     buildstream::{BuildStream, Release},
     harness::{
+        docker::Docker,
         object_storage::{self, ObjectStorage},
-        pebble::{DIRECTORY, Pebble},
+        pebble::{DIRECTORY, FROM_CONTAINERS, Pebble},
     },
     process, program,
 };
@@ -57,35 +58,51 @@ fn the_page_needs_ten_commands_for_a_pull_and_four_for_each_further_machine() {
 }
 
 #[test]
-fn the_deployment_page_works() {
-    Trial::run("docs-deployment", LIMIT, |trial| {
-        let bst = BuildStream::install(trial, Release::Two)?;
-        object_storage::install(trial)?;
-        let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
-        pebble.become_public()?;
-        pebble.names.set_addresses(DOMAIN, vec![address(1)]);
-        let _network = pebble.enter()?;
-        let mut storage = ObjectStorage::spawn(trial)?;
-        let site = Site::new(trial, &bst, &pebble, &storage)?;
+fn the_deployment_works_with_processes() {
+    Trial::run("docs-deployment", LIMIT, |trial| deploy(trial, None));
+}
 
-        for block in &read_page(PAGE)?.blocks {
-            if block.text.contains("archive set") {
-                storage.wait_ready()?;
-            }
-            let is_growth = ["join-token", "weir status"].map(|it| block.text.contains(it));
-            match is_growth {
-                [false, false] => site.run_block(block)?,
-                _ => site.while_in_use(|| site.run_block(block))?,
-            }
-            if block.text.contains("weir status") {
-                let all = [1, 2, 3].map(address).to_vec();
-                pebble.names.set_addresses(DOMAIN, all);
-            }
-            site.check_closed()?;
-        }
-        ensure!(pebble.issued() == 1, "{} certificates", pebble.issued());
-        site.check_secrets()
+#[test]
+fn the_deployment_works_on_the_engine_of_the_docker_page() {
+    Trial::run("docs-deployment-docker", LIMIT, |trial| {
+        deploy(trial, Some(&Docker::start(trial)?))
     });
+}
+
+fn deploy(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
+    let bst = BuildStream::install(trial, Release::Two)?;
+    object_storage::install(trial)?;
+    let validity = Duration::from_secs(90 * 86_400);
+    let pebble = match engine {
+        Some(engine) => Pebble::start_in(trial, engine.namespace(), validity)?,
+        None => Pebble::start(trial, validity)?,
+    };
+    pebble.become_public()?;
+    pebble.names.set_addresses(DOMAIN, vec![address(1)]);
+    let _network = pebble.enter()?;
+    let mut storage = ObjectStorage::spawn(trial)?;
+    let mut site = Site::new(trial, &bst, &pebble, &storage)?;
+    if let Some(engine) = engine {
+        site.use_engine(engine)?;
+    }
+
+    for block in &read_page(PAGE)?.blocks {
+        if block.text.contains("archive set") {
+            storage.wait_ready()?;
+        }
+        let is_growth = ["join-token", "weir status"].map(|it| block.text.contains(it));
+        match is_growth {
+            [false, false] => site.run_block(block)?,
+            _ => site.while_in_use(|| site.run_block(block))?,
+        }
+        if block.text.contains("weir status") {
+            let all = [1, 2, 3].map(address).to_vec();
+            pebble.names.set_addresses(DOMAIN, all);
+        }
+        site.check_closed()?;
+    }
+    ensure!(pebble.issued() == 1, "{} certificates", pebble.issued());
+    site.check_secrets()
 }
 
 fn address(machine: u8) -> Ipv4Addr {
@@ -96,6 +113,7 @@ struct Site {
     trial: Trial,
     path: Vec<PathBuf>,
     directory_ca: PathBuf,
+    docker_host: Option<String>,
     /// The page's names, and the trial's.
     names: Vec<(&'static str, String)>,
 }
@@ -115,6 +133,7 @@ impl Site {
             trial: trial.clone(),
             path,
             directory_ca: pebble.directory_ca(),
+            docker_host: None,
             names: vec![
                 ("/dev/sdb", "disk".into()),
                 ("/etc/weir", secrets.clone()),
@@ -129,13 +148,30 @@ impl Site {
             let machine = format!("cache-{number}");
             fs::create_dir(dir.join(&machine))?;
             let address = address(number);
-            let setup = format!("truncate -s 16M disk; ip address add {address}/32 dev lo");
+            let setup =
+                format!("umask 077; truncate -s 1G disk; ip address add {address}/32 dev lo");
             site.run(&machine, &setup)?;
         }
         for machine in ["builder", "developer"] {
             copy_from_checkout(EXAMPLE, &dir.join(machine))?;
         }
         Ok(site)
+    }
+
+    /// Runs real containers, which reach the servers on loopback at another address.
+    fn use_engine(&mut self, engine: &Docker) -> Result<()> {
+        self.path.insert(0, self.path[0].join("engine"));
+        self.docker_host = Some(engine.host());
+        self.names.retain(|(name, _)| *name != "/run/secrets");
+        self.names.push(("127.0.0.1", FROM_CONTAINERS.into()));
+        let forward = format!(
+            "echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
+             iptables -t nat -I PREROUTING -d {FROM_CONTAINERS} -j DNAT --to-destination $LOOPBACK"
+        );
+        let mut shell = self.shell("builder", &forward)?;
+        let output = shell.env("LOOPBACK", "127.0.0.1").output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
     }
 
     fn run_block(&self, block: &Block) -> Result<()> {
@@ -187,6 +223,7 @@ impl Site {
         shell.env("IMAGE", root().join("deploy/docker"));
         shell.env("WEIR_ACME__DIRECTORY", DIRECTORY);
         shell.env("WEIR_OUTBOUND__CA", &self.directory_ca);
+        shell.envs(self.docker_host.iter().map(|host| ("DOCKER_HOST", host)));
         for variable in FOREIGN_VARIABLES {
             shell.env_remove(variable);
         }
