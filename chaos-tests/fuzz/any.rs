@@ -7,10 +7,14 @@ use std::{env, sync::LazyLock};
 
 static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     let name = env::var("WEIR_TARGET").unwrap_or_default();
-    let mut all = weir_cluster::fuzzing::TARGETS
-        .iter()
-        .chain(weir_node::fuzzing::TARGETS);
-    let target = all.find(|(known, _)| *known == name);
+    let all = [
+        weir_archive::fuzzing::TARGETS,
+        weir_cluster::fuzzing::TARGETS,
+        weir_node::fuzzing::TARGETS,
+        weir_server::listen::fuzzing::TARGETS,
+        weir_service::downloads::fuzzing::TARGETS,
+    ];
+    let target = all.into_iter().flatten().find(|(known, _)| *known == name);
     target.expect("WEIR_TARGET names a folder of kept/").1
 });
 

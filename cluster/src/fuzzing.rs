@@ -1,29 +1,28 @@
-//! Fuzz targets: everything that reads what clients, other nodes and disks say.
-//!
-//! No input may make a target panic, and what can be read is written again as the same.
-//! The fuzzer in `chaos-tests/fuzz` looks for inputs that break this. Tests run the targets
-//! with the inputs that are kept there, and with changes of them ([`check_kept`]).
+//! Fuzz targets of the cluster: see [`weir_core::testing::fuzzing`].
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, LazyLock},
 };
 
 use bytes::Bytes;
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::{Code, Status};
+pub use weir_core::testing::fuzzing::{Target, check_kept};
 use weir_core::{
     Digest, Error, NodeId,
-    blob::Version,
+    blob::{ChunkList, ListRecord, Version},
     disk::Disk,
     journal::{FIRST_MARK, Journal, JournalConfig, JournalError, Record},
     testing::{Keep, SimDisk},
+    text_file,
     types::digest::pack,
 };
 use weir_proto::cluster::{ListRequest, ListResponse, SummariesResponse};
-use weir_replication::peer::codec::{self, inventory};
+use weir_replication::{
+    peer::codec::{self, inventory},
+    retention::rules::Rules,
+};
 use weir_state::{
     Ref, RefKey, RefKind, RefValue,
     refs::manifest::{self, ArtifactParts},
@@ -31,57 +30,17 @@ use weir_state::{
 
 use crate::raft::fuzzing as raft;
 
-/// A fuzz target with its name.
-pub type Target = (&'static str, fn(&[u8]));
-
 /// The targets of this crate.
 pub const TARGETS: &[Target] = &[
+    ("chunk_list", chunk_list),
     ("journal", journal),
     ("manifest", manifest),
     ("peer_message", peer_message),
     ("raft_value", raft::value),
     ("ref_key", raft::ref_key),
+    ("retention", retention),
     ("snapshot", snapshot),
 ];
-
-/// Inputs that [`check_kept`] makes of each one that is kept.
-const CHANGES: usize = 200;
-
-/// Runs each target with the inputs kept for it, and with random changes of them.
-#[expect(clippy::print_stdout, reason = "it is shown if the target panics")]
-pub fn check_kept(targets: &[Target]) {
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos-tests/fuzz/kept");
-    let mut random = StdRng::seed_from_u64(1);
-    for (name, target) in targets {
-        let files = fs::read_dir(kept.join(name)).expect("inputs are kept for each target");
-        let mut paths: Vec<_> = files.map(|file| file.expect("readable").path()).collect();
-        paths.sort();
-        for path in paths {
-            println!("{}", path.display());
-            let input = fs::read(path).expect("readable");
-            target(&input);
-            for _ in 0..CHANGES {
-                target(&changed(&input, &mut random));
-            }
-        }
-    }
-}
-
-/// The input with a few bytes changed, removed or repeated.
-fn changed(input: &[u8], random: &mut StdRng) -> Vec<u8> {
-    let mut bytes = input.to_vec();
-    for _ in 0..random.random_range(1..4) {
-        let at = random.random_range(0..=bytes.len());
-        let end = random.random_range(at..=bytes.len().min(at + 8));
-        match random.random_range(0..4) {
-            0 => drop(bytes.drain(at..end)),
-            1 => bytes.extend_from_within(at..end),
-            2 => bytes.insert(at, random.random()),
-            _ => bytes[at..end].fill(random.random()),
-        }
-    }
-    bytes
-}
 
 /// Files of a disk that an input changes before they are read.
 pub struct Damage {
@@ -122,6 +81,40 @@ impl Damage {
             input = rest;
         }
         disk
+    }
+}
+
+/// The size of a chunked blob (u32), and the table of its chunks.
+fn chunk_list(input: &[u8]) {
+    let Some((size, table)) = input.split_first_chunk() else {
+        return;
+    };
+    let record = ListRecord {
+        blob: Digest {
+            size: u32::from_le_bytes(*size).into(),
+            ..Digest::EMPTY
+        },
+        table: Digest::of(table),
+        is_partial: false,
+    };
+    if let Ok(list) = ChunkList::decode(record, table) {
+        let (again, [_, stored]) =
+            ChunkList::encode(record.blob.into(), list.chunks().to_vec(), false);
+        assert_eq!(again, list);
+        let decoded = ListRecord::decode(stored.digest(), stored.bytes());
+        assert_eq!(decoded.ok(), Some(record));
+    }
+}
+
+/// Retention rules, in a file of any supported encoding.
+fn retention(input: &[u8]) {
+    if let Ok(text) = text_file::decode(input)
+        && let Ok(rules) = Rules::parse(&text)
+    {
+        let uri = "urn:fdc:buildstream.build:2020:artifact:project/element/key";
+        let key = RefKey::new(RefKind::Blob, "release", uri, Vec::new());
+        assert!(!rules.may_archive(&key) || rules.has_archive_key());
+        let _ = rules.keep_new(&key);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Fuzz targets of the node: see [`weir_cluster::fuzzing`].
+//! Fuzz targets of the node: see [`weir_core::testing::fuzzing`].
 
 use std::{
     sync::{Arc, LazyLock},
@@ -28,13 +28,14 @@ use weir_auth::access::{Access, AccessSource, Identity};
 use weir_cluster::fuzzing::{Damage, Target};
 use weir_core::{
     Digest, Error, NodeId,
-    blob::put_bytes,
+    blob::{CheckedFrame, FRAME_BYTES, Frame, put_bytes},
     testing::{MemoryStore, SimDisk, sample},
 };
 use weir_proto::reapi::FindMissingBlobsRequest;
 use weir_reapi::{
     digest,
     inspect::{Artifact, directory, log, yaml},
+    tree,
 };
 use weir_replication::testing::action_cache;
 use weir_server::{
@@ -62,6 +63,7 @@ pub const TARGETS: &[Target] = &[
     ("config", config),
     ("credentials", credentials),
     ("find_missing", find_missing),
+    ("frame", frame),
     ("http", http_request),
     ("resource_name", resource_name),
     ("store", store),
@@ -95,6 +97,10 @@ fn access(input: &[u8]) {
 fn artifact(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     drop(Artifact::decode(Digest::EMPTY, bytes.clone()));
+    if let Some(named) = tree::parse_directory(input) {
+        assert_eq!(tree::subdirectories(input), Some(named.directories));
+    }
+    drop(tree::parse(input));
     drop(yaml::flatten(&String::from_utf8_lossy(input)));
     for entry in directory::decode(Digest::EMPTY, bytes).unwrap_or_default() {
         assert!(!entry.name.contains('/') && entry.name != "..");
@@ -140,6 +146,23 @@ fn find_missing(input: &[u8]) {
         assert_eq!(own.digests, digests.expect("the other codec has read them"));
         assert_eq!(own.instance, generated.instance_name);
         assert_eq!(own.function, generated.digest_function);
+    }
+}
+
+/// The declared length of a frame (u32), and its zstd bytes. A frame that a store would keep as it
+/// is must be what the receiver has verified, also for a client's streaming decoder.
+fn frame(input: &[u8]) {
+    let Some((len, bytes)) = input.split_first_chunk() else {
+        return;
+    };
+    let (len, bytes) = (u32::from_le_bytes(*len), Bytes::copy_from_slice(bytes));
+    let Some(checked) = CheckedFrame::decode(Frame::Zstd { bytes, len }) else {
+        return;
+    };
+    assert!(checked.plain().len() == len as usize && len as usize <= FRAME_BYTES);
+    if let Some(stored) = checked.storable_at(0, len.into()) {
+        let streamed = zstd::decode_all(&stored[..]).expect("clients can decode it");
+        assert_eq!(streamed, checked.plain()[..]);
     }
 }
 

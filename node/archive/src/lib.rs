@@ -30,6 +30,8 @@ mod catalog;
 mod checks;
 mod closures;
 mod collect;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod history;
 mod index;
 mod liveness;

@@ -25,6 +25,8 @@ use super::{
 };
 use crate::origin::{self, Download, Downloader, Failure, Failures};
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod job;
 mod queue;
 mod request;

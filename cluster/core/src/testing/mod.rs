@@ -4,6 +4,7 @@
 pub mod conformance;
 mod disk;
 pub mod frames;
+pub mod fuzzing;
 mod store;
 
 use bytes::Bytes;

@@ -25,6 +25,8 @@ pub mod caller;
 mod connections;
 mod deadline;
 mod flood;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 pub mod grpc_status;
 mod handshake;
 mod http1;

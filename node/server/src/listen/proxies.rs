@@ -82,14 +82,14 @@ impl Proxies {
     }
 }
 
-fn x_forwarded(headers: &HeaderMap) -> ProxiedClient {
+pub(super) fn x_forwarded(headers: &HeaderMap) -> ProxiedClient {
     ProxiedClient {
         address: last_entry(headers, &X_FORWARDED_FOR).and_then(parse_address),
         is_https: last_entry(headers, &X_FORWARDED_PROTO).map(is_https),
     }
 }
 
-fn forwarded(headers: &HeaderMap) -> ProxiedClient {
+pub(super) fn forwarded(headers: &HeaderMap) -> ProxiedClient {
     let entry = last_entry(headers, &FORWARDED).unwrap_or_default();
     let parameter = |wanted: &str| {
         let mut pairs = split_from_end(entry.as_bytes(), b';');

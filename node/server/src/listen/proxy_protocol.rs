@@ -3,7 +3,11 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use ppp::{v1, v2};
-use tokio::{io::AsyncReadExt, net::TcpStream, time::sleep};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt},
+    net::TcpStream,
+    time::sleep,
+};
 
 use super::proxies::ProxiedClient;
 
@@ -45,7 +49,7 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<ProxiedCli
     }
 }
 
-async fn read_v1(stream: &mut TcpStream) -> io::Result<ProxiedClient> {
+pub(super) async fn read_v1(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<ProxiedClient> {
     let mut line = Vec::with_capacity(V1_BYTES);
     while !line.ends_with(b"\n") && line.len() < V1_BYTES {
         line.push(stream.read_u8().await?);
@@ -68,7 +72,7 @@ async fn read_v1(stream: &mut TcpStream) -> io::Result<ProxiedClient> {
     })
 }
 
-async fn read_v2(stream: &mut TcpStream) -> io::Result<ProxiedClient> {
+pub(super) async fn read_v2(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<ProxiedClient> {
     let mut fixed = [0; V2_FIXED_BYTES];
     stream.read_exact(&mut fixed).await?;
     let [.., high, low] = fixed;

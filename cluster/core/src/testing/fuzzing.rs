@@ -1,0 +1,51 @@
+//! Fuzz targets cover the parsers of data from clients, peers, disks and buckets.
+//!
+//! No input may make a target panic, and parsed values must round-trip. The fuzzer in
+//! `chaos-tests/fuzz` searches for inputs that break this. Tests run the targets with the inputs
+//! that are kept there, and with mutations of them ([`check_kept`]).
+
+use std::{fs, path::Path};
+
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+/// A fuzz target with its name.
+pub type Target = (&'static str, fn(&[u8]));
+
+/// Inputs that [`check_kept`] makes of each one that is kept.
+const CHANGES: usize = 200;
+
+/// Runs each target with the inputs kept for it, and with random changes of them.
+#[expect(clippy::print_stdout, reason = "it is shown if the target panics")]
+pub fn check_kept(targets: &[Target]) {
+    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../chaos-tests/fuzz/kept");
+    let mut random = StdRng::seed_from_u64(1);
+    for (name, target) in targets {
+        let files = fs::read_dir(kept.join(name)).expect("inputs are kept for each target");
+        let mut paths: Vec<_> = files.map(|file| file.expect("readable").path()).collect();
+        paths.sort();
+        for path in paths {
+            println!("{}", path.display());
+            let input = fs::read(path).expect("readable");
+            target(&input);
+            for _ in 0..CHANGES {
+                target(&changed(&input, &mut random));
+            }
+        }
+    }
+}
+
+/// The input with a few bytes changed, removed or repeated.
+fn changed(input: &[u8], random: &mut StdRng) -> Vec<u8> {
+    let mut bytes = input.to_vec();
+    for _ in 0..random.random_range(1..4) {
+        let at = random.random_range(0..=bytes.len());
+        let end = random.random_range(at..=bytes.len().min(at + 8));
+        match random.random_range(0..4) {
+            0 => drop(bytes.drain(at..end)),
+            1 => bytes.extend_from_within(at..end),
+            2 => bytes.insert(at, random.random()),
+            _ => bytes[at..end].fill(random.random()),
+        }
+    }
+    bytes
+}

@@ -1,0 +1,85 @@
+//! Fuzz targets of the objects in a bucket: see [`weir_core::testing::fuzzing`].
+
+use bytes::Bytes;
+use weir_core::{Digest, testing::fuzzing::Target};
+use weir_state::archive::PackId;
+
+use crate::{
+    backup_format::{Head, VERSION, Writer, scan},
+    pack::{PackBuilder, PackFile, Table},
+};
+
+/// The targets of this crate.
+pub const TARGETS: &[Target] = &[("backup", backup), ("pack", pack)];
+
+/// A backup, compressed or not. Its refs survive another backup, whether or not its checksum matches.
+fn backup(input: &[u8]) {
+    let mut rows = Vec::new();
+    let _ = scan(input, |row| {
+        rows.push(row);
+        Ok(())
+    });
+    let head = input
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
+    let Ok(head) = serde_json::from_slice::<Head>(head) else {
+        return;
+    };
+    let mut writer = Writer::begin(Vec::new(), &head).expect("memory has space");
+    for row in &rows {
+        writer.add(row.clone()).expect("memory has space");
+    }
+    let written = writer.finish().expect("memory has space");
+    let mut expected = rows.iter();
+    let scanned = scan(&written[..], |row| {
+        let before = expected.next().expect("no ref is added");
+        assert_eq!((&row.uri, &row.blob), (&before.uri, &before.blob));
+        Ok(())
+    });
+    if head.weir_backup == VERSION {
+        assert_eq!(scanned.expect("it was just written").1, rows.len() as u64);
+    }
+}
+
+/// The length of a pack's table (u16), and the pack. Its name is made to match.
+fn pack(input: &[u8]) {
+    let Some((len, pack)) = input.split_first_chunk() else {
+        return;
+    };
+    let bytes = &pack[..pack.len().min(u16::from_le_bytes(*len).into())];
+    let id = bytes.get(9..).and_then(<[u8]>::first_chunk);
+    let file = PackFile {
+        id: PackId(id.copied().map_or(0, u64::from_be_bytes)),
+        table: Digest::of(bytes),
+        size: pack.len() as u64,
+    };
+    let Ok(table) = Table::parse(&file, bytes) else {
+        return;
+    };
+    let mut builder = PackBuilder::default();
+    for entry in &table.entries {
+        let range = entry.range();
+        let stored = Bytes::copy_from_slice(&pack[range.start as usize..range.end as usize]);
+        assert!(table.entry(entry.blob).is_some());
+        drop(entry.decode(stored.clone()));
+        builder.add(entry.blob, stored);
+    }
+    for list in &table.lists {
+        assert!(table.list(list.blob).is_some());
+        builder.add_list(list);
+    }
+    let (file, bytes, _) = builder.finish(file.id);
+    let again = Table::parse(&file, bytes.bytes()).expect("it was just written");
+    assert!(again.cut_off.is_empty() && again.blobs().eq(table.blobs()));
+}
+
+#[cfg(test)]
+mod tests {
+    mod slow {
+        #[test]
+        fn kept_inputs_and_changes_of_them_break_nothing() {
+            weir_core::testing::fuzzing::check_kept(super::super::TARGETS);
+        }
+    }
+}
