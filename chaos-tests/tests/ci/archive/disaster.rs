@@ -1,12 +1,12 @@
 //! Protects: a pinned release survives the loss of every volume, and a restored cluster cannot harm
 //! the archive before an operator hands it over.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
     harness::{
         fleet::{Fleet, Options},
-        object_storage::ObjectStorage,
+        object_storage::{ObjectStorage, SharedStorage},
         support::{ask, sample, says},
     },
     workloads::{
@@ -66,6 +66,41 @@ fn buildstream_pulls_a_release_after_every_volume_was_deleted() {
         set_archive(&fleet, &bucket, &["--take-over"])?;
         wait_archived(&fleet, &next)?;
         sync(&fleet)?;
+        ensure_intact(&fleet)
+    });
+}
+
+#[test]
+fn an_archive_without_a_backup_is_taken_over_as_the_errors_advise() {
+    SharedStorage::run_trial("archive-no-backup", LIMIT, |trial, bucket| {
+        let single = |folder| Options {
+            nodes: 1,
+            folder,
+            ..Options::plain()
+        };
+        let release = SyntheticArtifact::new("urn:release:1", [sample(1, 10_000)]);
+        let mut lost = Fleet::on_loopback(trial, single("lost"))?;
+        push_and_pin(&lost, &release)?;
+        set_archive(&lost, bucket, &[])?;
+        wait_archived(&lost, &release)?;
+        lost.kill_all(&[0])?;
+        // As if the cluster had been lost between its first pack and its first backup.
+        for (backup, _) in bucket.list("backups/")? {
+            bucket.delete(&backup)?;
+        }
+
+        let fleet = Fleet::on_loopback(trial, single("new"))?;
+        let mut flags = Vec::new();
+        for advised in ["--take-over", "--discard-later-history"] {
+            let error = set_archive(&fleet, bucket, &flags).err();
+            let error = format!("{:#}", error.context("the archive was set")?);
+            says(&error, &format!("add {advised}"))?;
+            ensure!(!error.contains("weir restore"), "{error}");
+            flags.push(advised);
+        }
+        set_archive(&fleet, bucket, &flags)?;
+        push_and_pin(&fleet, &release)?;
+        wait_archived(&fleet, &release)?;
         ensure_intact(&fleet)
     });
 }

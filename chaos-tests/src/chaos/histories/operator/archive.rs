@@ -16,6 +16,8 @@ const SHORT_GRACE_END: Duration = Duration::from_secs(2);
 /// Times that the operator follows the same advice.
 const MAX_MERGES: usize = 3;
 
+const DISCARD: &str = "--discard-later-history";
+
 impl Operator {
     /// The URL and the options of the bucket.
     pub(super) fn bucket_words(&self) -> Vec<String> {
@@ -50,7 +52,7 @@ impl Operator {
         } else {
             "1d"
         };
-        let set_words = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
+        let mut set_words = [&["archive", "set", "--grace", grace], &bucket[..]].concat();
         let (mut merges, mut last) = (0, String::new());
         let has_failed = until("the archive", 2 * PATIENCE, || {
             let response = match set {
@@ -74,7 +76,13 @@ impl Operator {
             if advises_take_over {
                 set = Some(true);
             }
-            let has_advice = advises_restore || advises_take_over;
+            // Packs without a backup hold nothing that was promised, and nothing can restore them.
+            let advises_discard = !advises_restore && last.contains(DISCARD);
+            if advises_discard && !set_words.contains(&DISCARD) {
+                set_words.push(DISCARD);
+                set.get_or_insert(false);
+            }
+            let has_advice = advises_restore || advises_take_over || advises_discard;
             Ok((!has_advice && set.is_none() && self.has_doubtful_refs()?).then_some(true))
         });
         Ok(Outcome {

@@ -79,14 +79,16 @@ impl Sources {
         let message = match foreign {
             Some(marker) if !request.take_over && (request.read_only || is_known) => {
                 if request.discard_later_history {
-                    return Err(not_owned(marker, &url));
+                    return Err(not_owned(&bucket, marker, &url).await);
                 }
                 format!(
                     "the archive at {url} is read-only here, because it belongs to cluster {}",
                     marker.owner()
                 )
             }
-            Some(marker) if !request.take_over => return Err(not_owned(marker, &url)),
+            Some(marker) if !request.take_over => {
+                return Err(not_owned(&bucket, marker, &url).await);
+            }
             _ => {
                 if request.discard_later_history {
                     let backups = backups::list(&bucket).await.map_err(failure)?;
@@ -146,10 +148,16 @@ impl Sources {
     }
 }
 
-fn not_owned(marker: &Marker, url: &str) -> Status {
+async fn not_owned(bucket: &Bucket, marker: &Marker, url: &str) -> Status {
+    // The owner may have been lost before its first backup.
+    let steps = match backups::list(bucket).await {
+        Ok(backups) if backups.is_empty() => "add --take-over".into(),
+        Ok(_) => format!("run `weir restore {url}` first and then add --take-over"),
+        Err(error) => return failure(error),
+    };
     Status::failed_precondition(format!(
         "{url} holds the archive of cluster {}; choose another prefix or, to replace that cluster, \
-         run `weir restore {url}` first and then add --take-over",
+         {steps}",
         marker.owner()
     ))
 }
