@@ -104,6 +104,22 @@ impl Process {
         Ok(())
     }
 
+    /// Sends a signal once the process has a handler for it. One that has only just started would
+    /// die of it, or ignore it as its parent does.
+    pub fn signal_handled(&mut self, signal: Signal, limit: Duration) -> Result<()> {
+        let what = format!("{} to handle {signal:?}", self.name);
+        until(what, limit, || {
+            if self.status()?.is_some() {
+                return Ok(Some(()));
+            }
+            let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
+            let mask = status.lines().find_map(|it| it.strip_prefix("SigCgt:"));
+            let mask = u64::from_str_radix(mask.context("no signal mask")?.trim(), 16)?;
+            Ok((mask >> (signal.as_raw() - 1) & 1 == 1).then_some(()))
+        })?;
+        self.signal(signal)
+    }
+
     /// Exit status of the process, or `None` while it runs.
     pub fn status(&mut self) -> Result<Option<ExitStatus>> {
         if self.ended.is_none() {

@@ -35,6 +35,9 @@ const ELEMENTS: u32 = 3;
 /// pulls: each build is pulled from each node in the end, which takes its time.
 const FREE_BUILDS: usize = 5;
 
+/// Time within which a build reaches a node that has a quorum.
+const QUORUM_LIMIT: Duration = Duration::from_secs(120);
+
 /// Time for installing with pip.
 const INSTALL_LIMIT: Duration = Duration::from_secs(900);
 
@@ -101,12 +104,14 @@ impl BuildResults {
 }
 
 impl Builds {
-    /// Starts building `project`, which nobody else may touch meanwhile.
+    /// Starts building `project`, which nobody else may touch meanwhile. With `has_partitions`, a
+    /// build that begins on a node without a quorum is repeated.
     pub fn start(
         trial: &Trial,
         bst: &BuildStream,
         project: Project,
         gate: Arc<Gate>,
+        has_partitions: bool,
     ) -> Result<Builds> {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
@@ -123,6 +128,7 @@ impl Builds {
                     bst,
                     project,
                     gate,
+                    has_partitions,
                     shared: inner,
                 };
                 let mut turn = 0;
@@ -190,6 +196,7 @@ struct Developers {
     bst: BuildStream,
     project: Project,
     gate: Arc<Gate>,
+    has_partitions: bool,
     shared: Arc<Shared>,
 }
 
@@ -225,7 +232,10 @@ impl Developers {
         };
         self.project.change_to(variant as u64)?;
         self.builder.point_at(&Remotes::artifacts(&pass.url))?;
-        let queues = self.builder.build(&self.project, "app.bst")?;
+        let queues = until("a build with the cache", QUORUM_LIMIT, || {
+            let queues = self.builder.build(&self.project, "app.bst")?;
+            Ok((!self.has_partitions || !queues.met_no_quorum()).then_some(queues))
+        })?;
         if variant == 0 {
             queues.insist("Push", ELEMENTS, 0)?;
         } else {

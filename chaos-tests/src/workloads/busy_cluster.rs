@@ -66,7 +66,7 @@ impl BusyCluster {
         };
         let cluster = BusyCluster {
             trial: trial.clone(),
-            builds: Builds::start(trial, &bst, project, gate.clone())?,
+            builds: Builds::start(trial, &bst, project, gate.clone(), false)?,
             load: Load::start(artifacts, light)?,
             bst,
             fleet,

@@ -104,7 +104,7 @@ pub static DRILLS: &[Drill] = &[
     tolerated("restored-newest-last").short(3, Equal),
     tolerated("restored"),
     tolerated("cloned-volume").short(5, Equal),
-    tolerated("cloned-leader"),
+    tolerated("cloned-leader").short(2, Equal),
     disabling("raft-deleted-behind").short(3, Equal),
     tolerated("raft-deleted"),
     disabling("majority-down").short(3, Unequal),

@@ -259,5 +259,5 @@ fn start_builds(
     let dir = trial.dir().join("project");
     let project = Project::write(trial, &dir, Release::Two, SourceKind::Local, seed)?;
     let gate = Gate::new([balancer.url.clone()]);
-    Ok((Builds::start(trial, bst, project, gate)?, balancer))
+    Ok((Builds::start(trial, bst, project, gate, true)?, balancer))
 }

@@ -57,8 +57,11 @@ impl Fault for DiskFull {
     }
 
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
+        self.victim.map_or(Ok(()), |victim| fleet.relieve(victim))
+    }
+
+    fn check_recovery(&mut self, fleet: &mut Fleet) -> Result<()> {
         if let Some(victim) = self.victim.take() {
-            fleet.relieve(victim)?;
             let name = fleet.node(victim).name.clone();
             let takes_part = |status: Value| {
                 !status["leader"].is_null() && row(&status, &name)["volume"] == "ok"

@@ -108,6 +108,11 @@ pub trait Fault: Send {
 
     /// Ends the fault, as far as it began. Nodes are started again, not waited for.
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()>;
+
+    /// Checks the recovery of the victims, once the other faults of the step are healed too.
+    fn check_recovery(&mut self, _fleet: &mut Fleet) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Requirements of a fault to a fleet, the least first.

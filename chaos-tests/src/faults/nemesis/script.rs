@@ -160,6 +160,9 @@ impl Step {
             outcome = outcome.and(one.heal(fleet));
         }
         outcome?;
+        for one in &mut faults {
+            one.fault.check_recovery(fleet)?;
+        }
         fleet.wait_all_serving()?;
         fleet.wait_members()?;
         if loses_copies {

@@ -143,7 +143,7 @@ impl Fleet {
             let node = &mut self.nodes[*number];
             self.events.enter("stop", json!({"node": node.name}));
             let mut process = running(&mut node.process, &node.name)?;
-            process.signal(signal)?;
+            process.signal_handled(signal, STOP_LIMIT)?;
             ending.push((node.name.clone(), process));
         }
         for (name, mut process) in ending {

@@ -331,6 +331,12 @@ impl Queues {
         Ok(())
     }
 
+    /// `true` if BuildStream has built without the cache, because a node without a quorum has
+    /// rejected its first request.
+    pub fn met_no_quorum(&self) -> bool {
+        self.line("Push").is_none() && self.text.contains("this cache cannot accept pushes now")
+    }
+
     fn line(&self, name: &str) -> Option<String> {
         let title = format!("{name} Queue:");
         self.text

@@ -76,6 +76,7 @@ impl Schedule {
 /// Ends a fault, and waits until the cluster is whole again.
 pub(super) fn heal(mut fault: Box<dyn Fault>, fleet: &mut Fleet) -> Result<()> {
     fault.heal(fleet)?;
+    fault.check_recovery(fleet)?;
     fleet.wait_all_serving()?;
     fleet.wait_members()
 }

@@ -22,6 +22,9 @@
 //! A copy from the time when the node was alone knows nobody whom it could ask.
 //! It ends when another voter calls it ([`UnknownVoter`]).
 //!
+//! The only voter needs nobody's word, so its clone would lead a cluster of its own. If it starts
+//! at a new address, it therefore asks the old one whether the original still runs.
+//!
 //! Nodes answer while they wait for answers themselves, so that a cluster that
 //! starts as a whole goes on.
 //!
@@ -115,6 +118,12 @@ impl RaftConsensus {
     /// forgotten that node's starts, and must not count towards a majority.
     #[must_use]
     pub fn answer_check_in(&self, node: NodeId, start: &Start) -> Option<CheckIn> {
+        if node == self.me {
+            // Before it is connected, the caller may be this process, under its former address.
+            let why = format!("the node still runs at {}", self.addresses.own());
+            let is_connected = self.gate.stage().is_connected();
+            return is_connected.then_some(CheckIn::Outdated { why });
+        }
         self.check_refs().ok()?;
         let record = self.leader_record(node);
         Some(membership::check_in(
@@ -178,6 +187,9 @@ impl RaftConsensus {
     /// One round of the check-in; returns the stage that it leads to.
     async fn check_in_once(&self, start: &Start, waited: Duration) -> Result<Stage, Barred> {
         let (stage, nodes) = (self.gate.stage(), self.known_nodes());
+        if !nodes.is_empty() {
+            self.ensure_no_original(start).await?;
+        }
         let last_log_index = match stage {
             // It is known to be shorter than it was.
             Stage::AwaitingLeader(CatchUp::LogLost) => u64::MAX,
@@ -212,6 +224,24 @@ impl RaftConsensus {
             true => Stage::Open,
             false => stage,
         })
+    }
+
+    /// Fails if this is the only voter, and another process with its id responds at its former
+    /// address.
+    async fn ensure_no_original(&self, start: &Start) -> Result<(), Barred> {
+        let node = self.me;
+        let is_only_voter = self.metrics().membership_config.voter_ids().eq([node.0]);
+        let former = self.addresses.of(&self.state().borrow(), node);
+        let Some(former) = former.filter(|it| is_only_voter && it != self.addresses.own()) else {
+            return Ok(());
+        };
+        let asked = self
+            .network
+            .check_in(node, &former, start, RESPONSE_DEADLINE);
+        match asked.await {
+            Ok(CheckIn::Outdated { why }) => Err(Barred::Outdated { node, why }),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until this node has been removed from the cluster, and others vote in

@@ -77,7 +77,7 @@ impl Operator {
                 set = Some(true);
             }
             // Packs without a backup hold nothing that was promised, and nothing can restore them.
-            let advises_discard = !advises_restore && last.contains(DISCARD);
+            let advises_discard = last.contains("no backup") && last.contains(DISCARD);
             if advises_discard && !set_words.contains(&DISCARD) {
                 set_words.push(DISCARD);
                 set.get_or_insert(false);

@@ -114,14 +114,16 @@ impl Operator {
         }
     }
 
-    /// A pinned release without a promise either pulls, or is reported as damaged.
+    /// A pinned release without a promise either pulls, or is reported as damaged. A member that is
+    /// down may have the blob, so then the commands only have to fail.
     fn check_health(&self, release: Release) -> Result<()> {
         eventually(format!("status to name {release}"), PATIENCE, || {
             let Err(miss) = self.pull(release, self.gateway()) else {
                 return Ok(());
             };
             let damaged = &self.fleet.status(self.gateway())?["damaged_refs"];
-            ensure!(damaged.to_string().contains(&release.uri()), "{miss:#}");
+            let is_named = damaged.to_string().contains(&release.uri());
+            ensure!(is_named || self.model.down.is_some(), "{miss:#}");
             for words in [
                 &["status", "--check"][..],
                 &["ref", "verify", &(release.uri() + "*")],
