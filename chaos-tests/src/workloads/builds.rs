@@ -105,7 +105,7 @@ impl BuildResults {
 
 impl Builds {
     /// Starts building `project`, which nobody else may touch meanwhile. With `has_partitions`, a
-    /// build that begins on a node without a quorum is repeated.
+    /// build that begins on a node without a quorum is repeated, and such a pull is a miss.
     pub fn start(
         trial: &Trial,
         bst: &BuildStream,
@@ -215,7 +215,11 @@ impl Developers {
         let name = format!("reader-{turn}");
         let remotes = Remotes::artifacts(&pass.url);
         let reader = Machine::new(&self.trial, &self.bst, &name, &remotes)?;
-        if reader.try_pull(&self.project, "app.bst", Deps::None)? {
+        let is_pulled = match reader.try_pull(&self.project, "app.bst", Deps::None) {
+            Err(_) if self.has_partitions && reader.met_no_quorum()? => false,
+            pulled => pulled?,
+        };
+        if is_pulled {
             let pulled = reader.checkout(&self.project, "app.bst")?;
             tree::same(&self.shared.done().trees[variant], &pulled)?;
         } else {
@@ -234,7 +238,7 @@ impl Developers {
         self.builder.point_at(&Remotes::artifacts(&pass.url))?;
         let queues = until("a build with the cache", QUORUM_LIMIT, || {
             let queues = self.builder.build(&self.project, "app.bst")?;
-            Ok((!self.has_partitions || !queues.met_no_quorum()).then_some(queues))
+            Ok((!self.has_partitions || !self.builder.met_no_quorum()?).then_some(queues))
         })?;
         if variant == 0 {
             queues.insist("Push", ELEMENTS, 0)?;

@@ -239,6 +239,17 @@ impl Machine {
         Ok(self.home.join(format!("{what}-{}", self.runs.get())))
     }
 
+    /// `true` if the last command has run without the cache, because a node without a quorum has
+    /// rejected BuildStream's push probe.
+    pub fn met_no_quorum(&self) -> Result<bool> {
+        let log = fs::read(self.log(self.runs.get()))?;
+        Ok(String::from_utf8_lossy(&log).contains("this cache cannot accept pushes now"))
+    }
+
+    fn log(&self, run: u32) -> PathBuf {
+        self.home.join(format!("bst-{run}.log"))
+    }
+
     /// Runs any command of `bst` in a project, and fails if it does.
     pub fn bst(&self, project: &Project, words: &[&str]) -> Result<Queues> {
         let number = self.runs.get() + 1;
@@ -271,7 +282,7 @@ impl Machine {
         // bwrap and fusermount may lie where a plain user's PATH ends.
         let path = env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{path}:/usr/sbin:/sbin:/usr/bin:/bin"));
-        let log = self.home.join(format!("bst-{number}.log"));
+        let log = self.log(number);
         let text = run(&self.trial, &title, command, &log, BST_LIMIT)?;
         Ok(Queues { title, text, log })
     }
@@ -329,12 +340,6 @@ impl Queues {
             );
         }
         Ok(())
-    }
-
-    /// `true` if BuildStream has built without the cache, because a node without a quorum has
-    /// rejected its first request.
-    pub fn met_no_quorum(&self) -> bool {
-        self.line("Push").is_none() && self.text.contains("this cache cannot accept pushes now")
     }
 
     fn line(&self, name: &str) -> Option<String> {
