@@ -107,8 +107,12 @@ async fn run(seed: u64) {
             assert_eq!(Digest::of(&bytes), *digest, "seed {seed} gateway {id}");
         }
         // As of before the question: a straggler may complete its copy while that is under way.
-        let holders: Vec<_> = acknowledged.iter().map(|it| network.holders(*it)).collect();
+        let mut holders: Vec<_> = acknowledged.iter().map(|it| network.holders(*it)).collect();
         let gateway = network.gateway(id);
+        // A node that still counts as dead is not waited for if only its zone is missing.
+        for held in &mut holders {
+            held.retain(|node| !gateway.gateway.liveness.is_dead(*node));
+        }
         let missing = gateway
             .find_missing(&acknowledged, Lease::SHORT)
             .await
