@@ -57,7 +57,12 @@ impl Fault for DiskFull {
     }
 
     fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
-        self.victim.map_or(Ok(()), |victim| fleet.relieve(victim))
+        let Some(victim) = self.victim else {
+            return Ok(());
+        };
+        fleet.relieve(victim)?;
+        // Healing the other faults of the step may need it for a quorum.
+        fleet.revive(victim)
     }
 
     fn check_recovery(&mut self, fleet: &mut Fleet) -> Result<()> {
