@@ -18,10 +18,6 @@ use crate::{faults::rig::Volume, harness::fleet::Fleet};
 /// Time within which a node that can start has done so.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// Log message of a node whose start the others have accepted, having compared its
-/// state with theirs.
-const TAKEN_IN: &str = "the cluster knows of this start";
-
 /// Time for which a node has to serve until it counts as recovered: it may learn only
 /// later what it lacks, and end then.
 const CALM: Duration = Duration::from_secs(3);
@@ -154,7 +150,7 @@ impl Fault for Damage {
         let node = &fleet.node(victim).name;
         let detail = json!({"node": node, "part": format!("{:?}", self.part), "at": struck});
         fleet.events().enter("damage", detail);
-        self.starts = taken_in(fleet, victim)?;
+        self.starts = fleet.node(victim).accepted_starts()?;
         fleet.start_node(victim)
     }
 
@@ -168,7 +164,8 @@ impl Fault for Damage {
             if fleet.has_ended(victim)? || Instant::now() > end {
                 break false;
             }
-            let is_in = taken_in(fleet, victim)? > self.starts && fleet.serves(victim)?;
+            let is_in =
+                fleet.node(victim).accepted_starts()? > self.starts && fleet.serves(victim)?;
             if !is_in {
                 calm_since = None;
             } else if calm_since.get_or_insert_with(Instant::now).elapsed() > CALM {
@@ -184,10 +181,4 @@ impl Fault for Damage {
         }
         fleet.replace(victim)
     }
-}
-
-/// Number of times that the others accepted a start of a node.
-fn taken_in(fleet: &Fleet, number: usize) -> Result<usize> {
-    let log = fs::read(fleet.node(number).log())?;
-    Ok(String::from_utf8_lossy(&log).matches(TAKEN_IN).count())
 }

@@ -1,12 +1,15 @@
 //! Fault `old-image`: a volume is rolled back to an older copy.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{Fault, Target, refusal::insist_refused};
-use crate::harness::fleet::Fleet;
+use crate::harness::{fleet::Fleet, wait::until};
+
+/// Time until a node has started and the cluster has recorded that.
+const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// A copy of a volume is taken at first; half way through the node starts
 /// on that copy, as from a backup, and has forgotten what it promised since.
@@ -35,8 +38,12 @@ impl Fault for OldImage {
         let copy = fleet.testbed()?.dir().join("old-image");
         fleet.copy_volume(victim, &copy)?;
         self.copy = Some(copy);
+        let starts = fleet.node(victim).accepted_starts()?;
         fleet.start_node(victim)?;
-        fleet.wait_serving(victim)
+        // Until then the node takes no part in Raft, and the copy is as good as the volume.
+        until("the cluster to record the start", START_LIMIT, || {
+            Ok((fleet.node(victim).accepted_starts()? > starts).then_some(()))
+        })
     }
 
     fn tick(&mut self, fleet: &mut Fleet, passed: f64) -> Result<()> {

@@ -176,6 +176,13 @@ impl Node {
         self.dir.join("weir.log")
     }
 
+    /// Number of its starts that the cluster has accepted and recorded. It serves clients earlier.
+    pub fn accepted_starts(&self) -> Result<usize> {
+        let log = fs::read(self.log())?;
+        let log = String::from_utf8_lossy(&log);
+        Ok(log.matches("the cluster knows of this start").count())
+    }
+
     /// Its volume, where it has one of its own.
     pub fn volume(&self) -> Result<&Volume> {
         self.volume
