@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use weir_chaos_tests::{
     Trial,
@@ -19,6 +19,9 @@ use weir_chaos_tests::{
         connection::{Connection, upload_name},
         content::Digest,
     },
+};
+use weir_proto::reapi::{
+    self, SplitBlobRequest, content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -118,6 +121,72 @@ fn the_chunks_that_only_a_purged_blob_uses_are_erased_from_every_disk() {
         fleet.stop_all(&[0, 1, 2])?;
         for data in &data {
             ensure!(!is_on_disk(data, &secret)?, "{}", data.display());
+        }
+        Ok(())
+    });
+}
+
+/// The first chunk of a stored blob.
+fn first_chunk(fleet: &Fleet, blob: &Bytes) -> Result<Bytes> {
+    let request = SplitBlobRequest {
+        blob_digest: Some(reapi::Digest {
+            hash: Digest::of(blob).hex(),
+            size_bytes: blob.len().try_into()?,
+        }),
+        ..SplitBlobRequest::default()
+    };
+    let chunks = single_threaded()?.block_on(async {
+        let url = fleet.node(0).client.clone();
+        let mut client = ContentAddressableStorageClient::connect(url).await?;
+        anyhow::Ok(client.split_blob(request).await?.into_inner().chunk_digests)
+    })?;
+    let size: usize = chunks.first().context("no chunks")?.size_bytes.try_into()?;
+    ensure!(size < blob.len(), "the blob is stored whole");
+    Ok(blob.slice(..size))
+}
+
+/// A node that joins with an old volume has the purge repeated, but may fail before that, when
+/// repair has already copied its chunks. Here an upload takes the place of repair.
+#[test]
+fn chunks_that_a_node_brought_back_are_erased_although_it_is_gone() {
+    Trial::run("purge-chunks-returned", LIMIT, |trial| {
+        let mut options = Options::plain();
+        options
+            .settings
+            .push("api.chunk_above_bytes=1048576".into());
+        let mut fleet = Fleet::on_loopback(trial, options)?;
+        let data = fleet.node(0).data_outside();
+        let leaky = sample(4, 3 << 20);
+        let secret = &leaky[100..132];
+        upload(&fleet, 0, &leaky)?;
+        let chunk = first_chunk(&fleet, &leaky)?;
+        let hash = Digest::of(&leaky).hex();
+        ask(&fleet, 0, &["blob", "purge", &hash, "--yes"])?;
+
+        for is_recovered in [false, true] {
+            trial.step(format!("a node joins and fails; recovery: {is_recovered}"));
+            until("the chunk to be stored", STEP_LIMIT, || {
+                // Uploads of it are discarded until every member has finished the last erasure.
+                upload(&fleet, 0, &chunk)?;
+                Ok(is_on_disk(&data, secret)?.then_some(()))
+            })?;
+            let failed = fleet.make()?;
+            fleet.join(failed)?;
+            fleet.wait_status(0, "the new member", |status| {
+                status["nodes"].as_array().is_some_and(|it| it.len() == 4)
+            })?;
+            if is_recovered {
+                fleet.stop_all(&[0, 1, 2])?;
+                let mut words = fleet.with_config("recover", 0);
+                words.push("--yes".into());
+                fleet.weir(0, &words, STEP_LIMIT)?;
+                fleet.start_node(0)?;
+            } else {
+                fleet.remove_dead(failed)?;
+            }
+            until("the erasure", STEP_LIMIT, || {
+                Ok((!is_on_disk(&data, secret)?).then_some(()))
+            })?;
         }
         Ok(())
     });

@@ -33,7 +33,7 @@ pub struct BlobPurges {
     latest: u64,
     hashes: BTreeMap<ContentHash, BlobPurge>,
     /// For each member, the number up to which it has erased all purges from its disk.
-    erased: BTreeMap<NodeId, u64>,
+    pub(super) erased: BTreeMap<NodeId, u64>,
     /// See [`Self::chunk_search`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) search: Option<u64>,

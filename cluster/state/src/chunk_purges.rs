@@ -12,9 +12,9 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weir_core::Digest;
+use weir_core::{Digest, NodeId};
 
-use super::{BlobPurges, ClusterState, ContentHash};
+use super::{BlobPurges, ClusterState, ContentHash, blob_purges::BlobPurge};
 
 /// Chunks that count as purged until every member has erased them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,6 +67,27 @@ impl BlobPurges {
     #[must_use]
     pub fn chunk_erasure(&self) -> Option<ChunkErasure> {
         self.erasure
+    }
+
+    /// The purge to repeat because a node has not taken part in its erasure. The node may have joined
+    /// with purged chunks, which repair then copies to the others.
+    #[must_use]
+    pub fn missed_by(&self, node: NodeId) -> Option<(BlobPurge, BTreeSet<ContentHash>)> {
+        // An erasure under way covers the chunks of all earlier purges, and so does a repeated one.
+        if self.chunks.is_none() || self.erasure.is_some() {
+            return None;
+        }
+        let newest = self.list().into_iter().rfind(|(purge, _)| !purge.is_small);
+        newest.filter(|(purge, _)| purge.number > self.erased_by(node))
+    }
+
+    /// Adapts the purges to a recovery, which has stopped any search and drops these members.
+    pub(super) fn recover(&mut self, mut dropped: impl Iterator<Item = NodeId>) {
+        self.search = None;
+        if dropped.any(|node| self.missed_by(node).is_some()) {
+            // The survivors repeat the purge when they start, as if they had missed it.
+            self.erased.clear();
+        }
     }
 
     /// Supersedes any other search: two concurrent purges would each spare the chunks that their
@@ -217,6 +238,24 @@ mod tests {
         state.members.remove(&NodeId(2));
         end_finished_erasure(&mut state);
         assert!(!state.blob_purges.suspends_chunking());
+    }
+
+    #[test]
+    fn a_recovery_leaves_the_purge_that_a_dropped_member_missed_to_the_survivors() {
+        let mut state = cluster();
+        search_and_purge(&mut state, 10, 1);
+        state.blob_purges.chunks = Some(Digest::of(b"all"));
+        report(&mut state, 1, 1);
+        report(&mut state, 2, 1);
+        state.members.insert(NodeId(3), member(3));
+        assert!(run(&mut state, 20, Command::BeginChunkSearch));
+        for (survivors, expected) in [([1, 2], Some(hashes(1))), ([1, 3], None)] {
+            let survivors = survivors.map(NodeId).into();
+            let recovered = state.clone().recovered(ClusterId(2), &survivors);
+            let missed = recovered.blob_purges.missed_by(NodeId(1));
+            assert_eq!(missed.map(|(_, hashes)| hashes), expected);
+            assert!(!recovered.blob_purges.suspends_chunking());
+        }
     }
 
     #[test]

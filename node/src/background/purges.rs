@@ -4,7 +4,7 @@
 
 mod chunk_lists;
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, mem, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -68,6 +68,9 @@ pub(super) fn start(
     spawn(follower.run(consensus.state(), due));
     background::spawn("purge-lists", |task| {
         keep_up(Arc::clone(&consensus), lists, task)
+    });
+    background::spawn("purge-removals", |task| {
+        follow_removals(me, search.clone(), task)
     });
     let search = has_old_blobs.then_some(search);
     background::spawn("purge-erasure", |task| {
@@ -188,7 +191,7 @@ async fn erase(
             continue;
         }
         if let Some(pending) = &search {
-            let repeated = task.run(repeat_missed_erasure(me, pending)).await;
+            let repeated = task.run(repeat_missed_purge(me, pending)).await;
             if let Err(error) = &repeated {
                 tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
                 sleep(SEARCH_RETRY).await;
@@ -216,23 +219,40 @@ async fn erase(
     }
 }
 
-/// Purges again if the cluster has erased chunks without this node, which was no member then. Only a
-/// new search can tell which of them other blobs have come to use. `true` if it did.
-async fn repeat_missed_erasure(me: NodeId, search: &ChunkSearch) -> Result<bool, SearchError> {
-    search.consensus.barrier().await?;
-    let purges = search.consensus.state().borrow().blob_purges.clone();
-    // An erasure under way covers the chunks of all earlier purges.
-    if purges.purged_chunks().is_none() || purges.chunk_erasure().is_some() {
-        return Ok(false);
+/// While this node leads, repeats the purges that members have missed when they are removed.
+async fn follow_removals(me: NodeId, search: ChunkSearch, task: Task) {
+    let mut states = search.consensus.state();
+    let mut last = states.borrow_and_update().clone();
+    while states.changed().await.is_ok() {
+        let before = mem::replace(&mut last, states.borrow_and_update().clone());
+        let mut members = before.members.keys().copied();
+        let removed = members.find(|id| {
+            !last.members.contains_key(id) && before.blob_purges.missed_by(*id).is_some()
+        });
+        let Some(node) = removed.filter(|_| search.consensus.roles().leader == Some(me)) else {
+            continue;
+        };
+        while let Err(error) = task.run(repeat_missed_purge(node, &search)).await {
+            tracing::warn!(%error, "cannot erase the chunks of purged blobs; will retry");
+            sleep(SEARCH_RETRY).await;
+        }
     }
-    let newest = purges
-        .list()
-        .into_iter()
-        .rfind(|(purge, _)| !purge.is_small);
-    let Some((purge, hashes)) = newest.filter(|(it, _)| it.number > purges.erased_by(me)) else {
+}
+
+/// Purges again if the cluster has erased chunks without a node, which was no member then. Only a
+/// new search can tell which of them other blobs have come to use. `true` if it did.
+async fn repeat_missed_purge(node: NodeId, search: &ChunkSearch) -> Result<bool, SearchError> {
+    search.consensus.barrier().await?;
+    let missed = search
+        .consensus
+        .state()
+        .borrow()
+        .blob_purges
+        .missed_by(node);
+    let Some((purge, hashes)) = missed else {
         return Ok(false);
     };
-    tracing::info!("this node may have brought back chunks of purged blobs: purging them again");
+    tracing::info!(%node, "a node may have brought back chunks of purged blobs: purging them again");
     search.purge(&[hashes], purge.at).await.map(|_| true)
 }
 

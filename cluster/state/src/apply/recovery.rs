@@ -16,6 +16,8 @@ impl ClusterState {
     #[must_use]
     pub fn recovered(mut self, cluster: ClusterId, survivors: &BTreeSet<NodeId>) -> Self {
         self.cluster = Some(cluster);
+        let dropped = self.members.keys().filter(|id| !survivors.contains(id));
+        self.blob_purges.recover(dropped.copied());
         self.members.retain(|id, _| survivors.contains(id));
         let mut rows = self.members.values();
         let has_owner = rows.any(|row| row.status == MemberStatus::Active);
