@@ -26,7 +26,7 @@ use weir_state::{
 
 pub(super) use self::names::last_of_refs;
 pub use self::names::{Backup, split_url};
-use super::bucket::{Bucket, BucketError, ObjectStream};
+use super::bucket::{Bucket, BucketError, ObjectStream, Tag};
 use crate::backup_format::{self, Head, Writer};
 
 /// Refs that are in memory at once.
@@ -129,6 +129,12 @@ pub async fn list(bucket: &Bucket) -> Result<Vec<Backup>, BucketError> {
         .collect();
     backups.sort_unstable_by(|one, other| other.cmp(one));
     Ok(backups)
+}
+
+/// The current version of each backup, by name.
+pub(super) async fn tags(bucket: &Bucket) -> Result<BTreeMap<String, Tag>, BucketError> {
+    let objects = bucket.list(names::DIRECTORY).await?;
+    Ok(objects.into_iter().map(|it| (it.name, it.tag)).collect())
 }
 
 /// The names of [`list`].

@@ -20,7 +20,7 @@ use weir_state::{
 use super::{
     Archive,
     backups::{self, Backup, Contents},
-    bucket::Bucket,
+    bucket::{Bucket, Tag},
 };
 
 /// What this node remembers of backups, to spare downloads.
@@ -34,6 +34,8 @@ pub(super) struct Recollection {
 /// The archived refs of a backup that the cluster lacked when it was read.
 struct Unmerged {
     backup: Backup,
+    /// The version that was read. If it is overwritten, a restore no longer finds these refs.
+    tag: Option<Tag>,
     /// The retention rules of the backup.
     rules: String,
     refs: Vec<(RefKey, Ref)>,
@@ -86,9 +88,11 @@ impl Archive {
         bucket: &Bucket,
         newest_first: &[&Backup],
     ) -> anyhow::Result<Option<Arc<Unmerged>>> {
+        let tags = backups::tags(bucket).await?;
         for backup in newest_first {
+            let tag = tags.get(&backup.name).copied();
             let known = self.recollection.lock().unmerged.clone();
-            if let Some(known) = known.filter(|known| known.backup == **backup) {
+            if let Some(known) = known.filter(|it| it.backup == **backup && it.tag == tag) {
                 return Ok(Some(known));
             }
             let (consensus, now) = (Arc::clone(&self.parts.consensus), self.now());
@@ -98,6 +102,7 @@ impl Archive {
                     let (backup, rules) = ((*backup).clone(), head.retention);
                     let unmerged = Some(Arc::new(Unmerged {
                         backup,
+                        tag,
                         rules,
                         refs,
                     }));

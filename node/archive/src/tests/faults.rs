@@ -94,6 +94,26 @@ async fn later_history_stops_all_changes_until_it_is_merged_or_discarded() {
 }
 
 #[tokio::test]
+async fn a_restore_is_no_longer_advised_when_the_later_backup_has_been_damaged() {
+    let mut original = Node::start(0).await;
+    original.release("later", &files([1])).await;
+    original.sync().await;
+    let mut snapshot = Node::on(original.bucket.clone(), 0).await;
+    snapshot.release("own", &files([2])).await;
+    let error = snapshot.archiver.step().await.unwrap_err().to_string();
+    assert!(error.contains("weir restore"), "{error}");
+
+    for backup in snapshot.bucket.list("backups").await.unwrap() {
+        let mut bytes = snapshot.object(&backup.name).await;
+        bytes.truncate(bytes.len() / 2);
+        let overwritten = snapshot.bucket.put(&backup.name, vec![bytes.into()]);
+        overwritten.await.unwrap();
+    }
+    let error = snapshot.archiver.step().await.unwrap_err().to_string();
+    assert!(error.contains("in damaged backups"), "{error}");
+}
+
+#[tokio::test]
 async fn of_two_clusters_that_claim_an_archive_at_once_one_fails() {
     let node = Node::start(0).await;
     let found = Marker::read(&node.bucket).await.unwrap();
