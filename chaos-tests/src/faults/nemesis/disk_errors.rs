@@ -84,14 +84,19 @@ impl DiskErrors {
         let mut failures = Vec::new();
         while chosen.len() < FILES && !files.is_empty() {
             let (path, length) = files.swap_remove(self.rng.random_range(0..files.len()));
+            let bytes = fs::read(volume.outside().join(&path));
             let places = volume.extents(&path, false);
             if volume.has_shrunk(&path, length) {
                 continue;
             }
+            // A segment grows into zeros that were written ahead. An append reads those blocks, so
+            // that it would fail too, and fence the volume.
+            let used = bytes?.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            let mut rest = (used - used % BLOCK_BYTES) as u64;
             let mut places = places?;
-            // The block behind which a segment grows is read to be written.
-            if let Some(last) = places.last_mut() {
-                last.end -= BLOCK_BYTES as u64;
+            for place in &mut places {
+                place.end = place.end.min(place.start + rest);
+                rest -= place.end - place.start;
             }
             places.retain(|place| !place.is_empty());
             if places.is_empty() {
