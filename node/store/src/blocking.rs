@@ -1,9 +1,9 @@
-//! Runs blocking work of async callers on Tokio's blocking threads.
+//! Runs blocking work of async callers on Tokio's blocking threads, and futures of blocking callers.
 
 use std::sync::Arc;
 
 use futures::TryFutureExt;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, task::coop::unconstrained};
 use weir_core::{Error, memory, task::spawn_blocking};
 
 use crate::{error::closed, volume::Volume};
@@ -60,4 +60,28 @@ pub(crate) async fn blocking<T: Send + 'static>(
     spawn_blocking(work)
         .await
         .map_err(|error| Error::Internal(format!("read: {error}")))
+}
+
+/// Runs a future on this thread, which may be inside a Tokio task.
+///
+/// A task that has used up its budget is told to wait by every semaphore and channel, and is woken
+/// only after it has yielded. Blocking there would never end, so the budget must not apply.
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
+    futures::executor::block_on(unconstrained(future))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        sync::Semaphore,
+        task::coop::{consume_budget, has_budget_remaining},
+    };
+
+    #[tokio::test]
+    async fn a_task_that_has_used_up_its_budget_does_not_hang() {
+        while has_budget_remaining() {
+            consume_budget().await;
+        }
+        assert!(super::block_on(Semaphore::new(1).acquire()).is_ok());
+    }
 }

@@ -94,7 +94,7 @@ impl Leases {
 
     /// [`Self::persist`] on a thread that may block, also for the length of a stall.
     pub(crate) fn persist_blocking(&self, renewals: &[Renewal]) -> Result<(), Error> {
-        futures::executor::block_on(self.save_leases(renewals))
+        crate::blocking::block_on(self.save_leases(renewals))
     }
 
     /// Queues renewed leases to be written within seconds: for reads, which promise
@@ -256,7 +256,7 @@ impl Leases {
                 });
             }
         }
-        let position = futures::executor::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
+        let position = crate::blocking::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
         Ok(Checkpointed {
             number: self.state.checkpoint.fetch_add(1, Relaxed) + 1,
             file: position.map(|position| position.segment),

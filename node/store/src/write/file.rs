@@ -167,7 +167,7 @@ impl FilePublisher {
             let step = new.reserved.min(STEP_BYTES);
             let step = step.min(new.extent.stored_len() - new.reserved);
             let reservation = self.admission.admit(step, new.source);
-            let reservation = futures::executor::block_on(reservation);
+            let reservation = crate::blocking::block_on(reservation);
             // The space that this upload now gives back does not end the rejection.
             let reservation = reservation.inspect_err(|_| self.volume.keep_rejecting())?;
             new.reservation.merge(reservation);
