@@ -76,8 +76,8 @@ impl Operator {
             if advises_take_over {
                 set = Some(true);
             }
-            // Packs without a backup hold nothing that was promised, and nothing can restore them.
-            let advises_discard = last.contains("no backup") && last.contains(DISCARD);
+            // Only where no intact backup can be merged. The model keeps all its promises.
+            let advises_discard = !advises_restore && last.contains(DISCARD);
             if advises_discard && !set_words.contains(&DISCARD) {
                 set_words.push(DISCARD);
                 set.get_or_insert(false);
