@@ -261,7 +261,8 @@ pub async fn collect(mut stream: BlobStream) -> Result<Bytes, Error> {
 }
 
 /// Tells a batch that failed as a whole from one whose blobs failed: the node did not
-/// answer, or the epoch of the batch was over. Neither is ever said of a single blob.
+/// answer, or the epoch of the batch was over. Not for reads, in which an old epoch fails only
+/// the blobs that the node lacks.
 pub fn batch_outcome<T>(responses: Vec<Result<T, Error>>) -> Result<Vec<Result<T, Error>>, Error> {
     match responses.first() {
         Some(Err(error @ (Error::Unreachable { .. } | Error::StaleEpoch { .. }))) => {

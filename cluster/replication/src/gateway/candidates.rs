@@ -6,7 +6,7 @@
 use weir_core::{Digest, Error, NodeId};
 use weir_state::placement::view::{Holders, View};
 
-use super::quorum_error::quorum_error;
+use super::{epoch_retry::newer_epoch, quorum_error::quorum_error};
 
 /// Chooses the next node to write a blob to: an owner that was not tried yet, then
 /// a fallback replica, dead ones last. `alive` are the nodes that hold the blob or still
@@ -63,6 +63,8 @@ pub fn first_writers(view: &View, digest: Digest, is_dead: impl Fn(NodeId) -> bo
 /// Where an owner has left for good, the quorum may have been that owner and a
 /// single fallback replica, so any that failed makes the result indeterminate. That ends with the
 /// epoch that names the owner: it lives until every fallback replica has handed over.
+///
+/// Nothing is certain if a node is at a newer epoch, whose owners `holders` may not name.
 #[must_use]
 pub fn absence(
     digest: Digest,
@@ -76,7 +78,8 @@ pub fn absence(
     let is_fallback = |node: &NodeId| holders.fallbacks.contains(node) && !owns(node);
     let fallbacks_failed = failed.iter().filter(|(node, _)| is_fallback(node)).count();
     let enough = if holders.owner_left { 1 } else { write_quorum };
-    if holders.owners.is_empty() || owner_failed || fallbacks_failed >= enough {
+    let is_outdated = holders.owners.is_empty() || newer_epoch(&failed).is_some();
+    if is_outdated || owner_failed || fallbacks_failed >= enough {
         return quorum_error("read blob", 1, 0, failed);
     }
     Error::NotFound(digest)

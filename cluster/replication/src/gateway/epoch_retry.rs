@@ -1,9 +1,9 @@
-//! Retries of a request that a node rejected with [`Error::StaleEpoch`](weir_core::Error::StaleEpoch).
+//! Retries of a request that a node rejected with [`Error::StaleEpoch`].
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use weir_core::Epoch;
+use weir_core::{Epoch, Error, NodeId};
 use weir_state::placement::view::{self, View};
 
 /// Retries of one request. Each needs a further membership change while the request runs. Nodes
@@ -13,6 +13,15 @@ const MAX_RETRIES: usize = 3;
 
 /// Wait for a newer view. Views follow Raft, which lags by milliseconds while it is healthy.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The newest epoch that any of these nodes named in its rejection.
+pub(super) fn newer_epoch(failed: &[(NodeId, Error)]) -> Option<Epoch> {
+    let named = failed.iter().filter_map(|(_, error)| match error {
+        Error::StaleEpoch { ours, .. } => Some(*ours),
+        _ => None,
+    });
+    named.max()
+}
 
 /// The retry budget of one request.
 #[derive(Default)]

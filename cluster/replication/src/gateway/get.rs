@@ -20,6 +20,7 @@ use weir_state::placement::view::{Holders, View};
 use super::{
     GatewayState,
     candidates::absence,
+    epoch_retry::{EpochRetry, newer_epoch},
     read_form::{Piece, Pieces},
     read_order::read_order,
 };
@@ -122,6 +123,7 @@ struct Reader<P> {
     /// Nodes that answered that they have no good copy.
     lacking: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
+    retry: EpochRetry,
 }
 
 impl<P: Piece> Reader<P> {
@@ -136,6 +138,7 @@ impl<P: Piece> Reader<P> {
             source: None,
             lacking: Vec::new(),
             failed: Vec::new(),
+            retry: EpochRetry::default(),
         }
     }
 
@@ -189,7 +192,9 @@ impl<P: Piece> Reader<P> {
                 asked.push(Box::pin(self.ask(node)));
             }
             if asked.is_empty() {
-                return Err(self.absence());
+                self.restart_with_newer_view().await?;
+                exhausted = false;
+                continue;
             }
             tokio::select! {
                 Some((node, opened)) = asked.next() => {
@@ -219,6 +224,18 @@ impl<P: Piece> Reader<P> {
                 }
             }
         }
+    }
+
+    /// For when no candidate is left. Returns the error of the read unless a node named a newer
+    /// epoch, and its view arrives.
+    async fn restart_with_newer_view(&mut self) -> Result<(), Error> {
+        let epoch = newer_epoch(&self.failed).ok_or_else(|| self.absence())?;
+        let newer = self.retry.next_view(&self.gateway.view, epoch).await;
+        self.view = newer.ok_or_else(|| self.absence())?;
+        self.candidates = Candidates::of_owners(&self.gateway, &self.view, self.digest);
+        self.lacking.clear();
+        self.failed.clear();
+        Ok(())
     }
 
     fn ask(&self, node: NodeId) -> impl Future<Output = Response<P>> + use<P> {
@@ -279,7 +296,7 @@ impl<P: Piece> Reader<P> {
         match error {
             Error::NotFound(_) => self.lacking.push(node),
             error => {
-                if let Error::Corrupt(_) = error {
+                if let Error::Corrupt(_) | Error::StaleEpoch { .. } = error {
                     self.lacking.push(node);
                 } else if node != self.gateway.me {
                     self.gateway.latencies.failed(node);

@@ -20,10 +20,15 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use tracing::Instrument;
-use weir_core::{Digest, Error, NodeId, blob::batch_outcome};
+use weir_core::{Digest, Epoch, Error, NodeId};
 use weir_state::placement::view::{Holders, View};
 
-use super::{GatewayState, MESSAGE_BYTES, candidates::absence, read_form::WholeBlob};
+use super::{
+    GatewayState, MESSAGE_BYTES,
+    candidates::absence,
+    epoch_retry::{EpochRetry, newer_epoch},
+    read_form::WholeBlob,
+};
 
 /// Digests in one message; bounds what a peer answers beside the blobs.
 const MESSAGE_DIGESTS: usize = 10_000;
@@ -44,19 +49,38 @@ pub(super) async fn get_batch<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     digests: &[Digest],
 ) -> Vec<Result<B, Error>> {
-    let view = gateway.ready_view().await;
+    let mut view = gateway.ready_view().await;
+    let mut retry = EpochRetry::default();
+    loop {
+        let (responses, newer) = read_with(gateway, &view, digests).await;
+        let Some(epoch) = newer else {
+            return responses;
+        };
+        match retry.next_view(&gateway.view, epoch).await {
+            Some(newer) => view = newer,
+            None => return responses,
+        }
+    }
+}
+
+/// Also returns a newer epoch, if one is the reason why a miss is uncertain.
+async fn read_with<B: WholeBlob>(
+    gateway: &Arc<GatewayState>,
+    view: &View,
+    digests: &[Digest],
+) -> (Vec<Result<B, Error>>, Option<Epoch>) {
     if view.is_alone() {
-        return B::get_batch(&*gateway.local, digests).await;
+        return (B::get_batch(&*gateway.local, digests).await, None);
     }
     let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
     let own = tokio::select! {
         biased;
         own = gateway.ask(gateway.me, own) => own,
-        Some(responses) = without_own(gateway, &view, digests) => return responses,
+        Some(responses) = without_own(gateway, view, digests) => return (responses, None),
     };
     let mut responses = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
-    elsewhere(gateway, &view, digests, &mut responses).await;
-    responses
+    let newer = elsewhere(gateway, view, digests, &mut responses).await;
+    (responses, newer)
 }
 
 /// Reads all blobs from other nodes if the own store is silent; none unless they have all.
@@ -79,13 +103,13 @@ async fn without_own<B: WholeBlob>(
     Some(responses)
 }
 
-/// Asks other nodes for the blobs that this node could not read.
+/// Asks other nodes for the blobs that this node could not read. Returns [`Batch::newer_epoch`].
 async fn elsewhere<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
     answers: &mut [Result<B, Error>],
-) {
+) -> Option<Epoch> {
     let mut batch = Batch {
         gateway,
         view,
@@ -96,6 +120,7 @@ async fn elsewhere<B: WholeBlob>(
         going_on: Vec::new(),
         go_on_at: None,
         sent: 0,
+        newer_epoch: None,
         tasks: JoinSet::new(),
     };
     let mut wanted = Vec::new();
@@ -113,7 +138,7 @@ async fn elsewhere<B: WholeBlob>(
         batch.reads.push(read);
     }
     if wanted.is_empty() {
-        return;
+        return None;
     }
     batch.query_next(wanted);
     batch.run().await;
@@ -121,6 +146,7 @@ async fn elsewhere<B: WholeBlob>(
         let left = || Err(Error::Internal("a read was left undecided".into()));
         *answer = read.decided.unwrap_or_else(left);
     }
+    batch.newer_epoch
 }
 
 /// State of the read of one blob.
@@ -182,6 +208,8 @@ struct Batch<'a, B> {
     going_on: Vec<u32>,
     go_on_at: Option<Instant>,
     sent: usize,
+    /// The newest epoch that a node named for a blob that was not found.
+    newer_epoch: Option<Epoch>,
     /// Aborted when dropped.
     tasks: JoinSet<NodeResponse<B>>,
 }
@@ -291,6 +319,7 @@ impl<B: WholeBlob> Batch<'_, B> {
                 let holders = read.holders.take().unwrap_or_default();
                 let quorum = self.view.write_quorum();
                 let failed = mem::take(&mut read.failed);
+                self.newer_epoch = self.newer_epoch.max(newer_epoch(&failed));
                 read.decided = Some(Err(absence(digest, &holders, quorum, failed)));
                 self.undecided -= 1;
             }
@@ -326,7 +355,13 @@ impl<B: WholeBlob> Batch<'_, B> {
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let ask = async move {
-            let read = async { batch_outcome(B::get_batch(&*store, &wanted).await) };
+            let read = async {
+                let blobs = B::get_batch(&*store, &wanted).await;
+                match blobs.first() {
+                    Some(Err(error @ Error::Unreachable { .. })) => Err(error.clone()),
+                    _ => Ok(blobs),
+                }
+            };
             let outcome = gateway.ask_reader(node, read).await;
             NodeResponse {
                 message,

@@ -17,7 +17,7 @@
 //! - a write is OK when W owners or fallback replicas have the blob durably, in
 //!   min(W, zones) zones, or in those where nodes live ([`quorum`]);
 //! - a read says NOT_FOUND only when every node that could hold the blob has
-//!   said so ([`candidates::absence`]);
+//!   said so, and none is at a newer epoch ([`candidates::absence`]);
 //! - a verb reads one view and keeps to it; only [`Error::StaleEpoch`] makes it
 //!   take a newer one, the one that it names (`epoch_retry`);
 //! - a write that began in a cluster of fewer nodes than W is checked again when it

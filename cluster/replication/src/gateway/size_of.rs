@@ -14,36 +14,49 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use weir_core::{BlobHash, Error, NodeId};
 use weir_state::placement::view::View;
 
-use super::{GatewayState, candidates::absence};
+use super::{
+    GatewayState,
+    candidates::absence,
+    epoch_retry::{EpochRetry, newer_epoch},
+};
 
 pub(super) async fn size_of(
     gateway: &Arc<GatewayState>,
     blob: BlobHash,
 ) -> Result<Option<u64>, Error> {
-    let view = gateway.ready_view().await;
-    let own = gateway.local.size_of(blob).await;
-    if view.is_alone() || blob.is_of_empty_blob() || matches!(own, Ok(Some(_))) {
-        return own;
-    }
     // The size matters to nobody that is asked where a blob belongs.
     let digest = blob.with_size(0);
-    let mut failed: Vec<_> = own
-        .err()
-        .map(|error| (gateway.me, error))
-        .into_iter()
-        .collect();
-    let owners: Vec<_> = view.live_owners(digest).collect();
-    if let Some(size) = ask(gateway, &view, blob, &owners, &mut failed).await {
-        return Ok(Some(size));
-    }
-    let holders = view.holders(digest);
-    let others = [&holders.former[..], &holders.fallbacks].concat();
-    if let Some(size) = ask(gateway, &view, blob, &others, &mut failed).await {
-        return Ok(Some(size));
-    }
-    match absence(digest, &holders, view.write_quorum(), failed) {
-        Error::NotFound(_) => Ok(None),
-        indeterminate => Err(indeterminate),
+    let mut view = gateway.ready_view().await;
+    let mut retry = EpochRetry::default();
+    loop {
+        let own = gateway.local.size_of(blob).await;
+        if view.is_alone() || blob.is_of_empty_blob() || matches!(own, Ok(Some(_))) {
+            return own;
+        }
+        let mut failed: Vec<_> = own
+            .err()
+            .map(|error| (gateway.me, error))
+            .into_iter()
+            .collect();
+        let owners: Vec<_> = view.live_owners(digest).collect();
+        if let Some(size) = ask(gateway, &view, blob, &owners, &mut failed).await {
+            return Ok(Some(size));
+        }
+        let holders = view.holders(digest);
+        let others = [&holders.former[..], &holders.fallbacks].concat();
+        if let Some(size) = ask(gateway, &view, blob, &others, &mut failed).await {
+            return Ok(Some(size));
+        }
+        if let Some(epoch) = newer_epoch(&failed)
+            && let Some(newer) = retry.next_view(&gateway.view, epoch).await
+        {
+            view = newer;
+            continue;
+        }
+        return match absence(digest, &holders, view.write_quorum(), failed) {
+            Error::NotFound(_) => Ok(None),
+            indeterminate => Err(indeterminate),
+        };
     }
 }
 

@@ -81,6 +81,10 @@ pub(super) fn messages_of<T>(
         let failed = |error: Error| Item {
             code,
             message: error.to_string(),
+            epoch: match error {
+                Error::StaleEpoch { ours, .. } => ours.0,
+                _ => 0,
+            },
             ..Item::default()
         };
         let item = blob.map_or_else(failed, item_of);

@@ -225,6 +225,7 @@ impl GrpcPeers {
             true => Traffic::Bulk,
             false => Traffic::of_blobs(sizes.fold(0, u64::saturating_add)),
         };
+        let theirs = Epoch(request.epoch);
         let message = GetBatchRequest {
             digests: pack(digests).into(),
             ..request
@@ -240,9 +241,10 @@ impl GrpcPeers {
                     let Some(digest) = digests.get(blobs.len()) else {
                         return Err(miscounted(to, blobs.len() + 1, digests.len()));
                     };
-                    blobs.push(match item.code {
-                        0 => Ok(blob_of(item)),
-                        code => Err(item_error(to, *digest, code, item.message)),
+                    blobs.push(match (item.code, Epoch(item.epoch)) {
+                        (0, _) => Ok(blob_of(item)),
+                        (_, ours) if ours > theirs => Err(Error::StaleEpoch { theirs, ours }),
+                        (code, _) => Err(item_error(to, *digest, code, item.message)),
                     });
                 }
             }
@@ -261,12 +263,11 @@ impl GrpcPeers {
         to: NodeId,
         deadline: Duration,
         digests: &[Digest],
-        repair: bool,
+        request: GetBatchRequest,
     ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
         let request = GetBatchRequest {
-            repair,
             frames: true,
-            ..GetBatchRequest::default()
+            ..request
         };
         let blob_of = |item: Item| match item.frames {
             Some(frames) => frames_of(frames),

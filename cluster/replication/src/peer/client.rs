@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use weir_core::blob::Lease;
 use weir_proto::cluster::{
-    GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest, ResultEventsRequest,
-    ScrubRequest, SummariesRequest,
+    GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
+    ResultEventsRequest, ScrubRequest, SummariesRequest,
 };
 
 pub use super::{
@@ -225,6 +225,7 @@ impl Peers for GrpcPeers {
             length: digest.size,
             repair: true,
             frames: true,
+            epoch: 0,
         };
         self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
             .await
@@ -243,7 +244,12 @@ impl Peers for GrpcPeers {
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
-        self.frames_batch(to, REPAIR_DEADLINE, digests, true).await
+        let request = GetBatchRequest {
+            repair: true,
+            ..GetBatchRequest::default()
+        };
+        self.frames_batch(to, REPAIR_DEADLINE, digests, request)
+            .await
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {

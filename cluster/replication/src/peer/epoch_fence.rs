@@ -22,7 +22,10 @@
 //!
 //! A write under an epoch that this node has not seen yet is served after a short wait:
 //! its sender knows the newer placement, and no handoff of that epoch has an answer from
-//! here. Reads are not fenced, since a copy is good wherever it is found.
+//! here.
+//!
+//! A read gets a copy under any epoch, since a copy is good wherever it is found. But a miss under
+//! an older epoch proves nothing: the blob may have moved to nodes that the reader does not know.
 //!
 //! There is no other fence: peers (`server`), the node's own gateway (`replication`) and
 //! the tests' double of the network all use a store through this one.
@@ -70,6 +73,26 @@ impl Fence {
             true => Err(Error::StaleEpoch { theirs, ours }),
             false => Ok(()),
         }
+    }
+
+    /// Rejects a miss under an older epoch. Nodes before version 1.2 read without an epoch.
+    fn check_miss(&self) -> Result<(), Error> {
+        match self.epoch {
+            Epoch(0) => Ok(()),
+            _ => self.check_epoch(),
+        }
+    }
+
+    /// Applies [`Self::check_miss`] to the outcome of a read.
+    fn check_read<T>(&self, read: Result<T, Error>) -> Result<T, Error> {
+        if let Err(Error::NotFound(_)) = read {
+            self.check_miss()?;
+        }
+        read
+    }
+
+    fn check_reads<T>(&self, reads: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
+        reads.into_iter().map(|it| self.check_read(it)).collect()
     }
 
     /// Refuses to vouch for copies of an older epoch where the node does not own all of
@@ -142,23 +165,28 @@ impl<S: BlobStore + ?Sized> BlobStore for EpochFenced<S> {
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
-        self.store.size_of(blob).await
+        let size = self.store.size_of(blob).await?;
+        if size.is_none() {
+            self.fence.check_miss()?;
+        }
+        Ok(size)
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
-        self.store.get(digest, range).await
+        self.fence.check_read(self.store.get(digest, range).await)
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
-        self.store.get_batch(digests).await
+        self.fence.check_reads(self.store.get_batch(digests).await)
     }
 
     async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
-        self.store.get_frames(digest).await
+        self.fence.check_read(self.store.get_frames(digest).await)
     }
 
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
-        self.store.get_frames_batch(digests).await
+        self.fence
+            .check_reads(self.store.get_frames_batch(digests).await)
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {

@@ -58,6 +58,7 @@ impl BlobStore for RemoteStore {
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
         let message = SizeOfRequest {
             blob: blob.pack().to_vec().into(),
+            epoch: self.epoch.0,
         };
         let asked = self
             .peers
@@ -74,6 +75,7 @@ impl BlobStore for RemoteStore {
             length: range.length,
             repair: false,
             frames: false,
+            epoch: self.epoch.0,
         };
         let traffic = Traffic::of_blobs(digest.size.saturating_sub(range.offset).min(range.length));
         let opened = self
@@ -85,7 +87,7 @@ impl BlobStore for RemoteStore {
     }
 
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
-        let (peers, plain) = (&self.peers, GetBatchRequest::default());
+        let (peers, plain) = (&self.peers, self.batch_request());
         let read = peers.batch(self.node, STEP_DEADLINE, digests, plain, |item| item.data);
         let failed = |error| vec![Err(error); digests.len()];
         read.await.unwrap_or_else(failed)
@@ -98,6 +100,7 @@ impl BlobStore for RemoteStore {
             length: digest.size,
             repair: false,
             frames: true,
+            epoch: self.epoch.0,
         };
         let traffic = Traffic::of_blobs(digest.size);
         let opened = self
@@ -109,7 +112,7 @@ impl BlobStore for RemoteStore {
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         let read = self
             .peers
-            .frames_batch(self.node, STEP_DEADLINE, digests, false);
+            .frames_batch(self.node, STEP_DEADLINE, digests, self.batch_request());
         let failed = |error| vec![Err(error); digests.len()];
         read.await.unwrap_or_else(failed)
     }
@@ -162,6 +165,13 @@ impl BlobStore for RemoteStore {
 }
 
 impl RemoteStore {
+    fn batch_request(&self) -> GetBatchRequest {
+        GetBatchRequest {
+            epoch: self.epoch.0,
+            ..GetBatchRequest::default()
+        }
+    }
+
     /// Stores blobs. Those that have frames are sent as these.
     pub(super) async fn put_coalesced(
         &self,

@@ -141,7 +141,7 @@ impl PeerService {
     async fn find_size(&self, request: SizeOfRequest) -> Result<Option<u64>, Error> {
         let blob = codec::blob_hash(&request.blob)?;
         self.foreground.bump();
-        self.local.size_of(blob).await
+        self.store(request.epoch).size_of(blob).await
     }
 
     async fn begin(&self, start: Option<PutRequest>) -> Result<(Digest, Put), Error> {
@@ -197,12 +197,12 @@ impl PeerService {
         if !request.repair {
             self.foreground.bump();
         }
-        let local = &self.local;
+        let (local, fenced) = (&self.local, self.store(request.epoch));
         Ok(match (request.repair, request.frames) {
             (true, true) => messages_of(local.read_frames_batch(&digests).await, frames_item),
             (true, false) => messages_of(local.read_batch(&digests).await, plain_item),
-            (false, true) => messages_of(local.get_frames_batch(&digests).await, frames_item),
-            (false, false) => messages_of(local.get_batch(&digests).await, plain_item),
+            (false, true) => messages_of(fenced.get_frames_batch(&digests).await, frames_item),
+            (false, false) => messages_of(fenced.get_batch(&digests).await, plain_item),
         })
     }
 }
@@ -284,11 +284,12 @@ impl peer_server::Peer for PeerService {
             if !request.repair {
                 self.foreground.bump();
             }
+            let fenced = self.store(request.epoch);
             match (request.repair, request.frames) {
                 (true, true) => self.local.read_frames(digest).await,
                 (true, false) => self.local.read(digest).await.map(plain_frames),
-                (false, true) => self.local.get_frames(digest).await,
-                (false, false) => self.local.get(digest, range).await.map(plain_frames),
+                (false, true) => fenced.get_frames(digest).await,
+                (false, false) => fenced.get(digest, range).await.map(plain_frames),
             }
         };
         let frames = opened.await.map_err(|error| status_of(&error))?;

@@ -24,6 +24,7 @@ use weir_core::{
 use weir_state::{
     ClusterState, ClusterVersion, EpochPlan, Member, MemberStatus, Share,
     action_records::ResultEvents, membership::CheckIn, placement::view::View,
+    testing::states::epoch_of,
 };
 
 use crate::{
@@ -265,6 +266,41 @@ mod slow {
             .await
             .unwrap();
         assert!(collect(stream).await.unwrap() == bytes);
+    }
+
+    #[tokio::test]
+    async fn a_miss_under_an_old_epoch_names_the_new_one() {
+        let (nodes, states) = start().await;
+        let held = put_bytes(&nodes[&2].store, sample(7, 100));
+        let (held, absent) = (held.await.unwrap(), Digest::of(b"never stored"));
+        let newer = epoch_of(&states.borrow(), &[1, 3]);
+        let view = View::from_state(NodeId(2), &newer, None);
+        nodes[&2].view.send_replace(Arc::new(view));
+        // Nodes before version 1.2 send 0.
+        for epoch in [0, 1, 2].map(Epoch) {
+            let store = nodes[&1].peers.store(NodeId(2), epoch);
+            let mut plain = store.get_batch(&[absent, held]).await;
+            let mut frames = store.get_frames_batch(&[absent, held]).await;
+            assert!(plain[1].is_ok() && frames[1].is_ok());
+            let size = store.size_of(absent.into()).await;
+            let errors = [
+                store.get(absent, ByteRange::ALL).await.err(),
+                store.get_frames(absent).await.err(),
+                plain.remove(0).err(),
+                frames.remove(0).err(),
+                size.and_then(|it| it.ok_or(Error::NotFound(absent))).err(),
+            ];
+            let expected = match epoch {
+                Epoch(1) => Error::StaleEpoch {
+                    theirs: epoch,
+                    ours: Epoch(2),
+                },
+                _ => Error::NotFound(absent),
+            };
+            for error in errors {
+                assert_eq!(error.unwrap().to_string(), expected.to_string());
+            }
+        }
     }
 
     #[tokio::test]

@@ -286,6 +286,49 @@ async fn what_a_newer_epoch_put_on_new_owners_is_found_by_an_old_view() {
     assert!(gateway.get_batch(&[digest]).await[0].is_ok());
 }
 
+/// As on a node that joins and replays the log, or returns after others have joined.
+#[tokio::test(start_paused = true)]
+async fn a_view_that_does_not_know_the_owners_reports_no_miss() {
+    let network = Network::new(&["a", "b", "c", "d", "e", "f"]);
+    let mut old = ClusterState::clone(&network.state);
+    old.members.retain(|id, _| id.0 <= 3);
+    old.epochs[0].nodes.retain(|id, _| id.0 <= 3);
+    let (old, newer) = (Arc::new(old), epoch_of(&network.state, &[4, 5, 6]));
+    (2..=6).for_each(|id| network.show(id, &newer));
+    let moved = put_bytes(network.gateway(5), sample(1, 500)).await.unwrap();
+    let stayed = put_bytes(&network.stores[&node(2)], sample(2, 500));
+    let (stayed, absent) = (stayed.await.unwrap(), Digest::of(b"never stored"));
+    let gateway = network.gateway(1);
+    let outcomes = async |digest: Digest| {
+        let batch = [absent, digest];
+        let (one, mut batch, size) = tokio::join!(
+            read(gateway, digest),
+            gateway.get_batch(&batch),
+            gateway.size_of(digest.into())
+        );
+        let size = size.and_then(|size| size.ok_or(Error::NotFound(digest)));
+        [one.map(drop), batch.remove(1).map(drop), size.map(drop)].map(|it| match it {
+            Ok(()) => "hit",
+            Err(Error::NotFound(_)) => "miss",
+            Err(Error::NoQuorum(_)) => "unavailable",
+            Err(error) => panic!("{error}"),
+        })
+    };
+    for (digest, with_old_view, with_newer_view) in [
+        (moved, "unavailable", "hit"),
+        (stayed, "hit", "hit"),
+        (absent, "unavailable", "miss"),
+    ] {
+        network.show(1, &old);
+        assert_eq!(outcomes(digest).await, [with_old_view; 3]);
+        let (found, ()) = tokio::join!(outcomes(digest), async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            network.show(1, &newer);
+        });
+        assert_eq!(found, [with_newer_view; 3]);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_hangs_delays_no_second_miss() {
     let network = Network::new(&["a", "b", "c", "d", "e", "f"]);

@@ -63,6 +63,7 @@ fn reads_stay_as_they_are() {
         length: 5,
         repair: true,
         frames: false,
+        epoch: 0,
     };
     check(&get, &[b"\x0a\x01d\x10\x04\x18\x05\x20\x01"]);
     let got = GetResponse {
@@ -74,6 +75,7 @@ fn reads_stay_as_they_are() {
         digests: bytes("d"),
         repair: true,
         frames: false,
+        epoch: 0,
     };
     check(&get_batch, &[b"\x0a\x01d\x10\x01"]);
     let item = get_batch_response::Item {
@@ -81,9 +83,43 @@ fn reads_stay_as_they_are() {
         data: bytes("x"),
         message: "m".into(),
         frames: None,
+        epoch: 0,
     };
     let got = GetBatchResponse { items: vec![item] };
     check(&got, &[b"\x0a\x08\x08\x05\x12\x01x\x1a\x01m"]);
+}
+
+#[test]
+fn epochs_of_reads_stay_as_they_are() {
+    let epoch = 7;
+    check(
+        &GetRequest {
+            epoch,
+            ..Default::default()
+        },
+        &[b"\x30\x07"],
+    );
+    check(
+        &GetBatchRequest {
+            epoch,
+            ..Default::default()
+        },
+        &[b"\x20\x07"],
+    );
+    check(
+        &SizeOfRequest {
+            epoch,
+            ..Default::default()
+        },
+        &[b"\x10\x07"],
+    );
+    check(
+        &get_batch_response::Item {
+            epoch,
+            ..Default::default()
+        },
+        &[b"\x28\x07"],
+    );
 }
 
 #[test]
