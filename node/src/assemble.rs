@@ -20,6 +20,7 @@
 pub(crate) mod browsing;
 mod client_port;
 mod cluster;
+mod first_start;
 mod full_stores;
 mod peer_bytes;
 mod peer_port;

@@ -1,9 +1,14 @@
-//! Access rules for BuildStream 2 and `buildbox-casd`.
+//! Access rules for BuildStream 2 and `buildbox-casd`, and on a node that joins.
 //!
 //! Protects: everybody pulls and CI pushes with a token, as the manual says; a client that may not
 //! push is told so, and still pulls.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    fs,
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, bail, ensure};
 use tonic::Code;
@@ -47,6 +52,38 @@ fn new_token(fleet: &Fleet) -> Result<PathBuf> {
 
 const EVERYBODY_PULLS: &str = "[[rule]]\nwho = 'token:ci'\nmay = 'push'\n\
                                [[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+
+/// It replays the log, which begins with a cluster that is open to anyone.
+#[test]
+fn a_joining_node_applies_no_earlier_rules() {
+    Trial::run("rights-join", LIMIT, |trial| {
+        let mut fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let first = BlockingClient::of(fleet.node(0))?;
+        let blob = first.upload(sample(1, 1_000))?;
+        for number in 0..500 {
+            first.push(&format!("urn:earlier:{number}"), blob)?;
+        }
+        let mut words = vec!["client-token", "create", "ci", "--may", "push"];
+        words.extend(["--others", "nothing", "--node", &fleet.node(0).admin]);
+        fleet.weir(0, &words, STEP_LIMIT)?;
+
+        let new = fleet.make()?;
+        fleet.join(new)?;
+        fleet.start_node(new)?;
+        // Without a pause, so that the request arrives before the log.
+        let (deadline, url) = (Instant::now() + STEP_LIMIT, &fleet.node(new).client);
+        loop {
+            match BlockingClient::at(url)?.download(blob) {
+                Ok(_) => bail!("a client without a token has read a blob"),
+                Err(error) if error.code == Code::Unauthenticated => return Ok(()),
+                Err(error) => {
+                    let may_retry = error.code == Code::Unavailable && Instant::now() < deadline;
+                    ensure!(may_retry, "{error}");
+                }
+            }
+        }
+    });
+}
 
 mod long {
     use super::*;

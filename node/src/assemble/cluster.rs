@@ -20,12 +20,14 @@ use weir_replication::{
 };
 use weir_service::removals::RemovalLog;
 use weir_state::{
+    ClusterState,
     consensus::Consensus,
     placement::view::{self, View},
 };
 
 use super::{
-    RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, storage::Storage,
+    RaftLifecycle, first_start, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle,
+    storage::Storage,
 };
 use crate::{
     background::{
@@ -49,6 +51,8 @@ pub(super) struct Cluster {
     /// The lowest layer of `blobs`.
     pub(super) replicated: Replicated,
     pub(super) consensus: Arc<DeferredConsensus>,
+    /// The states whose access rules apply.
+    pub(super) enforced: watch::Receiver<Arc<ClusterState>>,
     pub(super) raft_files: Arc<RaftFiles>,
     pub(super) removal_log: RemovalLog,
     pub(super) view: watch::Receiver<Arc<View>>,
@@ -77,6 +81,7 @@ impl Cluster {
         let (identity, store) = (data.identity(), storage.store);
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
+        let enforced = first_start::without_replay(consensus.state(), me, &storage.boots);
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
         let acme = Acme::start(AcmeParts {
             config: config.acme.clone(),
@@ -163,6 +168,7 @@ impl Cluster {
             chunked,
             replicated,
             consensus,
+            enforced,
             raft_files: storage.raft_files,
             removal_log,
             view,

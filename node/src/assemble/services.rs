@@ -65,7 +65,7 @@ impl Services {
             consensus, view, ..
         } = cluster;
         let key_cache = data.path().join(ISSUER_KEYS);
-        let access = AccessSource::follow_with_key_cache(consensus.state(), Some(key_cache));
+        let access = AccessSource::follow_with_key_cache(cluster.enforced.clone(), Some(key_cache));
         let history = Arc::new(RealDisk::new(data.subfolder(HISTORY)?));
         let load_builds = || Arc::new(BuildLog::load(&*history));
         let mut metrics = Metrics {
