@@ -20,12 +20,12 @@
 pub(crate) mod browsing;
 mod client_port;
 mod cluster;
-mod first_start;
 mod full_stores;
 mod peer_bytes;
 mod peer_port;
 mod raft_files;
 mod raft_lifecycle;
+mod replay;
 mod reporter;
 mod services;
 mod storage;

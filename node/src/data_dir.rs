@@ -231,6 +231,11 @@ impl DataDir {
         ClusterCa::read(&file).map_err(|error| ca_error(&file, &error))
     }
 
+    /// `false` if Raft has never run here, or its applied state is gone.
+    pub(crate) fn has_applied_state(&self) -> bool {
+        fs::read_dir(self.path.join(STATE)).is_ok_and(|mut it| it.next().is_some())
+    }
+
     /// Path of a subfolder, created if it is missing, and durable before anything
     /// is written into it.
     pub fn subfolder(&self, name: &str) -> Result<PathBuf, DataDirError> {

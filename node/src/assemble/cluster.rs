@@ -26,7 +26,7 @@ use weir_state::{
 };
 
 use super::{
-    RaftLifecycle, first_start, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle,
+    RaftLifecycle, peer_bytes::PeerMeter, raft_files::RaftFiles, raft_lifecycle, replay,
     storage::Storage,
 };
 use crate::{
@@ -81,7 +81,7 @@ impl Cluster {
         let (identity, store) = (data.identity(), storage.store);
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
-        let enforced = first_start::without_replay(consensus.state(), me, &storage.boots);
+        let enforced = replay::without_replay(consensus.state(), data, &storage.boots);
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
         let acme = Acme::start(AcmeParts {
             config: config.acme.clone(),

@@ -1,6 +1,6 @@
 //! `weir fsck`: checks the blob store and the Raft files of a stopped node.
 
-use std::{fs, path::PathBuf, process::ExitCode, sync::Arc};
+use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
 use anyhow::Context;
 use clap::Args;
@@ -63,8 +63,7 @@ impl Fsck {
             fsck::list(&disk)
         }
         .with_context(|| format!("cannot read {}", self.dir.display()))?;
-        // Only a node that has run has applied state.
-        let has_run = fs::read_dir(self.dir.join("state")).is_ok_and(|mut it| it.next().is_some());
+        let has_run = data.has_applied_state();
         let raft_damages =
             raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
                 .with_context(|| format!("cannot read the Raft files in {}", self.dir.display()))?;

@@ -1,7 +1,7 @@
 //! The cluster states that a node may enforce on clients.
 //!
-//! At its first start a node replays the log, and with it every state that the cluster has had:
-//! also those from before it was secured, or before a token was revoked.
+//! A node that is new, or has lost its state, replays the log, and with it every state that the
+//! cluster has had: also those from before it was secured, or before a token was revoked.
 
 use std::sync::Arc;
 
@@ -9,14 +9,15 @@ use tokio::sync::watch;
 use weir_core::{NodeId, task::spawn};
 use weir_state::ClusterState;
 
-use crate::data_dir::Boots;
+use crate::data_dir::{Boots, DataDir};
 
 type States = watch::Receiver<Arc<ClusterState>>;
 
-/// Returns `states`. On a new node, the state stays empty until it records the present start.
-pub(super) fn without_replay(states: States, me: NodeId, boots: &Boots) -> States {
+/// Returns `states`. On such a node, the state stays empty until it records the present start.
+pub(super) fn without_replay(states: States, data: &DataDir, boots: &Boots) -> States {
+    let me = data.identity().node;
     let is_member = states.borrow().members.contains_key(&me);
-    match is_member || boots.has_taken_part() {
+    match is_member || (boots.has_taken_part() && data.has_applied_state()) {
         true => states,
         false => from_start_on(states, me, boots.start().boot),
     }
@@ -50,7 +51,7 @@ mod tests {
     use weir_state::testing::states::{node, state_of};
 
     use super::*;
-    use crate::data_dir::{DataDir, Origin};
+    use crate::data_dir::{Origin, STATE};
 
     #[tokio::test(start_paused = true)]
     async fn a_new_node_enforces_no_state_from_before_its_start() {
@@ -64,7 +65,7 @@ mod tests {
         started.members.get_mut(&me).unwrap().boot = boots.start().boot;
 
         let states = watch::Sender::new(Arc::<ClusterState>::default());
-        let enforced = without_replay(states.subscribe(), me, &boots);
+        let enforced = without_replay(states.subscribe(), &data, &boots);
         for (state, is_enforced) in [
             (&alone, false),
             (&joined, false),
@@ -84,11 +85,13 @@ mod tests {
         // After a restart, a node serves blobs by its last state without waiting for a leader.
         let restarted = |state: &Arc<ClusterState>, boots: &Boots| {
             let states = watch::channel(Arc::clone(state)).1;
-            *without_replay(states, me, boots).borrow() == *state
+            *without_replay(states, &data, boots).borrow() == *state
         };
         assert!(restarted(&joined, &boots));
         assert!(!restarted(&alone, &boots));
         boots.announced().unwrap();
+        assert!(!restarted(&alone, &boots), "it has lost its state");
+        std::fs::write(data.subfolder(STATE).unwrap().join("rows"), "").unwrap();
         assert!(restarted(&alone, &boots));
     }
 }
