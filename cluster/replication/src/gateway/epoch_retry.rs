@@ -14,13 +14,18 @@ const MAX_RETRIES: usize = 3;
 /// Wait for a newer view. Views follow Raft, which lags by milliseconds while it is healthy.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The newest epoch that any of these nodes named in its rejection.
-pub(super) fn newer_epoch(failed: &[(NodeId, Error)]) -> Option<Epoch> {
-    let named = failed.iter().filter_map(|(_, error)| match error {
+/// The newest epoch that any of these errors names.
+pub(super) fn newest_epoch_in<'a>(errors: impl Iterator<Item = &'a Error>) -> Option<Epoch> {
+    let named = errors.filter_map(|error| match error {
         Error::StaleEpoch { ours, .. } => Some(*ours),
         _ => None,
     });
     named.max()
+}
+
+/// The same for the errors of nodes.
+pub(super) fn newer_epoch(failed: &[(NodeId, Error)]) -> Option<Epoch> {
+    newest_epoch_in(failed.iter().map(|(_, error)| error))
 }
 
 /// The retry budget of one request.

@@ -8,13 +8,14 @@ use std::collections::HashMap;
 
 use futures::{StreamExt, stream};
 use weir_core::{
-    Digest, Error,
+    Digest,
     blob::{Lease, MarkOutcome},
 };
 use weir_state::placement::view::View;
 
 use super::{
     EpochRetry, GatewayState,
+    epoch_retry::newest_epoch_in,
     fan_out::{CONCURRENT_NODES, Requests, by_node, other_holders, owners},
 };
 
@@ -23,11 +24,7 @@ pub(super) async fn mark(gateway: &GatewayState, blobs: &[Digest], pass: u32) ->
     let mut view = gateway.view();
     loop {
         let outcome = mark_under(gateway, &view, blobs, pass).await;
-        let newer_epoch = |error: &Error| match error {
-            Error::StaleEpoch { ours, .. } => Some(*ours),
-            _ => None,
-        };
-        let newest = outcome.unreached.values().filter_map(newer_epoch).max();
+        let newest = newest_epoch_in(outcome.unreached.values());
         let Some(epoch) = newest.filter(|_| !retry.is_exhausted()) else {
             return outcome;
         };
