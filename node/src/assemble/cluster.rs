@@ -76,12 +76,12 @@ impl Cluster {
         config: &Config,
         data: &DataDir,
         client_tls: Option<Arc<Tls>>,
-        storage: Storage,
+        mut storage: Storage,
     ) -> anyhow::Result<(Self, RaftLifecycle)> {
         let (identity, store) = (data.identity(), storage.store);
         let me = identity.node;
         let consensus = DeferredConsensus::new(me, storage.state_cache.clone());
-        let enforced = replay::without_replay(consensus.state(), data, &storage.boots);
+        let enforced = replay::without_replay(consensus.state(), data, &mut storage.boots)?;
         let (peer_tls, ca) = peer_tls(config, data, client_tls.clone(), &consensus)?;
         let acme = Acme::start(AcmeParts {
             config: config.acme.clone(),

@@ -9,27 +9,46 @@ use tokio::sync::watch;
 use weir_core::{NodeId, task::spawn};
 use weir_state::ClusterState;
 
-use crate::data_dir::{Boots, DataDir};
+use crate::data_dir::{Boots, DataDir, DataDirError};
 
 type States = watch::Receiver<Arc<ClusterState>>;
 
-/// Returns `states`. On such a node, the state stays empty until it records the present start.
-pub(super) fn without_replay(states: States, data: &DataDir, boots: &Boots) -> States {
+/// Returns `states`. On such a node, the state stays empty until it records the start at which the
+/// replay began, or a later one.
+pub(super) fn without_replay(
+    states: States,
+    data: &DataDir,
+    boots: &mut Boots,
+) -> Result<States, DataDirError> {
     let me = data.identity().node;
-    let is_member = states.borrow().members.contains_key(&me);
-    match is_member || (boots.has_taken_part() && data.has_applied_state()) {
-        true => states,
-        false => from_start_on(states, me, boots.start().boot),
+    if !states.borrow().members.contains_key(&me) {
+        if !boots.has_taken_part() {
+            return Ok(from_any_of(vec![boots.start().boot], states, me));
+        }
+        if !data.has_applied_state() {
+            boots.record_lost_state()?;
+        }
     }
+    Ok(match boots.since_lost_state() {
+        Some(starts) => from_any_of(starts.to_vec(), states, me),
+        None => states,
+    })
 }
 
-fn from_start_on(mut states: States, me: NodeId, boot: u64) -> States {
+fn from_any_of(starts: Vec<u64>, mut states: States, me: NodeId) -> States {
+    let records_start = move |state: &ClusterState| {
+        let member = state.members.get(&me);
+        member.is_some_and(|member| starts.contains(&member.boot))
+    };
+    if records_start(&states.borrow()) {
+        return states;
+    }
     let (sender, receiver) = watch::channel(Arc::default());
     spawn(async move {
         let mut is_current = false;
         loop {
             let state = states.borrow_and_update().clone();
-            is_current |= state.members.get(&me).is_some_and(|it| it.boot == boot);
+            is_current |= records_start(&state);
             if is_current {
                 sender.send_replace(state);
             }
@@ -54,22 +73,26 @@ mod tests {
     use crate::data_dir::{Origin, STATE};
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_node_enforces_no_state_from_before_its_start() {
+    async fn a_node_enforces_no_state_that_it_only_replays() {
         let (dir, me) = (tempfile::tempdir().unwrap(), node(2));
         let ca = ClusterCa::create().unwrap();
         DataDir::create(dir.path(), ClusterId(1), me, "n2", Origin::Joined, &ca).unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let mut boots = data.begin_boot().unwrap();
         let (alone, joined) = (state_of(&["a"], 3, 2), state_of(&["a", "b"], 3, 2));
-        let mut started = ClusterState::clone(&joined);
-        started.members.get_mut(&me).unwrap().boot = boots.start().boot;
+        let recording = |boots: &Boots| {
+            let mut state = ClusterState::clone(&joined);
+            state.members.get_mut(&me).unwrap().boot = boots.start().boot;
+            Arc::new(state)
+        };
+        let started = recording(&boots);
 
         let states = watch::Sender::new(Arc::<ClusterState>::default());
-        let enforced = without_replay(states.subscribe(), &data, &boots);
+        let enforced = without_replay(states.subscribe(), &data, &mut boots).unwrap();
         for (state, is_enforced) in [
             (&alone, false),
             (&joined, false),
-            (&Arc::new(started), true),
+            (&started, true),
             // As after its removal.
             (&alone, true),
         ] {
@@ -83,15 +106,26 @@ mod tests {
         }
 
         // After a restart, a node serves blobs by its last state without waiting for a leader.
-        let restarted = |state: &Arc<ClusterState>, boots: &Boots| {
+        let restart = |state: &Arc<ClusterState>| {
+            let mut boots = data.begin_boot().unwrap();
             let states = watch::channel(Arc::clone(state)).1;
-            *without_replay(states, &data, boots).borrow() == *state
+            let enforced = without_replay(states, &data, &mut boots).unwrap();
+            let is_enforced = *enforced.borrow() == *state;
+            (is_enforced, boots)
         };
-        assert!(restarted(&joined, &boots));
-        assert!(!restarted(&alone, &boots));
+        assert!(restart(&joined).0);
+        assert!(!restart(&alone).0);
         boots.announced().unwrap();
-        assert!(!restarted(&alone, &boots), "it has lost its state");
-        std::fs::write(data.subfolder(STATE).unwrap().join("rows"), "").unwrap();
-        assert!(restarted(&alone, &boots));
+        let rows = data.subfolder(STATE).unwrap().join("rows");
+        std::fs::write(&rows, "").unwrap();
+        assert!(restart(&alone).0, "only its cache of the state is lost");
+
+        std::fs::remove_file(&rows).unwrap();
+        assert!(!restart(&alone).0, "it has lost its state");
+        std::fs::write(&rows, "").unwrap();
+        assert!(!restart(&alone).0, "it is restarted early in the replay");
+        let (is_enforced, boots) = restart(&started);
+        assert!(!is_enforced, "it is restarted late in the replay");
+        assert!(restart(&recording(&boots)).0, "it has caught up");
     }
 }

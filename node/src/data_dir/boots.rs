@@ -46,6 +46,9 @@ struct KeptBoots {
     /// Set once the node has heard that its cluster was recovered without it. It starts no more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovered_as: Option<ClusterId>,
+    /// The last start that found the state lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    state_lost_at: Option<u64>,
 }
 
 /// What the boot log says about a stopped node.
@@ -118,6 +121,18 @@ impl Boots {
     #[must_use]
     pub fn has_taken_part(&self) -> bool {
         self.kept.announced != 0
+    }
+
+    /// Records that this start found the state lost. Blocks.
+    pub(crate) fn record_lost_state(&mut self) -> Result<(), DataDirError> {
+        self.kept.state_lost_at = Some(self.start.boot);
+        self.write()
+    }
+
+    /// The starts from the last loss of the state on; `None` if no loss is remembered.
+    pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
+        let (boots, lost_at) = (&self.kept.boots, self.kept.state_lost_at?);
+        Some(&boots[boots.iter().position(|boot| *boot == lost_at)?..])
     }
 
     /// The reason why the node has to catch up before it votes, if it has to.
