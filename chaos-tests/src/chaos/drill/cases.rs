@@ -24,6 +24,9 @@ pub struct Drill {
     /// `true` if the victims do not count towards a quorum while the fault lasts, and pushes
     /// through them may fail.
     pub(super) disables_victims: bool,
+    /// `true` if the victim takes pushes until another node leads. A build that it admits before
+    /// that may fail at a later push, as the guarantees say.
+    pub(super) serves_until_replaced: bool,
     /// Longest time without an acknowledged push, on an idle machine.
     pub(super) resumes_within: Duration,
     /// Time after which the status has to show the fault.
@@ -36,6 +39,7 @@ const fn drill(fault: &'static str, disables_victims: bool) -> Drill {
     Drill {
         fault,
         disables_victims,
+        serves_until_replaced: false,
         resumes_within: Duration::from_secs(20),
         reported_within: Duration::from_secs(3),
         short: None,
@@ -55,6 +59,11 @@ const fn tolerated(fault: &'static str) -> Drill {
 impl Drill {
     const fn short(mut self, nodes: usize, volumes: Volumes) -> Drill {
         self.short = Some((nodes, volumes));
+        self
+    }
+
+    const fn serves_until_replaced(mut self) -> Drill {
+        self.serves_until_replaced = true;
         self
     }
 
@@ -92,7 +101,7 @@ use Volumes::{Equal, Unequal};
 /// All drills.
 #[rustfmt::skip]
 pub static DRILLS: &[Drill] = &[
-    disabling("unreachable-leader").resumes_within(10).reported_within(8).short(3, Equal),
+    disabling("unreachable-leader").serves_until_replaced().resumes_within(10).reported_within(8).short(3, Equal),
     disabling("unreachable").reported_within(8),
     disabling("deaf-leader").resumes_within(10).reported_within(8),
     disabling("mute").reported_within(8),

@@ -160,8 +160,18 @@ impl<'a> Run<'a> {
         running.retain(|number| self.developers.know(*number));
         let victim = victims.iter().find(|number| running.contains(number));
         let other = running.iter().find(|number| Some(*number) != victim);
-        let build = |number: &usize| self.developers.build(&self.cluster.fleet, *number);
-        victim.into_iter().chain(other).map(build).collect()
+        let fleet = &self.cluster.fleet;
+        let mut builds = Vec::new();
+        if let Some(other) = other {
+            builds.push(self.developers.build(fleet, *other)?);
+        }
+        if let Some(victim) = victim {
+            if self.outcome.case.drill.serves_until_replaced && self.cluster.can_replace_leader() {
+                fleet.wait_other_leader(*victim)?;
+            }
+            builds.push(self.developers.build(fleet, *victim)?);
+        }
+        Ok(builds)
     }
 
     fn after_healing(&mut self, probe: &Probe, healed_at: Instant) -> Result<()> {

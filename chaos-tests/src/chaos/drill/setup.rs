@@ -86,6 +86,11 @@ impl Cluster {
         is_majority && self.with_room(nodes) >= WRITE_QUORUM
     }
 
+    /// `true` if the other voters can elect a leader without one of them.
+    pub(super) fn can_replace_leader(&self) -> bool {
+        self.voters.len() > 2
+    }
+
     /// `true` if these nodes have a copy of every blob, whichever nodes own it.
     pub(super) fn have_all_blobs(&self, nodes: &[usize]) -> bool {
         self.with_room(nodes) + REPLICAS.min(self.nodes) > self.nodes
