@@ -49,8 +49,7 @@ on_routes!(build_tools_share_results: dns Dns, tcp Tcp, haproxy Haproxy, nginx N
 on_routes!(a_full_cache_fails_no_build: dns Dns, tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(slow_transfers_are_not_cut: tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(keepalives_cut_no_slow_bst: dns Dns, haproxy Haproxy, nginx Nginx, traefik Traefik);
-// Behind HAProxy and Traefik, Bazel reconnects on this link: see docs/operations/load-balancers.md.
-on_routes!(keepalives_cut_no_slow_bazel: dns Dns, nginx Nginx);
+on_routes!(keepalives_cut_no_slow_bazel: dns Dns, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(reads_continue_without_a_quorum: tcp Tcp, haproxy Haproxy, nginx Nginx, traefik Traefik);
 on_routes!(nodes_of_another_ca_are_rejected: haproxy Haproxy, nginx Nginx, traefik Traefik);
 
@@ -158,6 +157,8 @@ fn check_keepalives(trial: &Trial, route: Route, tool: &Tool) -> Result<()> {
     let mut cluster = RoutedCluster::start(trial, route, &Setup::default())?;
     let host = cluster.add_host()?;
     let mut transfers = Transfers::new(&cluster, &host, tool, SLOW_BYTES)?;
+    // The advice of docs/operations/load-balancers.md for such links.
+    transfers.bazel_push_flags = "--grpc_keepalive_timeout=60s";
     let mut connections = |link: &str| {
         let before = connections_from(&host)?;
         trial.step(format!("push on a {link} link"));

@@ -38,6 +38,8 @@ pub struct Transfers<'a> {
     /// Number of files so far, and the seed of the latest.
     files: u64,
     is_pushed: bool,
+    /// Flags that override the printed configuration in Bazel's pushes.
+    pub bazel_push_flags: &'static str,
 }
 
 impl<'a> Transfers<'a> {
@@ -54,6 +56,7 @@ impl<'a> Transfers<'a> {
             bytes,
             files: 0,
             is_pushed: false,
+            bazel_push_flags: "",
         })
     }
 
@@ -85,7 +88,7 @@ impl<'a> Transfers<'a> {
             ),
         };
         fs::write(self.machine.path(path), text)?;
-        self.run("")
+        self.run("", self.bazel_push_flags)
     }
 
     /// Builds a new file. Fails unless the build succeeds and pushes it.
@@ -105,14 +108,14 @@ impl<'a> Transfers<'a> {
             true => ("bazel clean", "1 remote cache hit"),
             false => ("rm -rf ~/.cache/buildstream", "Pulled artifact"),
         };
-        let log = self.run(forget)?;
+        let log = self.run(forget, "")?;
         ensure!(log.contains(hit), "the build did not pull:\n{log}");
         Ok(())
     }
 
-    fn run(&self, first: &str) -> Result<String> {
+    fn run(&self, first: &str, bazel_flags: &str) -> Result<String> {
         let build = match self.is_bazel {
-            true => "bazel build //:large",
+            true => &format!("bazel build {bazel_flags} //:large"),
             false => "bst build large.bst",
         };
         self.machine.run(&format!("{first}\n{build}"))
