@@ -44,7 +44,7 @@ pub(super) fn run(shared: &Shared, start: Instant) {
             && let Some(Reverse((_, _, to, packet))) = heap.pop()
         {
             bytes_waiting -= packet.len();
-            write(&ports, to, &packet);
+            shared.deliver(to, &packet);
         }
         for from in ready {
             for _ in 0..BURST {
@@ -57,7 +57,7 @@ pub(super) fn run(shared: &Shared, start: Instant) {
                 };
                 for _ in 0..1 + u8::from(arrival.twice) {
                     if arrival.at <= now {
-                        write(&ports, to, packet);
+                        shared.deliver(to, packet);
                     } else if bytes_waiting + length <= BYTES_LIMIT {
                         sent += 1;
                         bytes_waiting += length;
@@ -100,12 +100,4 @@ fn wait(
     (0..ports.len())
         .filter(|port| is_ready(&polled[port + 1]))
         .collect()
-}
-
-/// Writes a packet to an interface; it is lost if the interface does not take it, as on
-/// any wire.
-fn write(ports: &[Arc<OwnedFd>], to: usize, packet: &[u8]) {
-    if let Some(port) = ports.get(to) {
-        let _ = rustix::io::write(port, packet);
-    }
 }

@@ -193,6 +193,13 @@ impl Shared {
         let arrival = wire.send(&link, now, packet.len())?;
         Some((to, arrival))
     }
+
+    /// Writes a packet to a port, which may be newer than the engine's list of ports. The
+    /// packet is lost if the interface does not take it, as on any wire.
+    fn deliver(&self, to: usize, packet: &[u8]) {
+        let port = self.state.lock().ports[to].clone();
+        let _ = rustix::io::write(port, packet);
+    }
 }
 
 /// The last number of the address that an IPv4 packet within our network is
