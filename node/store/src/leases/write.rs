@@ -258,7 +258,8 @@ impl Leases {
         }
         let position = crate::blocking::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
         Ok(Checkpointed {
-            number: self.state.checkpoint.fetch_add(1, Relaxed) + 1,
+            // The previous number was read from disk, and may be the largest.
+            number: self.state.checkpoint.fetch_add(1, Relaxed).wrapping_add(1),
             file: position.map(|position| position.segment),
         })
     }
