@@ -24,6 +24,8 @@ use weir_replication::peer::identity::RemovalNotice;
 use weir_state::{
     ClusterState, Command, Ref, RefKey, RequestId, Response,
     consensus::{Consensus, Roles},
+    history::Author,
+    records::{Record, RecordKey},
 };
 
 use crate::raft::{
@@ -253,6 +255,12 @@ impl RaftConsensus {
 #[async_trait]
 impl Consensus for RaftConsensus {
     async fn propose(&self, command: Command) -> Result<Response, Error> {
+        // The leader sets the time.
+        let command = self
+            .machine
+            .state()
+            .borrow()
+            .attributed(command, Author::default(), 0);
         let bytes = command.text_bytes();
         if bytes > PROPOSAL_BYTES {
             return Err(Error::Invalid(format!(
@@ -304,6 +312,23 @@ impl Consensus for RaftConsensus {
         let page = blocking::run(move || machine.refs_after(after.as_ref(), most)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
         page.map_err(|error| Error::io("cannot read refs from applied state", error))
+    }
+
+    fn applied_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        self.check_refs()?;
+        blocking::in_place(|| self.machine.get_record(key))
+    }
+
+    async fn applied_records(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> Result<Vec<(RecordKey, Record)>, Error> {
+        self.check_refs()?;
+        let (machine, after) = (self.machine.clone(), after.cloned());
+        let page = blocking::run(move || machine.records_after(after.as_ref(), most)).await;
+        let page = page.map_err(io::Error::other).and_then(|page| page);
+        page.map_err(|error| Error::io("cannot read records from applied state", error))
     }
 
     fn state(&self) -> watch::Receiver<Arc<ClusterState>> {

@@ -16,6 +16,7 @@ use weir_state::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{Consensus, Roles},
     membership::{CheckIn, Start},
+    records::{Record, RecordKey},
 };
 
 use crate::raft::{
@@ -118,6 +119,19 @@ impl Consensus for DeferredConsensus {
         most: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         self.wait().await?.applied_refs(after, most).await
+    }
+
+    fn applied_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        let raft = self.raft().ok_or_else(|| self.opening())?;
+        raft.applied_record(key)
+    }
+
+    async fn applied_records(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> Result<Vec<(RecordKey, Record)>, Error> {
+        self.wait().await?.applied_records(after, most).await
     }
 
     fn state(&self) -> watch::Receiver<Arc<ClusterState>> {

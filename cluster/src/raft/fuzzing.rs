@@ -4,7 +4,7 @@ use std::{io, sync::Arc};
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest};
 use weir_core::disk::Disk;
-use weir_state::{Ref, RefKey};
+use weir_state::{Ref, RefKey, records::Row};
 
 use super::{
     codec::{Codec, decode, encode},
@@ -59,7 +59,7 @@ pub(crate) fn ref_key(input: &[u8]) {
 pub(crate) fn write_snapshot(disk: Arc<dyn Disk>, key: RefKey, row: Ref) -> io::Result<()> {
     let snapshots = Snapshots::open(disk)?;
     let mut writer = snapshots.write(&SnapshotHeader::default())?;
-    writer.push(key, row)?;
+    writer.push(Row::of_ref((key, row)))?;
     snapshots.publish(&Position::default(), writer.finish()?)?;
     Ok(())
 }

@@ -19,7 +19,10 @@ use weir_core::{
     disk::Disk,
     journal::{Journal, JournalConfig, JournalError, Replay, dry_run::DryRun},
 };
-use weir_state::{ClusterState, Command, Ref, RefKey, RequestId};
+use weir_state::{
+    ClusterState, Command, Ref, RefKey, RequestId,
+    records::{Row, RowKey},
+};
 
 use super::{
     LogConfig, LogStore,
@@ -170,12 +173,16 @@ pub fn write_snapshot(
             written.add(row);
         }
     });
-    let file = publish_snapshot(&snapshots, &header, refs)?;
+    let file = publish_snapshot(&snapshots, &header, refs.map(|row| row.map(Row::of_ref)))?;
 
     let (read_header, frames) = snapshots.read(&file)?;
     let (mut read, mut previous, mut is_sorted) = (Checksum::default(), None, true);
     for frame in frames {
         for row in frame? {
+            let (RowKey::Ref(key), Row::Ref(found)) = row else {
+                continue;
+            };
+            let row = (key, found);
             read.add(&row);
             is_sorted &= previous.is_none_or(|previous| previous < row.0);
             previous = Some(row.0);
@@ -190,12 +197,11 @@ pub fn write_snapshot(
 pub(super) fn publish_snapshot(
     snapshots: &Snapshots,
     header: &SnapshotHeader,
-    refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
+    rows: impl Iterator<Item = io::Result<(RowKey, Row)>>,
 ) -> io::Result<SnapshotFile> {
     let mut writer = snapshots.write(header)?;
-    for row in refs {
-        let (key, value) = row?;
-        writer.push(key, value)?;
+    for row in rows {
+        writer.push(row?)?;
     }
     snapshots.publish(&header.position, writer.finish()?)
 }

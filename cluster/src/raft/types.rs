@@ -20,7 +20,12 @@ pub struct Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.command {
+        let what = match self.command.inner() {
+            Command::Publish(_) => "publish refs",
+            Command::ReplaceRefs { .. } => "replace refs",
+            Command::UpgradeRefs { .. } => "upgrade refs",
+            Command::BlockPushes { .. } => "block pushes",
+            Command::Recorded { .. } | Command::Note => "add to the history",
             Command::InitCluster { .. } => "init cluster",
             Command::SetRefs { .. } => "set refs",
             Command::PushRefs { .. } => "push refs",

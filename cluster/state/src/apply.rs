@@ -6,12 +6,14 @@
 //! that breaks a rule is answered [`Response::Refused`] and changes nothing; it
 //! stays in the log all the same.
 //!
-//! Rules are checked before the first change. That is why there is no undo: an
-//! error (rows that cannot be read) or a rejection leaves the state as it was.
+//! Rules are checked before the first change of the cluster state, and rows change in a
+//! transaction. So a rejection leaves everything as it was, without an undo.
 
 mod join_tokens;
 mod members;
+mod pins;
 mod recovery;
+mod refs;
 mod retention;
 
 pub use members::is_next_boot;
@@ -19,13 +21,14 @@ pub use retention::MAX_RETENTION_BYTES;
 
 pub use super::pins::MAX_NOTE_BYTES;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weir_core::{ClusterId, Epoch, Error, NodeId};
 
 use super::{
     ClusterState, ClusterVersion, Command, Document, Effects, EpochPlan, LIVE_EPOCHS, Member,
-    MemberStatus, Ref, RefKey, RefRows, RefValue, Response, Settings, Share,
+    MemberStatus, PinId, Ref, RefRows, Response, Settings, Share,
+    records::transaction::Transaction,
 };
 
 /// Most rows of the node table: the table travels whole to every watcher.
@@ -54,7 +57,7 @@ pub const MAX_JOIN_TOKENS: usize = 100;
 
 /// Applies one command. `revision` is its log index.
 ///
-/// On an error nothing was changed; the only cause is that `rows` cannot be read.
+/// The only cause of an error is that `rows` cannot be read. Discard `state` then.
 pub fn apply(
     state: &mut ClusterState,
     rows: &dyn RefRows,
@@ -65,11 +68,50 @@ pub fn apply(
         return Ok(refused("the cluster is not initialized yet"));
     }
     let had_lost_owner = state.retention.damaged.is_unchecked && state.has_lost_owner();
-    let adds_pin = matches!(
-        command,
-        Command::AddPin { .. } | Command::PinRefs { pin: Some(_), .. }
-    );
-    let mut done = match command {
+    let mut rows = Transaction::new(rows, revision, state.has_releases());
+    let Change { changed } = match dispatch(state, &mut rows, command) {
+        Ok(change) => change,
+        Err(Failure::Rejected(reason)) => return Ok(refused(reason)),
+        Err(Failure::Unreadable(error)) => return Err(error),
+    };
+    if changed {
+        // A report, a lifted purge or the removal of a member may end it.
+        super::chunk_purges::end_finished_erasure(state);
+        super::damage::follow_owners(state, had_lost_owner, revision);
+    }
+    Ok(Effects {
+        changed,
+        rows: rows.take_refs(),
+        records: rows.into_records()?,
+        response: Response::Done { revision },
+    })
+}
+
+fn dispatch(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    command: Command,
+) -> Result<Change, Failure> {
+    let revision = rows.revision;
+    let done = match command {
+        Command::Recorded { .. } if rows.author.is_some() => {
+            Err("a command has two authors".into())
+        }
+        Command::Recorded {
+            author,
+            at,
+            description,
+            command,
+        } => {
+            rows.author = Some((author, at));
+            let is_note = *command == Command::Note;
+            let change = dispatch(state, rows, *command)?;
+            if let Some(description) = description.filter(|_| change.changed || is_note) {
+                rows.log_description(description)?;
+            }
+            Ok(change)
+        }
+        Command::Note => Ok(UNCHANGED),
         Command::InitCluster {
             cluster,
             version,
@@ -82,15 +124,31 @@ pub fn apply(
             };
             init_cluster(state, cluster, version, settings, access)
         }
+        Command::Publish(push) => return refs::publish(state, rows, push),
         Command::SetRefs { keys, value } => {
-            set_refs(rows, keys, &value, value.pushed_at, revision)?
+            return refs::set(rows, keys, &value, |held| {
+                held.is_pinned_at(value.pushed_at)
+            });
         }
-        Command::PushRefs { keys, value, now } => set_refs(rows, keys, &value, now, revision)?,
+        Command::PushRefs { keys, value, now } => {
+            return refs::set(rows, keys, &value, |held| held.is_pinned_at(now));
+        }
+        Command::MirrorRefs { keys, value, now } => {
+            let stays = |held: &Ref| held.value.upstream().is_none() || held.is_pinned_at(now);
+            return refs::set(rows, keys, &value, stays);
+        }
         Command::RemoveRefs {
             refs,
+            why,
             unless_pinned_at,
-            ..
-        } => remove_refs(rows, refs, unless_pinned_at)?,
+        } => return refs::remove(rows, refs, &why, unless_pinned_at),
+        Command::ReplaceRefs { refs, why, now } => {
+            return refs::replace(state, rows, refs, &why, now);
+        }
+        Command::UpgradeRefs { refs } => return refs::upgrade(rows, refs),
+        Command::BlockPushes { pushes, block } => {
+            return refs::block(state, rows, pushes, block.as_ref());
+        }
         Command::AddMember { id, member } => members::add(state, id, member),
         Command::Announce {
             id,
@@ -134,14 +192,18 @@ pub fn apply(
                 state.retention.changed = revision;
             })
         }
-        Command::PinRefs { refs, pin } => retention::pin(rows, refs, pin)?,
-        Command::AddPin { refs, new, now } => retention::add_pin(rows, refs, &new, now)?,
-        Command::RemovePin { refs, id } => retention::remove_pin(rows, refs, &id)?,
+        Command::PinRefs {
+            refs,
+            pin: Some(pin),
+        } => return pins::set_unnamed(state, rows, refs, &pin),
+        Command::PinRefs { refs, pin: None } => return pins::remove(rows, refs, &PinId::default()),
+        Command::AddPin { refs, new, now } => return pins::add(state, rows, refs, &new, now),
+        Command::RemovePin { refs, id } => return pins::remove(rows, refs, &id),
         Command::TrimRefs {
             refs,
             parts,
             unless_pinned_at,
-        } => retention::trim(rows, refs, parts, unless_pinned_at)?,
+        } => return retention::trim(rows, refs, parts, unless_pinned_at),
         Command::RequestPass => {
             state.retention.changed = revision;
             Ok(CHANGED)
@@ -185,7 +247,6 @@ pub fn apply(
         Command::SetUpstream { name, upstream } => {
             super::upstreams::set(&mut state.upstreams, name, upstream).map(|()| CHANGED)
         }
-        Command::MirrorRefs { keys, value, now } => mirror_refs(rows, keys, &value, now, revision)?,
         Command::ChangeArchive { step } => {
             super::archive::apply(state, step, revision).map(|()| CHANGED)
         }
@@ -193,57 +254,52 @@ pub fn apply(
             refs,
             archive,
             round,
-        } => retention::archive(state, rows, refs, archive, round)?,
+        } => return retention::archive(state, rows, refs, archive, round),
         Command::UnarchiveRefs { refs, round, now } => {
-            retention::unarchive(state, rows, refs, round, now)?
+            return retention::unarchive(state, rows, refs, round, now);
         }
         Command::ReportDamage { damaged, healed } => {
             super::damage::report(state, damaged, &healed, revision);
             Ok(CHANGED)
         }
     };
-    if let Ok(change) = &mut done
-        && adds_pin
-    {
-        retention::record_pin(state, change, revision);
-    }
-    if matches!(done, Ok(Change { changed: true, .. })) {
-        // A report, a lifted purge or the removal of a member may end it.
-        super::chunk_purges::end_finished_erasure(state);
-        super::damage::follow_owners(state, had_lost_owner, revision);
-    }
-    Ok(match done {
-        Ok(Change { changed, rows }) => Effects {
-            changed,
-            rows,
-            response: Response::Done { revision },
-        },
-        Err(reason) => refused(reason),
-    })
+    Ok(done?)
 }
 
-/// Effects of a command that was not rejected.
+/// The outcome of a command that was not rejected. Its rows are in the transaction.
 struct Change {
+    /// `true` if the cluster state has changed.
     changed: bool,
-    rows: Vec<(RefKey, Option<Ref>)>,
 }
 
-const UNCHANGED: Change = Change {
-    changed: false,
-    rows: Vec::new(),
-};
-
-const CHANGED: Change = Change {
-    changed: true,
-    rows: Vec::new(),
-};
+const UNCHANGED: Change = Change { changed: false };
+const CHANGED: Change = Change { changed: true };
 
 type Rejection = String;
+
+/// Why a command that reads rows was not applied.
+enum Failure {
+    Rejected(Rejection),
+    Unreadable(Error),
+}
+
+impl From<Rejection> for Failure {
+    fn from(reason: Rejection) -> Self {
+        Self::Rejected(reason)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Unreadable(error)
+    }
+}
 
 fn refused(reason: impl Into<String>) -> Effects {
     Effects {
         changed: false,
         rows: Vec::new(),
+        records: Vec::new(),
         response: Response::Refused {
             reason: reason.into(),
         },
@@ -294,94 +350,6 @@ fn raise_version(
     } else {
         CHANGED
     })
-}
-
-/// Sets refs, except for those that are pinned at the Unix second `now`.
-fn set_refs(
-    rows: &dyn RefRows,
-    keys: Vec<RefKey>,
-    value: &RefValue,
-    now: u64,
-    revision: u64,
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Err(reason) = check_keys(&keys) {
-        return Ok(Err(reason));
-    }
-    let row = Ref::new(value.clone(), revision);
-    let mut changed = BTreeMap::new();
-    for key in keys {
-        let held = rows.get(&key)?;
-        if !held.is_some_and(|held| held.is_pinned_at(now)) {
-            changed.insert(key, Some(row.clone()));
-        }
-    }
-    Ok(Ok(Change {
-        changed: false,
-        rows: changed.into_iter().collect(),
-    }))
-}
-
-/// Sets refs to a copy from an upstream, except for those that a client pushed or that are pinned.
-fn mirror_refs(
-    rows: &dyn RefRows,
-    keys: Vec<RefKey>,
-    value: &RefValue,
-    now: u64,
-    revision: u64,
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Err(reason) = check_keys(&keys) {
-        return Ok(Err(reason));
-    }
-    let mut changed = BTreeMap::new();
-    for key in keys {
-        let stays = |held: Ref| held.value.upstream().is_none() || held.is_pinned_at(now);
-        if !rows.get(&key)?.is_some_and(stays) {
-            changed.insert(key, Some(Ref::new(value.clone(), revision)));
-        }
-    }
-    Ok(Ok(Change {
-        changed: false,
-        rows: changed.into_iter().collect(),
-    }))
-}
-
-fn check_keys(keys: &[RefKey]) -> Result<(), Rejection> {
-    if keys.is_empty() {
-        return Err("no keys to set".into());
-    }
-    check_count(keys.len())?;
-    for key in keys {
-        let bytes = key.text_bytes();
-        if bytes > MAX_REF_KEY_BYTES {
-            return Err(format!(
-                "key of {bytes} bytes is longer than {MAX_REF_KEY_BYTES}"
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Removes refs whose revision is as given. A ref that was written again since has
-/// another revision and stays: a withdrawal never takes away a newer push.
-fn remove_refs(
-    rows: &dyn RefRows,
-    refs: Vec<(RefKey, u64)>,
-    unless_pinned_at: Option<u64>,
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Err(reason) = check_count(refs.len()) {
-        return Ok(Err(reason));
-    }
-    let mut removed = BTreeSet::new();
-    for (key, revision) in refs {
-        let as_seen = |row: Ref| row.revision == revision && !is_spared(&row, unless_pinned_at);
-        if rows.get(&key)?.is_some_and(as_seen) {
-            removed.insert(key);
-        }
-    }
-    Ok(Ok(Change {
-        changed: false,
-        rows: removed.into_iter().map(|key| (key, None)).collect(),
-    }))
 }
 
 /// `true` if a command leaves a ref alone for its pin.

@@ -11,7 +11,9 @@ use super::{
     archive::{ArchiveId, ArchiveStep},
     authority::RotationStep,
     damage::Damage,
-    refs::manifest::ArtifactParts,
+    history::{Author, Description},
+    push::{Block, Push, Replacement},
+    refs::{RefFlags, manifest::ArtifactParts},
     retention::Usage,
     upstreams::Upstream,
 };
@@ -220,15 +222,56 @@ pub enum Command {
         damaged: Vec<(RefKey, Damage)>,
         healed: Vec<RefKey>,
     },
+    /// A push or a copy from an upstream, which [`Push::decide`] may drop. It takes the place of
+    /// [`Self::PushRefs`] and [`Self::MirrorRefs`].
+    Publish(Push),
+    /// Sets or removes refs for an operator, except for those that are pinned at the Unix second
+    /// `now`. The rules for pushes do not apply.
+    ReplaceRefs {
+        refs: Vec<Replacement>,
+        why: String,
+        now: u64,
+    },
+    /// Adds flags to refs that an earlier cluster version has written, and moves their pins to
+    /// releases. Each ref has to have the given revision.
+    UpgradeRefs { refs: Vec<(RefKey, u64, RefFlags)> },
+    /// Blocks pushes of these targets under these keys, or lifts their blocks if `block` is `None`.
+    BlockPushes {
+        pushes: Vec<(RefKey, Digest)>,
+        block: Option<Block>,
+    },
+    /// Applies a command, and records in the history what it has changed. The description is
+    /// recorded only if the cluster state has changed, or if the command is a [`Self::Note`].
+    Recorded {
+        author: Author,
+        /// The cluster time as a Unix second, which the leader sets.
+        at: u64,
+        description: Option<Description>,
+        command: Box<Self>,
+    },
+    /// Changes nothing. Inside [`Self::Recorded`], it describes a change that is made outside Raft.
+    Note,
 }
 
 impl Command {
+    /// The command without its [`Self::Recorded`] wrapper.
+    #[must_use]
+    pub fn inner(&self) -> &Self {
+        match self {
+            Self::Recorded { command, .. } => command,
+            command => command,
+        }
+    }
+
     /// `true` if it changes refs, and not the cluster state.
     #[must_use]
     pub fn is_about_refs(&self) -> bool {
         matches!(
-            self,
+            self.inner(),
             Self::SetRefs { .. }
+                | Self::Publish(_)
+                | Self::ReplaceRefs { .. }
+                | Self::UpgradeRefs { .. }
                 | Self::PushRefs { .. }
                 | Self::RemoveRefs { .. }
                 | Self::PinRefs { .. }
@@ -244,7 +287,13 @@ impl Command {
     /// Replaces the proposer's idea of the present, before the leader appends the command to the log.
     pub fn set_time(&mut self, time: ClusterTime) {
         match self {
-            Self::PushRefs { value, now, .. } | Self::MirrorRefs { value, now, .. } => {
+            Self::Recorded { at, command, .. } => {
+                *at = time.latest;
+                command.set_time(time);
+            }
+            Self::Publish(Push { value, now, .. })
+            | Self::PushRefs { value, now, .. }
+            | Self::MirrorRefs { value, now, .. } => {
                 (value.pushed_at, *now) = (time.latest, time.earliest);
             }
             Self::RemoveRefs {
@@ -256,6 +305,7 @@ impl Command {
                 ..
             }
             | Self::UnarchiveRefs { now, .. }
+            | Self::ReplaceRefs { now, .. }
             | Self::AddPin { now, .. } => *now = time.earliest,
             _ => {}
         }
@@ -266,6 +316,12 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::Recorded { command, .. } => command.needs().max(ClusterVersion::RELEASES),
+            Self::Publish(_)
+            | Self::ReplaceRefs { .. }
+            | Self::UpgradeRefs { .. }
+            | Self::BlockPushes { .. }
+            | Self::Note => ClusterVersion::RELEASES,
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
             | Self::PurgeChunkedBlobs { proof: Some(_), .. } => ClusterVersion::DELETION_PROOFS,
@@ -339,6 +395,24 @@ impl Command {
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         match self {
+            Self::Recorded {
+                description,
+                command,
+                ..
+            } => command.text_bytes() + description.as_ref().map_or(0, Description::text_bytes),
+            Self::Publish(push) => push.names.iter().map(|it| it.key.text_bytes()).sum(),
+            Self::ReplaceRefs { refs, .. } => {
+                let pins = refs
+                    .iter()
+                    .flat_map(|it| &it.with)
+                    .flat_map(|row| row.pins());
+                let pins = pins.map(|(id, pin)| id.name.len() + id.owner.len() + pin.note.len());
+                refs.iter().map(|it| it.key.text_bytes()).chain(pins).sum()
+            }
+            Self::UpgradeRefs { refs } => refs.iter().map(|(key, ..)| key.text_bytes()).sum(),
+            Self::BlockPushes { pushes, .. } => {
+                pushes.iter().map(|(key, _)| key.text_bytes()).sum()
+            }
             Self::SetRefs { keys, .. }
             | Self::PushRefs { keys, .. }
             | Self::MirrorRefs { keys, .. } => keys.iter().map(RefKey::text_bytes).sum(),
@@ -382,6 +456,7 @@ impl Command {
             | Self::SetUpstream { .. }
             | Self::ChangeArchive { .. }
             | Self::PurgeResultsAt { .. }
+            | Self::Note
             | Self::PurgeResults { .. } => 0,
         }
     }

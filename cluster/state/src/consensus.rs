@@ -6,7 +6,10 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 use weir_core::{Error, NodeId, clock::unix_now};
 
-use crate::{ClusterState, Command, Ref, RefKey, Response};
+use crate::{
+    ClusterState, Command, Ref, RefKey, Response,
+    records::{Record, RecordKey},
+};
 
 /// Agreement between the nodes on cluster state and refs.
 ///
@@ -39,6 +42,20 @@ pub trait Consensus: Send + Sync + 'static {
         after: Option<&RefKey>,
         most: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error>;
+
+    /// Reads a record from this node's applied state. By default there are no records.
+    fn applied_record(&self, _key: &RecordKey) -> Result<Option<Record>, Error> {
+        Ok(None)
+    }
+
+    /// Reads a page of records, as [`Self::applied_refs`] reads refs. A record can take 100 KiB.
+    async fn applied_records(
+        &self,
+        _after: Option<&RecordKey>,
+        _most: usize,
+    ) -> Result<Vec<(RecordKey, Record)>, Error> {
+        Ok(Vec::new())
+    }
 
     /// The agreed state without the refs, as applied on this node, and its changes.
     fn state(&self) -> watch::Receiver<Arc<ClusterState>>;

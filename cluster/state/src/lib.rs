@@ -20,11 +20,19 @@ mod chunk_purges;
 pub mod command;
 pub mod consensus;
 pub mod damage;
+#[doc(hidden)]
+pub mod history;
 pub mod membership;
 pub mod pins;
 pub mod placement;
 pub mod purges;
+#[doc(hidden)]
+pub mod push;
+#[doc(hidden)]
+pub mod records;
 pub mod refs;
+#[doc(hidden)]
+pub mod releases;
 pub mod retention;
 pub mod ring;
 pub mod settings;
@@ -46,12 +54,14 @@ pub use chunk_purges::{ChunkErasure, ChunkProof};
 pub use command::{ClusterTime, Command, RequestId, Response};
 pub use pins::{NewPin, Pin, PinId};
 pub use purges::{Purges, ResultFilter};
-pub use refs::{Ref, RefKey, RefKind, RefValue};
+pub use refs::{Ref, RefFlags, RefKey, RefKind, RefValue};
 pub use retention::Retention;
 pub use settings::{ReadMode, Settings};
 pub use version::{ClusterVersion, UnsupportedVersion};
 
 use weir_core::{ClusterId, Epoch, Error, NodeId};
+
+use self::records::{Record, RecordKey};
 
 /// Most live epochs; a further one waits until the oldest is retired.
 pub const LIVE_EPOCHS: usize = 8;
@@ -87,6 +97,9 @@ pub struct ClusterState {
     pub upstreams: upstreams::Upstreams,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<archive::Archive>,
+    /// The number of blocked values. While there are none, a push looks none up.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub blocks: u64,
 }
 
 /// A secret with which machines become nodes, for some time and a number of them.
@@ -179,9 +192,14 @@ pub struct Share {
     pub weight: u32,
 }
 
-/// Read access to the refs, as [`apply()`] needs it.
+/// Read access to the refs and records, as [`apply()`] needs it.
 pub trait RefRows {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error>;
+
+    /// Reads what [`Effects::records`] has written. By default there are no records.
+    fn record(&self, _key: &RecordKey) -> Result<Option<Record>, Error> {
+        Ok(None)
+    }
 }
 
 /// Refs in memory.
@@ -198,6 +216,8 @@ pub struct Effects {
     pub changed: bool,
     /// Ref rows to write (`Some`) or to delete (`None`).
     pub rows: Vec<(RefKey, Option<Ref>)>,
+    /// Records to write or to delete.
+    pub records: Vec<(RecordKey, Option<Record>)>,
     pub response: Response,
 }
 

@@ -2,7 +2,9 @@
 //!
 //! Releases share most of their artifacts, so a ref has one pin for each name and owner, and no
 //! change of one affects another. The operators' pin without a name is stored in [`Ref::pin`],
-//! which all cluster versions have. All others need [`ClusterVersion::NAMED_PINS`].
+//! which all cluster versions have. All others need [`ClusterVersion::NAMED_PINS`], and from
+//! [`ClusterVersion::RELEASES`] on they are stored as release records. A pin in the ref itself is
+//! called *inline*.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +15,10 @@ use super::{ClusterState, ClusterVersion, Command, Ref, RefKey};
 /// Longest name of a pin, in bytes: enough for a branch name and a commit hash.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// Longest note of a pin, in bytes. It is stored with each ref.
+/// Longest note of a pin, in bytes.
 pub const MAX_NOTE_BYTES: usize = 256;
 
-/// Most pins on a ref beside [`Ref::pin`], and most bytes of their names, owners and notes. Refs
+/// Most inline pins on a ref beside [`Ref::pin`], and most bytes of their names, owners and notes. Refs
 /// are read in pages of 2,000, and written to snapshots in frames of 256.
 pub const MAX_PINS: usize = 400;
 pub const MAX_PIN_BYTES: usize = 32 << 10;
@@ -31,7 +33,7 @@ static UNNAMED: PinId = PinId {
 };
 
 /// End and note of a pin.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pin {
     /// Unix second of its end; none for never.
@@ -107,7 +109,7 @@ impl NewPin {
 }
 
 impl Ref {
-    /// All pins, also those that have ended, in the order of their ids.
+    /// The inline pins, also those that have ended, in the order of their ids.
     pub fn pins(&self) -> impl Iterator<Item = (&PinId, &Pin)> {
         let unnamed = self.pin.iter().map(|pin| (&UNNAMED, pin));
         unnamed.chain(&self.named_pins)
@@ -116,15 +118,35 @@ impl Ref {
     /// `true` if it has a pin, which may have ended.
     #[must_use]
     pub fn has_pins(&self) -> bool {
-        self.pin.is_some() || !self.named_pins.is_empty()
+        self.pin.is_some() || !self.named_pins.is_empty() || !self.releases.is_empty()
     }
 
     #[must_use]
     pub fn is_pinned_at(&self, now: u64) -> bool {
-        self.pins().any(|(_, pin)| pin.holds_at(now))
+        self.pinned_until().is_some_and(|end| now < end)
     }
 
-    /// The pin that ends last.
+    /// The latest [`Pin::end`] of its inline pins and releases, if it has any.
+    #[must_use]
+    pub fn pinned_until(&self) -> Option<u64> {
+        self.longest_pin()
+            .map(Pin::end)
+            .max(self.releases.last_end())
+    }
+
+    /// A copy that has no pins and is in no release.
+    #[must_use]
+    pub fn without_pins(&self) -> Self {
+        Self {
+            without: self.without,
+            archive: self.archive,
+            flags: self.flags,
+            first_push: self.first_push.clone(),
+            ..Self::new(self.value.clone(), self.revision)
+        }
+    }
+
+    /// The inline pin that ends last.
     #[must_use]
     pub fn longest_pin(&self) -> Option<&Pin> {
         self.pins().map(|(_, pin)| pin).max_by_key(|pin| pin.end())
@@ -145,7 +167,7 @@ impl Ref {
             .is_some_and(|held| held.end() >= pin.end())
     }
 
-    /// Removes the pins for which `keep` is `false`.
+    /// Removes the inline pins for which `keep` is `false`.
     pub fn retain_pins(&mut self, keep: impl Fn(&PinId, &Pin) -> bool) {
         self.pin.take_if(|pin| !keep(&UNNAMED, pin));
         self.named_pins.retain(|id, pin| keep(id, pin));

@@ -12,11 +12,12 @@ pub mod rows;
 
 use std::collections::BTreeMap;
 
+use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 use weir_core::Digest;
 
-use self::manifest::ArtifactParts;
-use super::{Pin, PinId, archive::ArchiveId};
+use self::{artifact_name::ArtifactName, manifest::ArtifactParts};
+use super::{Pin, PinId, archive::ArchiveId, releases::Memberships};
 
 /// Kind of a ref, by the service it belongs to. The same URI may name one ref of
 /// each kind.
@@ -81,6 +82,41 @@ impl RefValue {
         let target = (!self.index_only).then_some(self.digest);
         self.manifest.into_iter().chain(target)
     }
+
+    /// `true` if two values differ at most in who pushed them, and when.
+    #[must_use]
+    pub fn means_the_same(&self, other: &Self) -> bool {
+        let meaning = |it: &Self| (it.digest, it.manifest, it.index_only, it.expire_at);
+        meaning(self) == meaning(other)
+    }
+}
+
+bitflags! {
+    /// What the cluster has found out about a ref, beyond what the pusher said.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+    pub struct RefFlags: u32 {
+        /// The ref names an artifact whose target was read, so the next two flags are reliable.
+        const INSPECTED = 1;
+        /// The artifact records a failed build.
+        const FAILED = 2;
+        /// The key is the artifact's weak key, which moves with each rebuild of a dependency.
+        const WEAK = 4;
+        /// No retention rule applies, because a caller who may not push had it downloaded.
+        const UNRETAINED = 8;
+    }
+}
+
+/// See [`Ref::closure_id`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ClosureId(u64, u32, [u8; 12]);
+
+/// The push that first set a ref to its current target.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FirstPush {
+    pub by: String,
+    /// A Unix second.
+    pub at: u64,
 }
 
 /// A ref as it is stored.
@@ -92,10 +128,11 @@ pub struct Ref {
     /// Unique and increasing over all writes of the cluster (the Raft log index).
     #[serde(rename = "r")]
     pub revision: u64,
-    /// The operators' pin without a name. [`Self::pins`] has all pins.
+    /// The operators' pin without a name.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<Pin>,
-    /// The pins that have a name or an owner.
+    /// The inline pins that have a name or an owner. A stored ref has them only if an earlier
+    /// cluster version wrote it. `ReleaseReader::expand` fills them from [`Self::releases`].
     #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub named_pins: BTreeMap<PinId, Pin>,
     /// Revision at which it last gained a pin; see [`super::Retention::pinned`].
@@ -107,6 +144,14 @@ pub struct Ref {
     /// The archive that has its closure; see [`super::ClusterState::is_archived`].
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveId>,
+    /// The releases that pin it.
+    #[serde(rename = "m", default, skip_serializing_if = "Memberships::is_empty")]
+    pub releases: Memberships,
+    #[serde(rename = "f", default, skip_serializing_if = "RefFlags::is_empty")]
+    pub flags: RefFlags,
+    /// Set if the same target was pushed again; see [`Self::origin`].
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub first_push: Option<FirstPush>,
 }
 
 impl Ref {
@@ -121,7 +166,46 @@ impl Ref {
             pinned: 0,
             without: ArtifactParts::empty(),
             archive: None,
+            releases: Memberships::default(),
+            flags: RefFlags::empty(),
+            first_push: None,
         }
+    }
+
+    /// The identity that first pushed the current target under this key, and the Unix second.
+    /// Pushing the same target again neither takes the blame for it nor makes it suspect.
+    #[must_use]
+    pub fn origin(&self) -> (&str, u64) {
+        match &self.first_push {
+            Some(first) => (&first.by, first.at),
+            None => (&self.value.pushed_by, self.value.pushed_at),
+        }
+    }
+
+    /// `true` if the ref names an artifact whose outcome is not known yet, and could be.
+    #[must_use]
+    pub fn needs_inspection(&self, key: &RefKey) -> bool {
+        !self.flags.contains(RefFlags::INSPECTED)
+            && !self.value.index_only
+            && ArtifactName::of(key).is_some()
+    }
+
+    /// Identifies the closure of this ref, for caches. The revision alone does not, because one
+    /// command can restore many different refs.
+    #[must_use]
+    pub fn closure_id(&self) -> ClosureId {
+        let hash = self.value.manifest.unwrap_or(self.value.digest).hash;
+        ClosureId(
+            self.revision,
+            self.value.digest.space.namespace,
+            std::array::from_fn(|index| hash[index]),
+        )
+    }
+
+    /// `true` if the ref is known to be a failed build.
+    #[must_use]
+    pub fn is_failure(&self) -> bool {
+        self.flags.contains(RefFlags::FAILED)
     }
 
     /// Parts of the artifact without which the ref is useless.

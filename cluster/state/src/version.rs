@@ -2,13 +2,19 @@
 
 pub use weir_core::types::cluster_version::{ClusterVersion, UnsupportedVersion};
 
-use super::{ClusterState, Command, RefKey, RefValue};
+use super::{ClusterState, Command, RefKey, RefValue, push::Push};
 
 impl ClusterState {
     /// `true` if the cluster version has [`ClusterVersion::DELETION_PROOFS`].
     #[must_use]
     pub fn has_deletion_proofs(&self) -> bool {
         self.version >= ClusterVersion::DELETION_PROOFS
+    }
+
+    /// `true` if the cluster version has [`ClusterVersion::RELEASES`].
+    #[must_use]
+    pub fn has_releases(&self) -> bool {
+        self.version >= ClusterVersion::RELEASES
     }
 
     /// The precondition of a command, if the cluster version has a place for it.
@@ -24,6 +30,23 @@ impl ClusterState {
         match self.version >= ClusterVersion::CLUSTER_TIME {
             true => Command::PushRefs { keys, value, now },
             false => Command::SetRefs { keys, value },
+        }
+    }
+
+    /// The command for a push or a copy from an upstream, in the form that the cluster version has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn publishing(&self, push: Push) -> Command {
+        if self.has_releases() {
+            return Command::Publish(push);
+        }
+        let Push {
+            names, value, now, ..
+        } = push;
+        let keys = names.into_iter().map(|name| name.key).collect();
+        match value.upstream() {
+            Some(_) => Command::MirrorRefs { keys, value, now },
+            None => self.push(keys, value),
         }
     }
 

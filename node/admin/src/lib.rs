@@ -227,6 +227,12 @@ impl Admin {
                 monitor::build_logs::announce_starts(weak(), log, task)
             });
         }
+        background::spawn("ref-upgrade", |task| {
+            refs::upgrade::upgrade_in_background(Arc::downgrade(&refs), task)
+        });
+        background::spawn("replaced-refs", |task| {
+            refs::replaced::keep_in_background(Arc::downgrade(&refs), task)
+        });
         background::spawn("damaged-refs", |task| {
             refs::damage::watch_in_background(Arc::downgrade(&refs), task)
         });

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use tokio::time::timeout;
 use weir_core::Digest;
 use weir_server::config::ApiConfig;
-use weir_state::Ref;
+use weir_state::{Ref, refs::ClosureId};
 
 use super::{
     completeness::{CLOSURE_COPIES, read_closure},
@@ -21,8 +21,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Decides whether archived refs can be served.
 pub(super) struct ArchivedRefs {
     sources: Sources,
-    /// Copies back into the cluster, by revision.
-    restores: Jobs<u64, ()>,
+    /// Copies back into the cluster.
+    restores: Jobs<ClosureId, ()>,
 }
 
 impl ArchivedRefs {
@@ -63,7 +63,7 @@ impl ArchivedRefs {
             delay: transfers.activity.quiet(),
             attempt: Box::new(attempt),
         };
-        self.restores.submit(found.revision, job);
+        self.restores.submit(found.closure_id(), job);
         true
     }
 }

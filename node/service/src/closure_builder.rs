@@ -108,6 +108,8 @@ pub(crate) struct ClosureBuilder {
     limits: ClosureLimits,
     /// Treatment of absent references by [`Self::build`].
     absent: Absent,
+    /// The bytes of the target, if the caller has read them already.
+    message: Option<Bytes>,
     /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
     /// would make BuildStream skip the artifact.
     turns: Arc<Semaphore>,
@@ -133,6 +135,7 @@ impl ClosureBuilder {
                 depth: config.closure_depth,
             },
             absent: Absent::Left,
+            message: None,
             turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
             large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
         }
@@ -142,6 +145,14 @@ impl ClosureBuilder {
     pub(super) fn strict(&self) -> Self {
         Self {
             absent: Absent::Refused,
+            ..self.clone()
+        }
+    }
+
+    /// A builder for one target, whose bytes it does not have to read again.
+    pub(super) fn with_message(&self, message: Bytes) -> Self {
+        Self {
+            message: Some(message),
             ..self.clone()
         }
     }
@@ -245,7 +256,10 @@ impl ClosureBuilder {
     async fn artifact_parts(&self, target: Target) -> HashMap<Digest, ArtifactParts> {
         match target {
             Target::Blob(digest) if digest.size <= SMALL_BLOB_BYTES => {
-                let read = directories::read_whole(&*self.store, digest).await;
+                let read = match self.message.clone() {
+                    None => directories::read_whole(&*self.store, digest).await,
+                    known => Ok(known),
+                };
                 let bytes = read.ok().flatten().unwrap_or_default();
                 Format::Artifact.references(&bytes, digest.space).parts()
             }

@@ -30,6 +30,7 @@ use weir_server::{config::ApiConfig, listen::admission::Limits};
 use weir_state::{
     Ref, RefKey,
     refs::{
+        ClosureId,
         closure::{self, Closure, Unreadable},
         manifest::ArtifactParts,
     },
@@ -58,9 +59,9 @@ pub(crate) struct CompletenessChecker {
     settings: ClusterSettings,
     limits: Arc<Limits>,
     trust: Duration,
-    /// The last successful check of each revision. A blocking mutex: held for single map
+    /// The last successful check of each closure. A blocking mutex: held for single map
     /// operations, never across an await.
-    cache: Mutex<LruCache<u64, Check>>,
+    cache: Mutex<LruCache<ClosureId, Check>>,
 }
 
 /// The result of a check.
@@ -120,7 +121,7 @@ impl CompletenessChecker {
         match self.check_blobs(found, granted).await {
             Ok(Readable::Lacks(absent)) => {
                 tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
-                self.cache.lock().pop(&found.revision);
+                self.cache.lock().pop(&found.closure_id());
                 Ok(Completeness::Lacks(absent))
             }
             Err(error)
@@ -132,7 +133,7 @@ impl CompletenessChecker {
             }
             Err(error) => Err(error.into()),
             Ok(Readable::Degraded) => {
-                self.cache.lock().pop(&found.revision);
+                self.cache.lock().pop(&found.closure_id());
                 Ok(Completeness::Complete { leased_until })
             }
             Ok(Readable::Replicated) => {
@@ -141,7 +142,7 @@ impl CompletenessChecker {
                     parts: found.parts(),
                     purge,
                 };
-                self.cache.lock().put(found.revision, check);
+                self.cache.lock().put(found.closure_id(), check);
                 Ok(Completeness::Complete { leased_until })
             }
         }
@@ -180,7 +181,7 @@ impl CompletenessChecker {
     /// The keys of one push have the same revision, but may cover different parts.
     fn cached(&self, found: &Ref) -> Option<Check> {
         // A lookup leaves the order alone: the oldest check is the first to expire anyway.
-        let check = *self.cache.lock().peek(&found.revision)?;
+        let check = *self.cache.lock().peek(&found.closure_id())?;
         check.parts.contains(found.parts()).then_some(check)
     }
 }

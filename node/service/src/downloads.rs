@@ -13,7 +13,7 @@ use weir_server::{
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup},
 };
-use weir_state::{RefKind, consensus::Consensus};
+use weir_state::{RefFlags, RefKind, consensus::Consensus};
 
 use self::{job::Job, queue::Queue};
 use super::{
@@ -111,6 +111,7 @@ impl Downloads {
         if caller.check_pull().is_err() || settings.is_index_only(caller.instance()) {
             return None;
         }
+        self.retain_for_pusher(caller, request).await;
         let (space, expires_at) = (caller.keyspace(), Some(self.parts.lease_end()));
         for hash in checksums.by(space.function) {
             let blob = BlobHash { hash, space };
@@ -137,6 +138,30 @@ impl Downloads {
             }
         }
         None
+    }
+
+    /// Lets the retention rules apply to a file that was first downloaded for a caller who may not
+    /// push, once a caller who may push asks for it. Otherwise whoever came first would decide.
+    async fn retain_for_pusher(&self, caller: &Caller, request: &AssetRequest<'_>) {
+        if caller.check(Permission::Push) != Ok(Permit::Keep) {
+            return;
+        }
+        let (uris, qualifiers) = (request.public_uris(), request.public_qualifiers());
+        let names = RefNames {
+            kind: RefKind::Blob,
+            uris: &uris,
+            qualifiers,
+        };
+        for key in names.keys(caller) {
+            if let Ok(Some(held)) = self.parts.consensus.applied_ref(&key)
+                && held.flags.contains(RefFlags::UNRETAINED)
+                // Without a leader, the lookup would wait for the proposal to time out.
+                && self.parts.consensus.roles().leader.is_some()
+                && let Err(error) = Box::pin(self.parts.publisher.keep_download(caller, key, held.value.digest)).await
+            {
+                tracing::debug!(%error, "cannot retain an earlier download");
+            }
+        }
     }
 
     /// Finds a ref that was pushed, or kept by a download. Credentials and headers never go to an

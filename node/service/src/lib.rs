@@ -160,20 +160,28 @@ impl Services {
             limits.clone(),
             config,
         ));
-        let completeness = CompletenessChecker::new(
-            store.clone(),
-            readable.clone(),
-            settings.clone(),
-            limits.clone(),
-            config,
-        );
+        let completeness = || {
+            CompletenessChecker::new(
+                store.clone(),
+                readable.clone(),
+                settings.clone(),
+                limits.clone(),
+                config,
+            )
+        };
         let closures = ClosureBuilder::new(store.clone(), chunked, settings.clone(), config);
-        let publisher =
-            Publisher::new(closures.clone(), consensus.clone(), store.clone(), refusals);
+        let guard = publish::PushGuard::new(consensus.clone(), store.clone(), completeness());
+        let publisher = Publisher::new(
+            closures.clone(),
+            consensus.clone(),
+            store.clone(),
+            guard,
+            refusals,
+        );
         let finder = RefFinder::new(
             consensus.clone(),
             settings.clone(),
-            completeness,
+            completeness(),
             suspects,
             leaderless.clone(),
             ArchivedRefs::new(sources.clone(), config),

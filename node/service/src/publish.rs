@@ -6,7 +6,9 @@
 //! While a full store rejects uploads, a push that refers to a rejected blob is answered OK
 //! and not kept (docs/adr/0006): clients skip the rejected upload and still push the ref,
 //! and end their build if that fails. The same goes for a push that contains a purged blob
-//! (docs/adr/0022).
+//! (docs/adr/0022), and for one that would replace a protected ref (docs/adr/0041).
+
+mod guard;
 
 use std::sync::{
     Arc,
@@ -21,14 +23,16 @@ use weir_core::{
     blob::{BlobStore, Lease},
 };
 use weir_proto::cluster::build_entry::Outcome;
-use weir_server::listen::caller::Caller;
+use weir_server::{listen::caller::Caller, telemetry::metrics::DroppedPushes};
 use weir_state::{
-    Command, RefKey, Response,
+    RefFlags, RefKey,
     consensus::{Consensus, cluster_now},
+    push::{Push, PushedName},
     refs::RefValue,
     upstreams::identity,
 };
 
+pub(crate) use self::guard::PushGuard;
 use super::{
     Error,
     closure_builder::{ClosureBuilder, ClosureError, Roots, Target},
@@ -46,7 +50,7 @@ pub type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Syn
 pub enum Published {
     Kept,
     /// For this reason: the store has no space for the blobs that it refers to, one of them is
-    /// purged, or an access rule says so.
+    /// purged, it would replace a protected ref, or an access rule says so.
     NotKept(&'static str),
 }
 
@@ -58,6 +62,14 @@ struct Basis {
     purge: u64,
 }
 
+/// A push whose closure is stored, and that is not proposed yet.
+struct Prepared<'a> {
+    push: Push,
+    target: Target,
+    roots: &'a Roots,
+    basis: Basis,
+}
+
 /// Publishes refs.
 #[derive(Clone)]
 pub struct Publisher {
@@ -66,7 +78,9 @@ pub struct Publisher {
     store: Arc<dyn BlobStore>,
     settings: ClusterSettings,
     refusals: RejectionSource,
+    guard: Arc<PushGuard>,
     unkept: Arc<AtomicU64>,
+    dropped: DroppedPushes,
 }
 
 impl Publisher {
@@ -74,6 +88,7 @@ impl Publisher {
         closures: ClosureBuilder,
         consensus: Arc<dyn Consensus>,
         store: Arc<dyn BlobStore>,
+        guard: PushGuard,
         refusals: RejectionSource,
     ) -> Self {
         Self {
@@ -82,13 +97,20 @@ impl Publisher {
             consensus,
             store,
             refusals,
+            guard: Arc::new(guard),
             unkept: Arc::default(),
+            dropped: DroppedPushes::default(),
         }
     }
 
     /// Counter of the pushes that were answered OK and not kept.
     pub fn unkept(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.unkept)
+    }
+
+    /// Counters of the pushes that were dropped to protect a ref.
+    pub fn dropped(&self) -> DroppedPushes {
+        self.dropped.clone()
     }
 
     /// Checks that a push of this caller would not fail for lack of a Raft quorum or of a write
@@ -153,14 +175,13 @@ impl Publisher {
         let space = caller.keyspace();
         let (target, roots) = (target.within(space), roots.within(space));
         let index_only = self.settings.is_index_only(caller.instance());
-        let keys = names.keys(caller);
-        let basis = self.basis(&keys);
-        let built = match index_only {
-            true => Ok(None),
-            false => self.closures.build(target, &roots, basis.lease).await,
-        };
-        let manifest = match built {
-            Ok(manifest) => manifest,
+        let names = self
+            .settings
+            .pushed_names(names.keys(caller), RefFlags::empty());
+        let mut push = self.draft(names, target, caller.identity(), Some(caller));
+        (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
+        let prepared = match self.prepare(&self.closures, push, target, &roots).await {
+            Ok(prepared) => prepared,
             Err(ClosureError::Purged(blob)) => return Ok(discard(blob, caller)),
             Err(error) if self.is_out_of_space(&error).await => {
                 self.unkept.fetch_add(1, Relaxed);
@@ -170,30 +191,21 @@ impl Publisher {
             }
             Err(error) => return Err(refuse(error, caller)),
         };
-        let value = RefValue {
-            digest: target.digest(),
-            manifest,
-            index_only,
-            expire_at,
-            pushed_at: cluster_now(&*self.consensus),
-            pushed_by: caller.identity(),
-        };
+        let Push { names, value, .. } = &prepared.push;
         let is_recorded = caller.connection().notes.is_some();
-        if let Some(strong) = keys.first().filter(|_| is_recorded && !index_only) {
-            let rebuild = rebuilds::detect(&*self.consensus, &*self.store, strong, &value).await;
+        if let Some(strong) = names.first().filter(|_| is_recorded && !index_only) {
+            let rebuild =
+                rebuilds::detect(&*self.consensus, &*self.store, &strong.key, value).await;
             caller.connection().note(|noted| noted.rebuild = rebuild);
         }
-        let set = self.consensus.state().borrow().push(keys.clone(), value);
-        let revision = self.propose(set).await?;
-        if index_only {
-            return Ok(Published::Kept);
+        match self.commit(prepared).await {
+            Err(ClosureError::Purged(blob)) => Ok(discard(blob, caller)),
+            published => published.map_err(|error| refuse(error, caller)),
         }
-        let purged = self.catch_up(keys, revision, target, &roots, basis).await?;
-        Ok(purged.map_or(Published::Kept, |blob| discard(blob, caller)))
     }
 
-    /// Publishes the copy of an upstream's ref, unless the key is pinned or was pushed by a client.
-    /// Unlike in a push, every blob below `roots` must be present.
+    /// Publishes the copy of an upstream's ref by the rules for pushes. A ref that a client pushed
+    /// stays too, unless it is a failed build. Every blob below `roots` must be present.
     pub(super) async fn mirror(
         &self,
         key: &RefKey,
@@ -201,99 +213,164 @@ impl Publisher {
         roots: &Roots,
         upstream: &str,
     ) -> Result<(), CopyError> {
-        let keys = vec![key.clone()];
-        let basis = self.basis(&keys);
-        let closures = self.closures.strict();
-        let manifest = closures.build(target, roots, basis.lease).await?;
-        let value = self.value(target, manifest, identity(upstream));
-        let command = Command::MirrorRefs {
-            keys: keys.clone(),
-            now: value.pushed_at,
-            value,
-        };
-        let revision = self.propose(command).await?;
-        match self.catch_up(keys, revision, target, roots, basis).await? {
-            Some(blob) => Err(ClosureError::Purged(blob).into()),
-            None => Ok(()),
-        }
+        let names = self
+            .settings
+            .pushed_names(vec![key.clone()], RefFlags::empty());
+        let push = self.draft(names, target, identity(upstream), None);
+        let prepared = self
+            .prepare(&self.closures.strict(), push, target, roots)
+            .await?;
+        self.commit(prepared).await?;
+        Ok(())
     }
 
     /// Publishes the ref of a file that this node has downloaded. The caller needs no permission,
-    /// since the ref does not rest on its word.
+    /// since the ref does not rest on its word. But rules retain it only if the caller may push.
     pub(super) async fn keep_download(
         &self,
         caller: &Caller,
         key: RefKey,
         file: Digest,
     ) -> Result<(), CopyError> {
-        let (keys, target, roots) = (vec![key], Target::Blob(file), Roots::default());
-        let basis = self.basis(&keys);
-        let manifest = self.closures.build(target, &roots, basis.lease).await?;
-        let value = self.value(target, manifest, caller.identity());
-        let push = self.consensus.state().borrow().push(keys.clone(), value);
-        let revision = self.propose(push).await?;
-        self.catch_up(keys, revision, target, &roots, basis).await?;
+        let (target, roots, mut flags) = (Target::Blob(file), Roots::default(), RefFlags::empty());
+        // The download of a file that is retained already has to mark its blob.
+        let held = self.consensus.applied_ref(&key)?;
+        if caller.check(Permission::Push) != Ok(Permit::Keep)
+            && self.consensus.state().borrow().has_releases()
+            && held.is_none_or(|held| held.flags.contains(RefFlags::UNRETAINED))
+        {
+            flags = RefFlags::UNRETAINED;
+        }
+        let names = self.settings.pushed_names(vec![key], flags);
+        let push = self.draft(names, target, caller.identity(), Some(caller));
+        self.commit(self.prepare(&self.closures, push, target, &roots).await?)
+            .await?;
         Ok(())
     }
 
-    /// The value of a ref that the node itself has fetched.
-    fn value(&self, target: Target, manifest: Option<Digest>, pushed_by: String) -> RefValue {
-        RefValue {
-            digest: target.digest(),
-            manifest,
-            index_only: false,
-            expire_at: None,
-            pushed_at: cluster_now(&*self.consensus),
-            pushed_by,
+    /// A push without a manifest.
+    fn draft(
+        &self,
+        names: Vec<PushedName>,
+        target: Target,
+        pushed_by: String,
+        caller: Option<&Caller>,
+    ) -> Push {
+        let now = cluster_now(&*self.consensus);
+        let address = caller.and_then(|caller| caller.connection().address);
+        Push {
+            names,
+            value: RefValue {
+                digest: target.digest(),
+                manifest: None,
+                index_only: false,
+                expire_at: None,
+                pushed_at: now,
+                pushed_by,
+            },
+            now,
+            address: address
+                .map(|it| it.ip().to_canonical().to_string())
+                .unwrap_or_default(),
         }
     }
 
-    fn basis(&self, keys: &[RefKey]) -> Basis {
+    /// Finds out what kind of build a push is, and stores its closure.
+    async fn prepare<'a>(
+        &self,
+        closures: &ClosureBuilder,
+        mut push: Push,
+        target: Target,
+        roots: &'a Roots,
+    ) -> Result<Prepared<'a>, ClosureError> {
+        let inspected = match push.value.index_only {
+            true => Ok(None),
+            false => self.guard.inspect(&mut push.names, target.digest()).await,
+        };
+        let basis = self.basis(&push.names);
+        if !push.value.index_only {
+            let informed = inspected
+                .clone()
+                .ok()
+                .flatten()
+                .map(|it| closures.with_message(it));
+            let closures = informed.as_ref().unwrap_or(closures);
+            push.value.manifest = closures.build(target, roots, basis.lease).await?;
+        }
+        if inspected.is_err() {
+            // The target is present by now. If it still cannot be read, it might be a failure.
+            match self.guard.inspect(&mut push.names, target.digest()).await {
+                Ok(_) | Err(weir_core::Error::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Prepared {
+            push,
+            target,
+            roots,
+            basis,
+        })
+    }
+
+    async fn commit(&self, prepared: Prepared<'_>) -> Result<Published, ClosureError> {
+        let Prepared {
+            push,
+            target,
+            roots,
+            basis,
+        } = prepared;
+        let (names, index_only) = (push.names.clone(), push.value.index_only);
+        match self.guard.commit(push).await? {
+            Ok(_) if index_only => {}
+            Ok(revision) => self.catch_up(names, revision, target, roots, basis).await?,
+            Err(reason) => {
+                self.dropped.count(reason);
+                let uri = names.first().map_or("", |name| &name.key.uri);
+                tracing::warn!(?uri, %reason, "a push was acknowledged but dropped");
+                return Ok(Published::NotKept(reason.text()));
+            }
+        }
+        Ok(Published::Kept)
+    }
+
+    fn basis(&self, names: &[PushedName]) -> Basis {
         Basis {
-            lease: self.settings.lease_of_push(keys),
+            lease: self.settings.lease_of_push(names),
             purge: self.settings.latest_blob_purge(),
         }
     }
 
-    /// Returns the revision of the command.
-    async fn propose(&self, command: Command) -> Result<u64, weir_core::Error> {
-        match self.consensus.propose(command).await? {
-            Response::Done { revision } => Ok(revision),
-            Response::Refused { reason } => Err(weir_core::Error::Invalid(reason)),
-        }
-    }
-
     /// Builds the closure of new refs again if their basis has changed. If it contains a purged
-    /// blob, removes the refs and returns that blob.
+    /// blob, removes the refs and fails.
     async fn catch_up(
         &self,
-        keys: Vec<RefKey>,
+        names: Vec<PushedName>,
         revision: u64,
         target: Target,
         roots: &Roots,
         basis: Basis,
-    ) -> Result<Option<Digest>, weir_core::Error> {
+    ) -> Result<(), ClosureError> {
         // A retention pass that has ended meanwhile did not see the ref, and the next one may
         // come to it late. Nor did the search of a purge that has begun meanwhile.
-        let now = self.basis(&keys);
+        let now = self.basis(&names);
         if now.lease.pass <= basis.lease.pass && now.purge == basis.purge {
-            return Ok(None);
+            return Ok(());
         }
         match self.closures.build(target, roots, now.lease).await {
             Ok(_) => {}
             Err(ClosureError::Purged(blob)) => {
-                let refs = keys.into_iter().map(|key| (key, revision)).collect();
+                let refs = names.into_iter().map(|name| (name.key, revision)).collect();
                 let why = format!("it contains the purged blob {blob}");
                 let removal = self.consensus.state().borrow().removal(refs, &why, Some(0));
                 self.consensus.propose(removal).await?;
-                return Ok(Some(blob));
+                return Err(ClosureError::Purged(blob));
             }
             Err(error) => tracing::info!(
                 ?error,
                 "the next retention pass has to keep what was pushed"
             ),
         }
-        Ok(None)
+        Ok(())
     }
 
     /// `true` if a closure was not stored since the cluster is full. A client that is rejected a

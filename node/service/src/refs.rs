@@ -24,6 +24,7 @@ use weir_server::{
 use weir_state::{
     ReadMode, Ref, RefKey, RefKind, RefValue,
     consensus::{Consensus, cluster_now},
+    refs::ClosureId,
     refs::artifact_name::PREFIX,
 };
 
@@ -116,7 +117,7 @@ pub enum RefLookup {
 struct Progress {
     /// Revisions that were found incomplete: the keys of one push share a closure, which is
     /// checked once, and not again for each key or after the barrier.
-    hidden: Vec<u64>,
+    hidden: Vec<ClosureId>,
     /// The reason to report if the current step fails.
     step: Unconfirmed,
 }
@@ -274,7 +275,7 @@ impl RefFinder {
                 continue;
             };
             let now = cluster_now(&*self.consensus);
-            if hidden.contains(&found.revision) || !asked.may_be_shown(&found, now) {
+            if hidden.contains(&found.closure_id()) || !asked.may_be_shown(&found, now) {
                 continue;
             }
             let expire_at = found.value.expire_at;
@@ -303,9 +304,9 @@ impl RefFinder {
                     return Ok(Some(hit(Some(end))));
                 }
                 // Its blobs may be evicted, and the bucket may come back.
-                Completeness::Lacks(_) if is_archived => hidden.push(found.revision),
+                Completeness::Lacks(_) if is_archived => hidden.push(found.closure_id()),
                 Completeness::Lacks(absent) => {
-                    hidden.push(found.revision);
+                    hidden.push(found.closure_id());
                     // If the queue is full, the next fetch reports the ref again.
                     let _ = self.suspects.try_send(Suspect {
                         key: key.clone(),
@@ -313,7 +314,7 @@ impl RefFinder {
                         blobs: vec![absent],
                     });
                 }
-                Completeness::Unknown => hidden.push(found.revision),
+                Completeness::Unknown => hidden.push(found.closure_id()),
             }
         }
         Ok(None)

@@ -7,8 +7,8 @@ use weir_core::{ClusterId, blob::Lease};
 use weir_proto::cluster::ActionRecord;
 use weir_replication::retention::RulesSource;
 use weir_state::{
-    BlobPurges, ClusterState, ReadMode, Ref, RefKey, action_records::inlines_purged,
-    consensus::Consensus, purges::WrittenResult,
+    BlobPurges, ClusterState, ReadMode, Ref, RefFlags, RefKey, action_records::inlines_purged,
+    consensus::Consensus, purges::WrittenResult, push::PushedName,
 };
 
 use super::blobs::Blobs;
@@ -50,9 +50,27 @@ impl ClusterSettings {
 
     /// The lease that a push to these keys grants the closure: with the mark of a retention
     /// pass if a rule keeps any of them.
-    pub(crate) fn lease_of_push(&self, keys: &[RefKey]) -> Lease {
-        let leases = keys.iter().map(|key| self.rules.lease(key, None));
-        leases.max().unwrap_or_else(|| self.lease())
+    pub(crate) fn lease_of_push(&self, names: &[PushedName]) -> Lease {
+        let (rules, mut lease) = (self.rules.rules(), self.lease());
+        if names
+            .iter()
+            .any(|it| rules.keep_new_with(&it.key, it.flags))
+        {
+            lease.pass = self.state.borrow().retention.next_pass();
+        }
+        lease
+    }
+
+    /// The keys of a push, with what the retention rules say about them.
+    pub(crate) fn pushed_names(&self, keys: Vec<RefKey>, flags: RefFlags) -> Vec<PushedName> {
+        let rules = self.rules.rules();
+        let name = |key| PushedName {
+            protection: rules.protection(&key),
+            key,
+            flags,
+            lost: None,
+        };
+        keys.into_iter().map(name).collect()
     }
 
     /// The lease that a fetch grants the closure of a ref, as [`Self::lease_of_push`].

@@ -16,6 +16,7 @@ use weir_server::{
     config::ApiConfig,
     listen::admission::Limits,
     spool::Spool,
+    telemetry::metrics::DroppedPushes,
     telemetry::{metrics::Lookups, requests::is_grpc},
 };
 use weir_service::{
@@ -58,6 +59,7 @@ pub struct ClientPort {
     pub unkept: Arc<AtomicU64>,
     /// Counts the lookups of refs.
     pub lookups: Lookups,
+    pub(crate) dropped_pushes: DroppedPushes,
     pub(crate) results: ResultFinder,
     pub(crate) upstreams: Arc<UpstreamClients>,
     pub(crate) transfers: Transfers,
@@ -85,6 +87,7 @@ impl ClientPort {
             config,
         });
         let unkept = services.publisher.unkept();
+        let dropped_pushes = services.publisher.dropped();
         let lookups = services.finder.lookups();
         let results = services.results.finder();
         let transfers = services.transfers.clone();
@@ -108,6 +111,7 @@ impl ClientPort {
             health,
             unkept,
             lookups,
+            dropped_pushes,
             results,
             upstreams,
             transfers,

@@ -89,6 +89,7 @@ impl Services {
         };
         let client = ClientPort::new(client_port_parts(config, cluster, &metrics, outside)).await?;
         metrics.lookups = client.lookups;
+        metrics.dropped_pushes = client.dropped_pushes;
         let store = Arc::clone(&cluster.store);
         let index_bytes = Box::new(move || store.report().blobs * INDEX_BYTES_PER_BLOB);
         metrics.load.watch(

@@ -13,9 +13,12 @@ use super::{NodeArgs, connection::Connection};
 /// A client that sends the token of the operator.
 pub(super) type Client = AdminClient<Connection>;
 
+/// The largest response. The row of a ref lists all releases that share it.
+pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
+
 /// Connects to the admin service of a node.
 pub(super) async fn connect(node: &NodeArgs) -> anyhow::Result<Client> {
-    Ok(AdminClient::new(node.connect().await?))
+    Ok(AdminClient::new(node.connect().await?).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// Fetches the status document from a node: as JSON, and parsed.

@@ -2,6 +2,7 @@
 
 mod contents;
 mod diff;
+mod instances;
 mod key_list;
 mod output;
 mod pins;
@@ -157,6 +158,7 @@ impl Refs {
 
 async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
     let mut tally = selection.begin(selection.json).await?;
+    tally.filter.brief = !selection.json && !selection.pinned;
     let mut admin = admin_client::connect(&selection.node).await?;
     let mut rows = tally.list(&mut admin).await?;
     let mut lines = Lines::new(selection, selection.pinned || selection.pin.is_some());
@@ -177,8 +179,8 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<ExitC
             false => output::details(&row),
         });
     }
-    // The pins of a removed ref are not remembered.
-    if with_removed && selection.pin.is_none() {
+    // The pins and the outcome of a removed ref are not remembered.
+    if with_removed && selection.pin.is_none() && !selection.failed {
         let removed = admin.list_removed(tally.filter.clone()).await;
         let mut removed = removed.map_err(admin_client::explain)?.into_inner();
         while let Some(gone) = removed.message().await.map_err(admin_client::explain)? {
@@ -200,6 +202,8 @@ impl Remove {
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
         );
         let mut tally = selection.begin(selection.json).await?;
+        tally.filter.brief = !selection.json;
+        tally.check_node().await?;
         let mut admin = admin_client::connect(&selection.node).await?;
         let rows = match self.removal.dry_run {
             true => admin.list_refs(tally.filter.clone()).await,

@@ -189,7 +189,7 @@ struct PurgeBeforePush(Arc<MemoryConsensus>, ContentHash);
 #[async_trait]
 impl Consensus for PurgeBeforePush {
     async fn propose(&self, command: Command) -> Result<Response, Error> {
-        if matches!(command, Command::PushRefs { .. }) {
+        if matches!(command, Command::Publish(_)) {
             let hashes = [self.1].into();
             self.0.propose(Command::PurgeBlob { hashes, at: 1 }).await?;
         }

@@ -36,7 +36,7 @@ impl ClusterVersion {
     /// The oldest that this program supports: only a new major version of weir may raise it.
     pub const OLDEST: Self = Self(1);
     /// The newest that this program supports. New clusters begin with it.
-    pub const NEWEST: Self = Self(11);
+    pub const NEWEST: Self = Self(12);
     /// Retention: rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
@@ -76,6 +76,8 @@ impl ClusterVersion {
     pub const CALLER_LIMITS: Self = Self(10);
     /// Web identity and container credentials for the archive.
     pub const CLOUD_ROLES: Self = Self(11);
+    /// Releases as records, the outcomes of builds, immutable refs, the history, and signed backups.
+    pub const RELEASES: Self = Self(12);
 
     /// Fails unless this program supports the version.
     pub fn check(self) -> Result<(), UnsupportedVersion> {

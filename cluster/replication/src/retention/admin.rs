@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::watch;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Presence},
+    blob::{BlobStream, ChunkList, ClusterBlobs, CopyStatus, Lease, Presence},
 };
 use weir_state::{
     ClusterState, Command, ContentHash, Ref, RefKey, consensus::Consensus, damage::Damage,
@@ -29,6 +29,9 @@ use super::{
 
 /// Refs in one report: with the longest keys 2 MiB.
 const REPORT_BATCH_SIZE: usize = 128;
+
+/// Blobs in one lookup, which then takes less than 1 MiB between nodes.
+const TOUCH_BATCH_SIZE: usize = 20_000;
 
 /// Records damaged refs in the cluster state, as far as they are new and it has a place for them.
 pub async fn report_damage(
@@ -92,6 +95,19 @@ impl RetentionAdmin {
             (Some(_), Some(error)) => Err(error),
             (absent, _) => Ok(absent.copied()),
         }
+    }
+
+    /// Counts as a use of all blobs of a ref, and grants them no lease.
+    pub async fn touch(&self, found: &Ref) -> Result<(), Error> {
+        for batch in self.closure(found).await?.chunks(TOUCH_BATCH_SIZE) {
+            self.blobs.find_missing(batch, Lease::of(0)).await?;
+        }
+        Ok(())
+    }
+
+    /// See [`ClusterBlobs::peek`].
+    pub async fn peek(&self, blob: Digest) -> Result<BlobStream, Error> {
+        self.blobs.peek(blob).await
     }
 
     /// See [`ClusterBlobs::peek_batch`].

@@ -57,7 +57,8 @@ impl MarkCatchUp {
         let rules = self.rules.rules();
         let is_missed = |(key, found): &(RefKey, Ref)| {
             let is_pinned = found.has_pins() && Some(found.pinned) > missed.pins_after;
-            let is_pushed = Some(found.revision) > missed.pushes_after && rules.keep_new(key);
+            let is_pushed =
+                Some(found.revision) > missed.pushes_after && rules.keep_new_with(key, found.flags);
             (is_pinned || is_pushed) && !found.value.index_only
         };
         let (mut after, mut time) = (None, None);

@@ -3,7 +3,7 @@
 //! Threshold sampling: a blob is in the sample with a probability proportional to its size, as
 //! decided by its hash, and stands for the threshold or its own size, whichever is larger.
 
-use std::collections::HashMap;
+use std::{cmp::Reverse, collections::HashMap};
 
 use weir_core::Digest;
 
@@ -32,6 +32,24 @@ impl DistinctBytes {
             self.threshold = threshold;
             self.sizes
                 .retain(|key, size| is_sampled(*key, *size, threshold));
+        }
+    }
+
+    /// Sorts blobs for [`Self::add_sorted`]: those that stay in a sample longest come first.
+    pub fn sort(blobs: &mut [Digest]) {
+        blobs.sort_by_cached_key(|blob| {
+            Reverse((u128::from(blob.size) << 64) / u128::from(key_of(blob).max(1)))
+        });
+    }
+
+    /// Adds sorted blobs. It stops at the first that is not sampled, so that adding one closure to
+    /// thousands of totals does not cost thousands of times its length.
+    pub fn add_sorted(&mut self, blobs: &[Digest]) {
+        for blob in blobs {
+            if !is_sampled(key_of(blob), blob.size, self.threshold) {
+                break;
+            }
+            self.add(blob);
         }
     }
 

@@ -32,6 +32,7 @@ pub(super) struct Remarks {
     pub(super) warnings: Vec<String>,
     pub(super) new_syntax: Option<String>,
     pub(super) has_archive_key: bool,
+    pub(super) has_release_keys: bool,
 }
 
 #[derive(Deserialize)]
@@ -59,6 +60,8 @@ struct RuleEntry {
     sources: Option<String>,
     build_roots: Option<String>,
     archive: Option<bool>,
+    failed: Option<bool>,
+    immutable: Option<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -115,6 +118,7 @@ pub fn is_forever(text: &str) -> bool {
 impl RuleEntry {
     fn remark(&self, remarks: &mut Remarks) {
         remarks.has_archive_key |= self.archive.is_some();
+        remarks.has_release_keys |= self.failed.is_some() || self.immutable.is_some();
         let rule = format!("rule {:?}", self.name);
         let mut warn = |text: String| remarks.warnings.push(format!("{rule}: {text}"));
         if printable(&self.name) != self.name {
@@ -191,6 +195,17 @@ impl RuleEntry {
             (Some(time), Since::Push) => Some(Keep::SincePush(seconds("keep", time)?)),
             (Some(time), Since::Use) => Some(Keep::SinceUse(seconds("keep", time)?)),
         };
+        let immutable = self.immutable.unwrap_or(false);
+        if immutable && self.failed == Some(true) {
+            return Err(
+                "failed builds cannot be immutable, because a success always replaces them".into(),
+            );
+        }
+        if immutable && self.older_than.is_some() {
+            return Err(
+                "immutable applies from the first push on, so it cannot have older_than".into(),
+            );
+        }
         let mut shorter = Vec::new();
         for (key, part, time) in [
             ("build_trees", ArtifactParts::BUILD_TREE, &self.build_trees),
@@ -216,6 +231,8 @@ impl RuleEntry {
             keep_last: self.keep_last,
             shorter,
             archive: self.archive.unwrap_or(false),
+            failed: self.failed,
+            immutable,
         })
     }
 }

@@ -120,7 +120,7 @@ impl Newest {
                 }
                 let push = Push::of(found);
                 for (rule, newest) in rules.rules.iter().zip(&mut newest) {
-                    if rule.counts(key) && !newest.iter().any(|known| known.is_same(push)) {
+                    if rule.counts(key, found) && !newest.iter().any(|known| known.is_same(push)) {
                         newest.insert(newest.partition_point(|known| *known > push), push);
                         newest.truncate(rule.keep_last as usize);
                     }

@@ -5,7 +5,8 @@
 
 use weir_core::types::glob::Glob;
 use weir_state::{
-    Pin, Ref, RefKey,
+    Ref, RefFlags, RefKey,
+    push::Protection,
     refs::{artifact_name::ArtifactName, is_within, manifest::ArtifactParts},
 };
 
@@ -49,6 +50,10 @@ pub(super) struct Rule {
     pub(super) shorter: Vec<(ArtifactParts, u64)>,
     /// `true` if the refs that it keeps are written to the archive.
     pub(super) archive: bool,
+    /// `true` for only failed builds, and `false` for everything else.
+    pub(super) failed: Option<bool>,
+    /// `true` if no push may change the good artifacts and other refs that it matches.
+    pub(super) immutable: bool,
 }
 
 /// Time for which a rule keeps a ref.
@@ -172,6 +177,13 @@ impl Rules {
         self.remarks.has_archive_key
     }
 
+    /// `true` if the document has the key `failed` or `immutable`, which need
+    /// [`ClusterVersion::RELEASES`](weir_state::ClusterVersion::RELEASES).
+    #[must_use]
+    pub fn has_release_keys(&self) -> bool {
+        self.remarks.has_release_keys
+    }
+
     /// `true` if one of these rules archives what it keeps.
     #[must_use]
     pub fn archives(&self, by: RuleSet) -> bool {
@@ -196,11 +208,39 @@ impl Rules {
         }
     }
 
-    /// `true` if a ref that is pushed now is kept.
+    /// What protects a good artifact under this key from pushes, whatever its age.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn protection(&self, key: &RefKey) -> Option<Protection> {
+        let name = ArtifactName::of(key);
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| rule.accepts(RefFlags::empty()) && rule.fits(key, name, u64::MAX));
+        let protections = rules.map(|rule| match rule.immutable {
+            true => Protection::Immutable,
+            false => Protection::Retained,
+        });
+        protections
+            .max()
+            .or(self.keeps_all.then_some(Protection::Retained))
+    }
+
+    /// `true` if a ref with these flags is kept when it has just been pushed.
+    #[must_use]
+    pub fn keep_new_with(&self, key: &RefKey, flags: RefFlags) -> bool {
+        let name = ArtifactName::of(key);
+        self.keeps_all
+            || self
+                .rules
+                .iter()
+                .any(|rule| rule.accepts(flags) && rule.fits(key, name, 0))
+    }
+
+    /// The same for a ref that is no failed build.
     #[must_use]
     pub fn keep_new(&self, key: &RefKey) -> bool {
-        let name = ArtifactName::of(key);
-        self.keeps_all || self.rules.iter().any(|rule| rule.fits(key, name, 0))
+        self.keep_new_with(key, RefFlags::empty())
     }
 
     /// Most newest artifacts of an element that a rule keeps.
@@ -225,13 +265,13 @@ impl Rules {
             until: now,
         };
         if self.keeps_all || subject.found.is_pinned_at(now) {
-            let until = subject.found.longest_pin().map_or(u64::MAX, Pin::end);
+            let until = subject.found.pinned_until().unwrap_or(u64::MAX);
             kept.add(RuleSet::PINS, ArtifactParts::all(), until);
         }
         let age = now.saturating_sub(subject.found.value.pushed_at);
         let name = ArtifactName::of(subject.key);
         for (index, rule) in self.rules.iter().enumerate() {
-            let fits = rule.fits(subject.key, name, age);
+            let fits = rule.accepts(subject.found.flags) && rule.fits(subject.key, name, age);
             let newer = subject.newer.get(index).copied().unwrap_or(0);
             if let Some(rest) = rule.time_left(subject, age, newer).filter(|_| fits) {
                 let until = now.saturating_add(rest);
@@ -246,14 +286,24 @@ impl Rules {
     pub fn is_for(&self, key: &RefKey, age: u64) -> bool {
         let name = ArtifactName::of(key);
         let mut rules = self.rules.iter();
-        rules.any(|rule| rule.fits(key, name, age))
+        rules.any(|rule| rule.accepts(RefFlags::empty()) && rule.fits(key, name, age))
     }
 }
 
 impl Rule {
     /// `true` if a ref competes with the others of its element for [`Self::keep_last`].
-    pub(super) fn counts(&self, key: &RefKey) -> bool {
-        self.keep_last > 0 && self.uri.as_ref().is_none_or(|uri| uri.fits(&key.uri))
+    pub(super) fn counts(&self, key: &RefKey, found: &Ref) -> bool {
+        self.keep_last > 0
+            && self.accepts(found.flags)
+            // Failures would otherwise push the last good artifact out.
+            && (!found.is_failure() || self.failed == Some(true))
+            && self.uri.as_ref().is_none_or(|uri| uri.fits(&key.uri))
+    }
+
+    fn accepts(&self, flags: RefFlags) -> bool {
+        let is_failure = flags.contains(RefFlags::FAILED);
+        !flags.contains(RefFlags::UNRETAINED)
+            && self.failed.is_none_or(|wanted| wanted == is_failure)
     }
 
     fn fits(&self, key: &RefKey, name: Option<ArtifactName<'_>>, age: u64) -> bool {
@@ -271,7 +321,7 @@ impl Rule {
 
     /// Seconds for which it keeps the ref still; none if it does not.
     fn time_left(&self, subject: &Subject<'_>, age: u64, newer: u32) -> Option<u64> {
-        if newer < self.keep_last {
+        if newer < self.keep_last && self.counts(subject.key, subject.found) {
             return Some(u64::MAX);
         }
         let left = match self.keep? {

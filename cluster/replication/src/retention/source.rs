@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weir_core::blob::Lease;
-use weir_state::{ClusterState, Document, Ref, RefKey};
+use weir_state::{ClusterState, Document, Ref, RefFlags, RefKey};
 
 use super::rules::Rules;
 
@@ -49,7 +49,8 @@ impl RulesSource {
     #[must_use]
     pub fn lease(&self, key: &RefKey, found: Option<&Ref>) -> Lease {
         let is_pinned = found.is_some_and(Ref::has_pins);
-        let is_kept = is_pinned || self.rules().keep_new(key);
+        let flags = found.map_or(RefFlags::empty(), |found| found.flags);
+        let is_kept = is_pinned || self.rules().keep_new_with(key, flags);
         let state = self.state.borrow();
         let is_kept = is_kept && !found.is_some_and(|found| state.relies_on_archive(key, found));
         Lease {

@@ -285,7 +285,7 @@ impl Worker {
             let revision = found.revision;
             match () {
                 () if found.is_pinned_at(now) => damaged.push((key, Damage { revision, blob })),
-                () if rules.keep_new(&key) => lost.push((key, revision)),
+                () if rules.keep_new_with(&key, found.flags) => lost.push((key, revision)),
                 () => evicted.push((key, revision)),
             }
         }

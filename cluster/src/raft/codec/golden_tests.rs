@@ -32,6 +32,7 @@ use weir_state::{
     },
     damage::Damage,
     purges::ActionHash,
+    records::Row,
     refs::manifest::ArtifactParts,
     retention::{Usage, UsageRow},
     testing::archive_config,
@@ -630,7 +631,7 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone())).unwrap();
     let mut writer = snapshots.write(&header).unwrap();
-    writer.push(key(), row.clone()).unwrap();
+    writer.push(Row::of_ref((key(), row.clone()))).unwrap();
     let written = writer.finish().unwrap();
     let written = snapshots.publish(&header.position, written).unwrap();
     let file = disk.open(&written.path).unwrap();

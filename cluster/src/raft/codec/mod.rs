@@ -31,6 +31,10 @@ use weir_core::Error;
 /// First byte of everything that [`encode`] writes. 7: fields have names.
 pub(crate) const VERSION: u8 = 7;
 
+/// The deepest nesting that is decoded. Real values have about 15 levels, but a command can contain
+/// a command, so damaged bytes could otherwise exhaust the stack.
+const MAX_DEPTH: usize = 32;
+
 /// A value with a serialized form of its own, independent of openraft's derives.
 pub(crate) trait Codec: Sized {
     /// The form that is written; may borrow from the value, so that encoding copies
@@ -69,6 +73,7 @@ pub(crate) fn decode<T: Codec>(bytes: &[u8]) -> Result<T, Error> {
         )));
     }
     let mut reader = rmp_serde::Deserializer::new(body);
+    reader.set_max_depth(MAX_DEPTH);
     let read = T::OwnedForm::deserialize(&mut reader).map_err(|error| match error {
         // A command, a field or a keyspace of a newer version.
         ReadError::Syntax(what) | ReadError::Uncategorized(what) => Error::Unsupported(format!(

@@ -2,7 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use weir_core::Error;
-use weir_state::{ClusterState, Ref, RefKey, RequestId, Response, command::Command};
+use weir_state::{
+    ClusterState, Ref, RefKey, RequestId, Response,
+    command::Command,
+    records::{Record, RecordKey},
+};
 
 use super::{Codec, raft_types::LogIdForm};
 use crate::raft::{
@@ -43,6 +47,8 @@ plain!(
     Proposal,
     (u64, RequestId),
     (RefKey, Ref),
+    Record,
+    (RecordKey, Record),
     ForwardResponse,
     ReadIndexResponse,
     CommittedState,

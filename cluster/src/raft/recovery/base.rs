@@ -3,7 +3,7 @@
 use std::{fs, io, iter, path::Path, sync::Arc};
 
 use weir_core::{disk::Disk, journal::dry_run::DryRun};
-use weir_state::{Ref, RefKey};
+use weir_state::records::{Row, RowKey};
 
 use crate::raft::{
     ref_store::{RefStoreDirectory, RowStore, RowStores},
@@ -58,15 +58,15 @@ impl Base {
         })
     }
 
-    /// All refs in the order of their keys, verified as they are read.
-    pub(super) fn refs(&self) -> io::Result<Boxed<(RefKey, Ref)>> {
-        let pages: Boxed<Vec<(RefKey, Ref)>> = match &self.source {
+    /// All rows in the order of their keys, verified as they are read.
+    pub(super) fn rows(&self) -> io::Result<Boxed<(RowKey, Row)>> {
+        let pages: Boxed<Vec<(RowKey, Row)>> = match &self.source {
             Source::Empty => Box::new(iter::empty()),
             Source::Snapshot(snapshots, file) => Box::new(snapshots.read(file)?.1),
             Source::RefStore(rows) => {
                 let (rows, mut after) = (Arc::clone(rows), None);
                 Box::new(iter::from_fn(move || {
-                    let page = rows.refs_after(after.as_ref(), PAGE_REFS);
+                    let page = rows.rows_after(after.as_ref(), PAGE_REFS);
                     if let Ok(page) = &page {
                         after = Some(page.last()?.0.clone());
                     }

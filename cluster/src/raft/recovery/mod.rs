@@ -27,12 +27,15 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weir_core::{ClusterId, NodeId, disk::Disk};
-use weir_state::{ClusterState, Ref, RefKey};
+use weir_state::{
+    ClusterState, Ref, RefKey,
+    records::{Row, RowKey},
+};
 
 use self::{base::Base, replay::Replayed};
 use super::{log::salvage, state_machine::CommittedState, types::LogId};
 
-pub use seed::seed;
+pub use seed::{seed, seed_rows};
 
 /// The last entry of a log. Of two nodes, the one with the greater has the newer state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -76,7 +79,7 @@ pub struct Salvage {
     /// The highest index that the node is known to have applied, which damage may put after `end`.
     pub seen_index: u64,
     base: Base,
-    changes: BTreeMap<RefKey, Option<Ref>>,
+    changes: BTreeMap<RowKey, Option<Row>>,
 }
 
 impl Salvage {
@@ -141,7 +144,17 @@ impl Salvage {
 
     /// All refs, in the order of their keys. Blocks.
     pub fn into_refs(self) -> io::Result<impl Iterator<Item = io::Result<(RefKey, Ref)>>> {
-        Ok(with_changes(self.base.refs()?, self.changes))
+        Ok(self.into_rows()?.map_while(|row| match row {
+            Ok((RowKey::Ref(key), Row::Ref(found))) => Some(Ok((key, found))),
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        }))
+    }
+
+    /// All refs and then all records, in the order of their keys. Blocks.
+    #[doc(hidden)]
+    pub fn into_rows(self) -> io::Result<impl Iterator<Item = io::Result<(RowKey, Row)>>> {
+        Ok(with_changes(self.base.rows()?, self.changes))
     }
 }
 
@@ -152,10 +165,10 @@ fn is_damage(error: &io::Error) -> bool {
 }
 
 /// Merges sorted refs with changes, which add, replace or (`None`) remove refs.
-pub fn with_changes(
-    refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
-    changes: BTreeMap<RefKey, Option<Ref>>,
-) -> impl Iterator<Item = io::Result<(RefKey, Ref)>> {
+pub fn with_changes<K: Ord, V>(
+    refs: impl Iterator<Item = io::Result<(K, V)>>,
+    changes: BTreeMap<K, Option<V>>,
+) -> impl Iterator<Item = io::Result<(K, V)>> {
     let (mut refs, mut changes) = (refs.peekable(), changes.into_iter().peekable());
     iter::from_fn(move || {
         loop {

@@ -1,7 +1,7 @@
 //! Applies log entries to a [`Base`] that can only be read from start to end.
 //!
-//! A first run finds out which refs the entries touch. One scan of the base fetches those, and a
-//! second run gives the result.
+//! A first run finds out which rows the entries touch. One scan of the base fetches those, and a
+//! second run gives the result. That is repeated while the rows that were read lead to further ones.
 
 use std::{
     cell::RefCell,
@@ -12,12 +12,15 @@ use std::{
 
 use openraft::{EntryPayload, LogIdOptionExt};
 use weir_core::{Error, NodeId};
-use weir_state::{ClusterState, Ref, RefKey, RefRows, Response};
+use weir_state::{
+    ClusterState, Ref, RefKey, RefRows, Response,
+    records::{Record, RecordKey, Row, RowKey},
+};
 
 use super::{LogEnd, RefCounts, base::Base};
 use crate::raft::types::Entry;
 
-type RefStore = BTreeMap<RefKey, Option<Ref>>;
+type RefStore = BTreeMap<RowKey, Option<Row>>;
 
 /// The state after the last entry that follows the base without a gap.
 pub(super) struct Replayed {
@@ -34,7 +37,31 @@ struct Touched(RefCell<RefStore>);
 
 impl RefRows for Touched {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
-        Ok(self.0.borrow_mut().entry(key.clone()).or_default().clone())
+        Ok(
+            match self
+                .0
+                .borrow_mut()
+                .entry(RowKey::Ref(key.clone()))
+                .or_default()
+            {
+                Some(Row::Ref(found)) => Some(found.clone()),
+                _ => None,
+            },
+        )
+    }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        Ok(
+            match self
+                .0
+                .borrow_mut()
+                .entry(RowKey::Record(key.clone()))
+                .or_default()
+            {
+                Some(Row::Record(record)) => Some(record.clone()),
+                _ => None,
+            },
+        )
     }
 }
 
@@ -45,8 +72,12 @@ impl Replayed {
         loop {
             touched.values_mut().for_each(|row| *row = None);
             let mut counts = RefCounts::default();
-            let mut count = |row: &Ref| counts.add(row.value.pushed_at, row.has_pins());
-            for found in base.refs()? {
+            let mut count = |row: &Row| {
+                if let Row::Ref(found) = row {
+                    counts.add(found.value.pushed_at, found.has_pins());
+                }
+            };
+            for found in base.rows()? {
                 let (key, row) = found?;
                 match touched.get_mut(&key) {
                     Some(place) => *place = Some(row),
@@ -84,7 +115,13 @@ impl Replayed {
                     if matches!(effects.response, Response::Done { .. }) {
                         done.insert(proposal.request);
                     }
-                    rows.0.get_mut().extend(effects.rows);
+                    let rows = rows.0.get_mut();
+                    for (key, found) in effects.rows {
+                        rows.insert(RowKey::Ref(key), found.map(Row::Ref));
+                    }
+                    for (key, record) in effects.records {
+                        rows.insert(RowKey::Record(key), record.map(Row::Record));
+                    }
                 }
                 EntryPayload::Normal(_) | EntryPayload::Blank => {}
             }

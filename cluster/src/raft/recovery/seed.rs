@@ -8,7 +8,10 @@ use std::{
 
 use openraft::storage::RaftLogStorage;
 use weir_core::{NodeId, disk::Disk};
-use weir_state::{ClusterState, Ref, RefKey};
+use weir_state::{
+    ClusterState, Ref, RefKey,
+    records::{Row, RowKey},
+};
 
 use crate::raft::{
     LogConfig, LogStore,
@@ -30,6 +33,24 @@ pub fn seed(
     state: ClusterState,
     refs: impl Iterator<Item = io::Result<(RefKey, Ref)>>,
 ) -> io::Result<()> {
+    seed_rows(
+        disk,
+        voter,
+        index,
+        state,
+        refs.map(|row| row.map(Row::of_ref)),
+    )
+}
+
+/// As [`seed`], for refs that are followed by records.
+#[doc(hidden)]
+pub fn seed_rows(
+    disk: Arc<dyn Disk>,
+    voter: NodeId,
+    index: u64,
+    state: ClusterState,
+    rows: impl Iterator<Item = io::Result<(RowKey, Row)>>,
+) -> io::Result<()> {
     let last = LogId { term: TERM, index };
     let member = state.members.get(&voter);
     let address = member.map(|member| member.peer_address.clone());
@@ -44,7 +65,7 @@ pub fn seed(
         recent: Vec::new(),
     };
     let header = header.into_raft()?;
-    import::publish_snapshot(&Snapshots::open(Arc::clone(&disk))?, &header, refs)?;
+    import::publish_snapshot(&Snapshots::open(Arc::clone(&disk))?, &header, rows)?;
     // The cached state enforces the access rules until the refs are open.
     let state = header.state;
     CommittedState { index, state }.cache(&*disk)?;

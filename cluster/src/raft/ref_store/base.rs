@@ -13,14 +13,17 @@ use weir_core::{
     blocking::Throttle,
     disk::{Disk, RealDisk},
 };
-use weir_state::{Ref, RefKey};
+use weir_state::records::{Row, RowKey};
 
 use super::{
     decode,
-    key_codec::encode_key,
+    key_codec::{encode_key, encode_record_key},
     table::{Table, TableWriter},
 };
-use crate::raft::{codec, snapshot::SnapshotHeader};
+use crate::raft::{
+    codec::{self, Codec},
+    snapshot::SnapshotHeader,
+};
 
 /// Name of the file, in the directory of its database.
 pub(super) const NAME: &str = "refs.table";
@@ -75,7 +78,7 @@ impl Base {
         self.is_damaged.load(Ordering::Relaxed)
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> io::Result<Option<Ref>> {
+    pub(super) fn get<T: Codec>(&self, key: &[u8]) -> io::Result<Option<T>> {
         let mut found = None;
         self.scan(key, |first, row| {
             found = (first == key).then(|| decode(row)).transpose()?;
@@ -121,10 +124,19 @@ impl BaseWriter {
         Ok(Self { table, folder })
     }
 
-    /// Adds refs, which have to come in the order of their keys.
-    pub(super) fn extend(&mut self, refs: &[(RefKey, Ref)]) -> io::Result<()> {
-        let mut refs = refs.iter();
-        refs.try_for_each(|(key, row)| self.table.push(&encode_key(key), &codec::encode(row)))
+    /// Adds rows, which have to come in the order of their keys.
+    pub(super) fn extend(&mut self, rows: &[(RowKey, Row)]) -> io::Result<()> {
+        rows.iter().try_for_each(|(key, row)| {
+            let key = match key {
+                RowKey::Ref(key) => encode_key(key),
+                RowKey::Record(key) => encode_record_key(key),
+            };
+            let row = match row {
+                Row::Ref(found) => codec::encode(found),
+                Row::Record(record) => codec::encode(record),
+            };
+            self.table.push(&key, &row)
+        })
     }
 
     /// Makes the file the base of its directory, durably.

@@ -1,8 +1,15 @@
-//! Order-preserving encoding of ref keys: the bytes sort as the keys do.
+//! Order-preserving encoding of the keys of rows: the bytes sort as the keys do.
 
 use std::io;
 
-use weir_state::{RefKey, RefKind};
+use weir_core::{
+    Digest,
+    types::{digest::PACKED_BYTES, key::KEYSPACE_BYTES},
+};
+use weir_state::{PinId, RefKey, RefKind, history::Lane, records::RecordKey};
+
+/// The first byte of the key of every record. It is greater than that of any ref.
+pub(super) const RECORDS: u8 = 0x80;
 
 /// Encodes kind, instance, URI and qualifiers, each text ended by a zero byte,
 /// which is escaped within texts. So rows of one instance and a prefix of URIs
@@ -22,53 +29,24 @@ pub(crate) fn encode_key(key: &RefKey) -> Vec<u8> {
         .into_iter()
         .chain(qualifiers)
     {
-        for part in text.as_bytes().split_inclusive(|byte| *byte <= 1) {
-            out.extend_from_slice(part);
-            // Zero and one are written as two bytes, in an order that keeps
-            // that of the texts.
-            if let Some(byte) = out.pop_if(|byte| *byte <= 1) {
-                out.extend([1, byte + 1]);
-            }
-        }
-        out.push(0);
+        push_escaped(&mut out, text.as_bytes());
     }
     out
 }
 
 /// Decodes a key; bytes that no key encodes to are an error.
 pub(crate) fn decode_key(bytes: &[u8]) -> io::Result<RefKey> {
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "key of a ref cannot be read");
-    let (kind, rest) = bytes.split_first().ok_or_else(bad)?;
+    let (kind, mut rest) = bytes.split_first().ok_or_else(bad)?;
     let kind = match kind {
         1 => RefKind::Blob,
         2 => RefKind::Directory,
         3 => RefKind::BuildStream1,
         _ => return Err(bad()),
     };
-    let mut texts = Vec::new();
-    let mut text = Vec::new();
-    let mut bytes = rest.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            0 => {
-                let text = String::from_utf8(std::mem::take(&mut text)).map_err(|_| bad())?;
-                texts.push(text);
-            }
-            1 => match bytes.next() {
-                Some(1) => text.push(0),
-                Some(2) => text.push(1),
-                _ => return Err(bad()),
-            },
-            byte => text.push(*byte),
-        }
-    }
-    let mut texts = texts.into_iter();
-    let (Some(instance), Some(uri), true) = (texts.next(), texts.next(), text.is_empty()) else {
-        return Err(bad());
-    };
+    let (instance, uri) = (take_text(&mut rest)?, take_text(&mut rest)?);
     let mut qualifiers = Vec::new();
-    while let Some(name) = texts.next() {
-        qualifiers.push((name, texts.next().ok_or_else(bad)?));
+    while !rest.is_empty() {
+        qualifiers.push((take_text(&mut rest)?, take_text(&mut rest)?));
     }
     Ok(RefKey {
         kind,
@@ -76,6 +54,108 @@ pub(crate) fn decode_key(bytes: &[u8]) -> io::Result<RefKey> {
         uri,
         qualifiers,
     })
+}
+
+/// Encodes the key of a record: [`RECORDS`], a byte for the variant, and its fields.
+pub(super) fn encode_record_key(key: &RecordKey) -> Vec<u8> {
+    let (variant, fields) = match key {
+        RecordKey::Block(key, target) => {
+            // Digests sort by hash, size and keyspace.
+            let mut packed = Vec::new();
+            target.pack_into(&mut packed);
+            packed.rotate_left(KEYSPACE_BYTES);
+            (1, [&escape(&encode_key(key))[..], &packed].concat())
+        }
+        RecordKey::HistoryIndex => (2, Vec::new()),
+        RecordKey::Entry(lane, position) => {
+            (3, [&[*lane as u8][..], &position.to_be_bytes()].concat())
+        }
+        RecordKey::ReleaseTotals => (4, Vec::new()),
+        RecordKey::Release(number) => (5, number.to_be_bytes().into()),
+        RecordKey::ReleaseName(id) => (
+            6,
+            [&id.name, &id.owner]
+                .map(|text| escape(text.as_bytes()))
+                .concat(),
+        ),
+    };
+    [&[RECORDS, variant][..], &fields].concat()
+}
+
+pub(super) fn decode_record_key(bytes: &[u8]) -> io::Result<RecordKey> {
+    let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes).map_err(|_| bad());
+    let [RECORDS, variant, fields @ ..] = bytes else {
+        return Err(bad());
+    };
+    Ok(match (variant, fields) {
+        (1, mut rest) => {
+            let key = decode_key(&unescape(&mut rest)?)?;
+            let mut target: [u8; PACKED_BYTES] = rest.try_into().map_err(|_| bad())?;
+            target.rotate_right(KEYSPACE_BYTES);
+            RecordKey::Block(key, Digest::unpack_at(&target, 0).map_err(|_| bad())?)
+        }
+        (2, []) => RecordKey::HistoryIndex,
+        (3, [lane, position @ ..]) => RecordKey::Entry(
+            *Lane::ALL.get(usize::from(*lane)).ok_or_else(bad)?,
+            number(position)?,
+        ),
+        (4, []) => RecordKey::ReleaseTotals,
+        (5, rest) => RecordKey::Release(number(rest)?),
+        (6, mut rest) => {
+            let (name, owner) = (take_text(&mut rest)?, take_text(&mut rest)?);
+            RecordKey::ReleaseName(PinId { name, owner })
+        }
+        _ => return Err(bad()),
+    })
+}
+
+fn escape(field: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    push_escaped(&mut out, field);
+    out
+}
+
+/// Appends a field and the zero byte that ends it.
+fn push_escaped(out: &mut Vec<u8>, field: &[u8]) {
+    for part in field.split_inclusive(|byte| *byte <= 1) {
+        out.extend_from_slice(part);
+        // Zero and one are written as two bytes, in an order that keeps that of the fields.
+        if let Some(byte) = out.pop_if(|byte| *byte <= 1) {
+            out.extend([1, byte + 1]);
+        }
+    }
+    out.push(0);
+}
+
+/// Takes one field from the start of `rest`.
+fn unescape(rest: &mut &[u8]) -> io::Result<Vec<u8>> {
+    let mut field = Vec::new();
+    loop {
+        let plain = rest.iter().position(|byte| *byte <= 1).ok_or_else(bad)?;
+        field.extend_from_slice(&rest[..plain]);
+        match &rest[plain..] {
+            [0, after @ ..] => {
+                *rest = after;
+                return Ok(field);
+            }
+            [1, byte @ (1 | 2), after @ ..] => {
+                field.push(byte - 1);
+                *rest = after;
+            }
+            _ => return Err(bad()),
+        }
+    }
+}
+
+fn take_text(rest: &mut &[u8]) -> io::Result<String> {
+    String::from_utf8(unescape(rest)?).map_err(|_| bad())
+}
+
+fn bad() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the key of a row cannot be read",
+    )
 }
 
 #[cfg(test)]
@@ -96,7 +176,26 @@ mod tests {
             .prop_map(|(kind, instance, uri, rest)| RefKey::new(kind, instance, uri, rest))
     }
 
+    fn record_keys() -> impl Strategy<Value = RecordKey> {
+        let text = "[a\u{0}\u{1}]{0,3}";
+        prop_oneof![
+            (keys(), 0..3_u8).prop_map(|(key, byte)| RecordKey::Block(key, Digest::of(&[byte]))),
+            Just(RecordKey::HistoryIndex),
+            (0..Lane::ALL.len(), any::<u64>())
+                .prop_map(|(lane, at)| RecordKey::Entry(Lane::ALL[lane], at)),
+            Just(RecordKey::ReleaseTotals),
+            any::<u64>().prop_map(RecordKey::Release),
+            (text, text).prop_map(|(name, owner)| RecordKey::ReleaseName(PinId { name, owner })),
+        ]
+    }
+
     proptest! {
+        #[test]
+        fn record_keys_come_back_and_keep_their_order(a in record_keys(), b in record_keys()) {
+            prop_assert_eq!(&decode_record_key(&encode_record_key(&a)).unwrap(), &a);
+            prop_assert_eq!(encode_record_key(&a).cmp(&encode_record_key(&b)), a.cmp(&b));
+        }
+
         #[test]
         fn keys_come_back_and_keep_their_order(a in keys(), b in keys()) {
             prop_assert_eq!(&decode_key(&encode_key(&a)).unwrap(), &a);

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
 
 use parking_lot::Mutex;
 use weir_core::Error;
-use weir_state::{ClusterState, Ref, RefKey, RefRows};
+use weir_state::{
+    ClusterState, Ref, RefKey, RefRows,
+    records::{Record, RecordKey, Row, RowKey},
+};
 
 use super::{Batch, Position, RequestBatch, RowStore, RowStores};
 use crate::raft::snapshot::{Reader, SnapshotHeader};
@@ -30,6 +33,7 @@ pub(crate) struct Applied {
     pub(crate) state: ClusterState,
     recent: BTreeMap<u64, RequestBatch>,
     pub(crate) refs: BTreeMap<RefKey, Ref>,
+    pub(crate) records: BTreeMap<RecordKey, Record>,
 }
 
 impl Applied {
@@ -84,6 +88,10 @@ impl RefRows for MemoryRefStore {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
         Ok(self.content.lock().refs.get(key).cloned())
     }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        Ok(self.content.lock().records.get(key).cloned())
+    }
 }
 
 impl RowStore for MemoryRefStore {
@@ -107,6 +115,12 @@ impl RowStore for MemoryRefStore {
                 None => applied.refs.remove(key),
             };
         }
+        for (key, record) in &batch.records {
+            match record {
+                Some(record) => applied.records.insert(key.clone(), record.clone()),
+                None => applied.records.remove(key),
+            };
+        }
         if let Some((last, _)) = batch.requests.last() {
             let requests = (*last, batch.requests.clone());
             applied.recent.insert(*last, requests);
@@ -122,8 +136,17 @@ impl RowStore for MemoryRefStore {
         Ok(())
     }
 
-    fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
-        self.content.lock().refs.extend(refs);
+    fn fill(&self, rows: Vec<(RowKey, Row)>) -> io::Result<()> {
+        let mut applied = self.content.lock();
+        for row in rows {
+            match row {
+                (RowKey::Ref(key), Row::Ref(found)) => applied.refs.extend([(key, found)]),
+                (RowKey::Record(key), Row::Record(record)) => {
+                    applied.records.extend([(key, record)])
+                }
+                row => panic!("the row does not match its key: {row:?}"),
+            }
+        }
         Ok(())
     }
 
@@ -147,6 +170,20 @@ impl RowStore for MemoryRefStore {
         let applied = self.content.lock();
         let page = applied.refs.range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
+        Ok(page.take(most).collect())
+    }
+
+    fn records_after(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> io::Result<Vec<(RecordKey, Record)>> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let applied = self.content.lock();
+        let page = applied
+            .records
+            .range::<RecordKey, _>((from, Bound::Unbounded));
+        let page = page.map(|(key, record)| (key.clone(), record.clone()));
         Ok(page.take(most).collect())
     }
 

@@ -27,11 +27,14 @@ pub(crate) mod tests;
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use weir_state::{ClusterState, Ref, RefKey, RefRows, RequestId};
+use weir_state::{
+    ClusterState, Ref, RefKey, RefRows, RequestId,
+    records::{Record, RecordKey, Row, RowKey},
+};
 
 use crate::raft::{
     codec::{self, Codec},
-    snapshot::{Reader, SnapshotHeader},
+    snapshot::{RECORDS_PER_FRAME, Reader, SnapshotHeader},
     types::{LogId, StoredMembership},
 };
 
@@ -59,6 +62,7 @@ impl Position {
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) refs: BTreeMap<RefKey, Option<Ref>>,
+    pub(crate) records: BTreeMap<RecordKey, Option<Record>>,
     /// Ids of the requests in the batch, with their log indices.
     pub(crate) requests: Vec<(u64, RequestId)>,
     /// Earlier batches whose request ids are removed, by the last index of each.
@@ -82,8 +86,8 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
     /// Writes a batch and its position, all or nothing.
     fn write(&self, batch: &Batch, position: &Position) -> io::Result<()>;
 
-    /// Adds refs to new rows, in the order of their keys, before anything else is written.
-    fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()>;
+    /// Adds rows to a new database, in the order of their keys, before anything else is written.
+    fn fill(&self, rows: Vec<(RowKey, Row)>) -> io::Result<()>;
 
     /// Ends the filling of new rows with the rest of a snapshot. Without it the rows
     /// are those of a node that has applied nothing.
@@ -95,6 +99,27 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
     /// A page of at most `most` refs from behind the key `after`, in the order of their keys.
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>>;
+
+    /// The same for records.
+    fn records_after(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> io::Result<Vec<(RecordKey, Record)>>;
+
+    /// The same for all rows: the refs, and then the records. Only an empty page is the last.
+    fn rows_after(&self, after: Option<&RowKey>, most: usize) -> io::Result<Vec<(RowKey, Row)>> {
+        let (refs, after) = match after {
+            None => (self.refs_after(None, most)?, None),
+            Some(RowKey::Ref(key)) => (self.refs_after(Some(key), most)?, None),
+            Some(RowKey::Record(key)) => (Vec::new(), Some(key)),
+        };
+        if !refs.is_empty() {
+            return Ok(refs.into_iter().map(Row::of_ref).collect());
+        }
+        let records = self.records_after(after, most.min(RECORDS_PER_FRAME))?;
+        Ok(records.into_iter().map(Row::of_record).collect())
+    }
 
     /// Reads what opening has left unread, to find damage.
     fn verify(&self) -> io::Result<()>;

@@ -1,7 +1,7 @@
 //! Rows on disk: a [`Base`], and in sled what has changed since.
 //!
 //! ```text
-//!   changes  RefKey (order-preserving)       → log index:u64, then the Ref unless it is removed
+//!   changes  RowKey (order-preserving)       → log index:u64, then the row unless it is removed
 //!   recent   last log index of a batch       → its requests, for deduplication
 //!   meta     "position"                      → Position: last applied, membership
 //!            "state"                         → ClusterState
@@ -16,18 +16,21 @@
 //! Readers wait for its end; and "position" is empty from its first write to its last. sled
 //! recovers writes in their order, so a start that finds a position has whole batches only.
 
-use std::{fs::File, io, mem, sync::Arc, time::Duration};
+use std::{fs::File, io, mem, ops::Range, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
 use weir_core::{Error, blocking::Throttle, disk::is_full, memory};
-use weir_state::{ClusterState, Ref, RefKey, RefRows};
+use weir_state::{
+    ClusterState, Ref, RefKey, RefRows,
+    records::{Record, RecordKey, Row, RowKey},
+};
 
 use super::{
     Batch, Position, RequestBatch, RowStore,
     base::{Base, BaseWriter},
     decode,
     directory::DatabaseDir,
-    key_codec::{decode_key, encode_key},
+    key_codec::{RECORDS, decode_key, decode_record_key, encode_key, encode_record_key},
 };
 use crate::raft::{
     codec::{self, Codec},
@@ -122,6 +125,12 @@ impl SledRefStore {
     /// Writes all of a batch but the position that ends it.
     pub(super) fn begin_batch(&self, batch: &Batch, index: u64) -> io::Result<()> {
         self.meta.insert(POSITION, Vec::new())?;
+        for (key, record) in &batch.records {
+            self.changes.insert(
+                encode_record_key(key),
+                encode_change(index, record.as_ref()),
+            )?;
+        }
         for (key, row) in &batch.refs {
             self.changes
                 .insert(encode_key(key), encode_change(index, row.as_ref()))?;
@@ -137,6 +146,51 @@ impl SledRefStore {
             self.meta.insert(STATE, codec::encode(state))?;
         }
         Ok(())
+    }
+
+    fn read<T: Codec>(&self, key: &[u8]) -> io::Result<Option<T>> {
+        let base = self.base.read();
+        let change = {
+            let _whole = self.batch.read();
+            self.changes.get(key)?
+        };
+        change.map_or_else(|| base.get(key), |change| decode_change(&change))
+    }
+
+    /// The first `most` rows in a range of encoded keys.
+    fn page<K, V: Codec>(
+        &self,
+        keys: Range<&[u8]>,
+        most: usize,
+        decode_key: fn(&[u8]) -> io::Result<K>,
+    ) -> io::Result<Vec<(K, V)>> {
+        let base = self.base.read();
+        let mut changes = self.changes.range(keys.clone());
+        let mut next = changes.next().transpose()?;
+        let mut page = Vec::new();
+        // Adds the changes up to a row of the base, and that row unless it has changed.
+        let mut merge = |old: Option<(&[u8], &[u8])>| -> io::Result<bool> {
+            let mut unchanged = old;
+            while page.len() < most
+                && let Some((key, change)) =
+                    next.take_if(|(key, _)| old.is_none_or(|(old, _)| &key[..] <= old))
+            {
+                unchanged.take_if(|(old, _)| *old == &key[..]);
+                if let Some(row) = decode_change(&change)? {
+                    page.push((decode_key(&key)?, row));
+                }
+                next = changes.next().transpose()?;
+            }
+            if let Some((key, row)) = unchanged.filter(|_| page.len() < most) {
+                page.push((decode_key(key)?, decode(row)?));
+            }
+            Ok(page.len() < most)
+        };
+        base.scan(keys.start, |key, row| {
+            Ok(key < keys.end && merge(Some((key, row)))?)
+        })?;
+        merge(None)?;
+        Ok(page)
     }
 
     /// Takes the writer of the first base, or begins it.
@@ -215,9 +269,9 @@ impl RowStore for SledRefStore {
         Ok(())
     }
 
-    fn fill(&self, refs: Vec<(RefKey, Ref)>) -> io::Result<()> {
+    fn fill(&self, rows: Vec<(RowKey, Row)>) -> io::Result<()> {
         let mut writer = self.take_filling()?;
-        writer.extend(&refs)?;
+        writer.extend(&rows)?;
         *self.filling.lock() = Some(writer);
         Ok(())
     }
@@ -233,31 +287,18 @@ impl RowStore for SledRefStore {
 
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
         let least = after.map_or_else(Vec::new, |key| [encode_key(key), vec![0]].concat());
-        let base = self.base.read();
-        let mut changes = self.changes.range(&least[..]..);
-        let mut next = changes.next().transpose()?;
-        let mut page = Vec::new();
-        // Adds the changes up to a ref of the base, and that ref unless it has changed.
-        let mut merge = |old: Option<(&[u8], &[u8])>| {
-            let mut unchanged = old;
-            while page.len() < most
-                && let Some((key, change)) =
-                    next.take_if(|(key, _)| old.is_none_or(|(old, _)| &key[..] <= old))
-            {
-                unchanged.take_if(|(old, _)| *old == &key[..]);
-                if let Some(row) = decode_change(&change)? {
-                    page.push((decode_key(&key)?, row));
-                }
-                next = changes.next().transpose()?;
-            }
-            if let Some((key, row)) = unchanged.filter(|_| page.len() < most) {
-                page.push((decode_key(key)?, decode(row)?));
-            }
-            Ok(page.len() < most)
-        };
-        base.scan(&least, |key, row| merge(Some((key, row))))?;
-        merge(None)?;
-        Ok(page)
+        self.page(&least[..]..&[RECORDS], most, decode_key)
+    }
+
+    fn records_after(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> io::Result<Vec<(RecordKey, Record)>> {
+        let least = after.map_or(vec![RECORDS], |key| {
+            [encode_record_key(key), vec![0]].concat()
+        });
+        self.page(&least[..]..&[RECORDS + 1], most, decode_record_key)
     }
 
     fn verify(&self) -> io::Result<()> {
@@ -318,26 +359,22 @@ impl Drop for SledRefStore {
 
 impl RefRows for SledRefStore {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
-        let (key, base) = (encode_key(key), self.base.read());
-        let change = {
-            let _whole = self.batch.read();
-            self.changes.get(&key)
-        };
-        let row = match change {
-            Ok(Some(change)) => decode_change(&change),
-            Ok(None) => base.get(&key),
-            Err(error) => Err(error.into()),
-        };
+        let row = self.read(&encode_key(key));
         row.map_err(|error| Error::io("cannot read a ref from applied state", error))
+    }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        let record = self.read(&encode_record_key(key));
+        record.map_err(|error| Error::io("cannot read a record from applied state", error))
     }
 }
 
-fn encode_change(index: u64, row: Option<&Ref>) -> Vec<u8> {
+fn encode_change(index: u64, row: Option<&impl Codec>) -> Vec<u8> {
     let row = row.map(codec::encode).unwrap_or_default();
     [&index.to_be_bytes()[..], &row].concat()
 }
 
-fn decode_change(change: &[u8]) -> io::Result<Option<Ref>> {
+fn decode_change<T: Codec>(change: &[u8]) -> io::Result<Option<T>> {
     match change.get(size_of::<u64>()..) {
         None => Err(invalid("a change of a ref")),
         Some([]) => Ok(None),

@@ -178,7 +178,12 @@ fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
         for round in 1..=5 {
             let refs = (1..=ROWS).map(|number| (key(number), row(round * 1_000 + number)));
             let rows = directory.create_spare().unwrap();
-            let filled = rows.fill(BTreeMap::from_iter(refs).into_iter().collect());
+            let filled = rows.fill(
+                BTreeMap::from_iter(refs)
+                    .into_iter()
+                    .map(Row::of_ref)
+                    .collect(),
+            );
             finish(&*rows, round * 1_000);
             // Said before it may fail, or the reader would go on for ever.
             done.store(round == 5 || filled.is_err(), Ordering::SeqCst);
@@ -220,7 +225,9 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     let (directory, rows) = open(dir.path());
     set(&*rows, 7);
     let create_spare = directory.create_spare().unwrap();
-    create_spare.fill(vec![(key(8), row(8))]).unwrap();
+    create_spare
+        .fill(vec![Row::of_ref((key(8), row(8)))])
+        .unwrap();
     assert_eq!(folders(dir.path()).len(), 2);
     drop(create_spare);
     assert_eq!(folders(dir.path()).len(), 1);
@@ -232,7 +239,7 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     assert_eq!(folders(dir.path()).len(), 1);
     // Rows that took over before they were whole are those of a new node.
     let torn = directory.create_spare().unwrap();
-    torn.fill(vec![(key(8), row(8))]).unwrap();
+    torn.fill(vec![Row::of_ref((key(8), row(8)))]).unwrap();
     torn.make_current().unwrap();
     drop((rows, torn));
     let (_, rows) = open(dir.path());
@@ -248,7 +255,7 @@ fn compact(rows: &dyn RowStore, index: u64, refs: &BTreeMap<RefKey, Ref>) {
     let snapshots = Snapshots::open(Arc::new(SimDisk::new())).unwrap();
     let mut writer = snapshots.write(&head).unwrap();
     for (key, row) in refs.clone() {
-        writer.push(key, row).unwrap();
+        writer.push(Row::of_ref((key, row))).unwrap();
     }
     let file = snapshots.publish(&head.position, writer.finish().unwrap());
     assert!(rows.gains_by(&head.position).unwrap());

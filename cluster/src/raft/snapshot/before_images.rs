@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use weir_core::entropy;
-use weir_state::{Ref, RefKey};
+use weir_state::records::{Row, RowKey};
 
 use super::format::SnapshotHeader;
 use crate::raft::{
@@ -27,8 +27,8 @@ pub(crate) struct BeforeImages {
     /// before-images of its successor.
     pub(crate) builder: u64,
     /// The last key that the builder has passed.
-    pub(crate) passed: Option<RefKey>,
-    pub(crate) rows: BTreeMap<RefKey, Option<Ref>>,
+    pub(crate) passed: Option<RowKey>,
+    pub(crate) rows: BTreeMap<RowKey, Option<Row>>,
 }
 
 /// Start of a snapshot: its header, the rows to walk and the id of the build, all as
@@ -69,14 +69,20 @@ impl MachineState {
         let Some(before_images) = &mut *slot else {
             return Ok(());
         };
-        for key in batch.refs.keys() {
+        let refs = batch.refs.keys().cloned().map(RowKey::Ref);
+        for key in refs.chain(batch.records.keys().cloned().map(RowKey::Record)) {
             let is_written = before_images
                 .passed
                 .as_ref()
-                .is_some_and(|passed| key <= passed);
-            if !is_written && !before_images.rows.contains_key(key) {
-                let old = rows.get(key).map_err(io::Error::other)?;
-                before_images.rows.insert(key.clone(), old);
+                .is_some_and(|passed| key <= *passed);
+            if !is_written && !before_images.rows.contains_key(&key) {
+                let old = match &key {
+                    RowKey::Ref(key) => rows.get(key).map(|old| old.map(Row::Ref)),
+                    RowKey::Record(key) => rows.record(key).map(|old| old.map(Row::Record)),
+                };
+                before_images
+                    .rows
+                    .insert(key, old.map_err(io::Error::other)?);
             }
         }
         if before_images.rows.len() > BEFORE_IMAGES_LIMIT {
@@ -92,8 +98,8 @@ impl MachineState {
     pub(crate) fn take_before_images(
         &self,
         builder: u64,
-        key: &RefKey,
-    ) -> Option<Vec<(RefKey, Option<Ref>)>> {
+        key: &RowKey,
+    ) -> Option<Vec<(RowKey, Option<Row>)>> {
         let mut before_images = self.before_images();
         let before_images = before_images.as_mut()?;
         if before_images.builder != builder {
@@ -119,7 +125,7 @@ impl MachineState {
 
     /// Ends a build and takes the before-images that are left. None if it was
     /// cancelled.
-    pub(super) fn end_before_images(&self, builder: u64) -> Option<BTreeMap<RefKey, Option<Ref>>> {
+    pub(super) fn end_before_images(&self, builder: u64) -> Option<BTreeMap<RowKey, Option<Row>>> {
         self.before_images()
             .take_if(|before_images| before_images.builder == builder)
             .map(|before_images| before_images.rows)

@@ -12,7 +12,7 @@ use weir_core::{
     blocking::{self, Throttle},
     disk::is_shortage,
 };
-use weir_state::{Ref, RefKey};
+use weir_state::records::{Row, RowKey};
 
 use super::{
     Snapshot, SnapshotData, SnapshotFile,
@@ -70,7 +70,7 @@ impl MachineState {
         let mut throttle = Throttle::start();
         let mut after = None;
         loop {
-            let page = match start.rows.refs_after(after.as_ref(), REFS_PER_FRAME) {
+            let page = match start.rows.rows_after(after.as_ref(), REFS_PER_FRAME) {
                 Ok(page) => page,
                 // Rows of a cancelled build need not be readable.
                 Err(_) if !self.is_current(start) => return Err(BuildError::Superseded),
@@ -90,7 +90,7 @@ impl MachineState {
     fn write_page(
         &self,
         start: &SnapshotStart,
-        page: Vec<(RefKey, Ref)>,
+        page: Vec<(RowKey, Row)>,
         writer: &mut Writer,
     ) -> Result<(), BuildError> {
         for (key, row) in page {
@@ -101,7 +101,7 @@ impl MachineState {
             let has_image = images.last().is_some_and(|(last, _)| *last == key);
             write_images(images, writer)?;
             if !has_image {
-                writer.push(key, row)?;
+                writer.push((key, row))?;
             }
         }
         Ok(())
@@ -110,12 +110,12 @@ impl MachineState {
 
 /// Writes before-images to the snapshot; rows that did not exist are left out.
 fn write_images(
-    images: impl IntoIterator<Item = (RefKey, Option<Ref>)>,
+    images: impl IntoIterator<Item = (RowKey, Option<Row>)>,
     writer: &mut Writer,
 ) -> io::Result<()> {
     for (key, old) in images {
         if let Some(old) = old {
-            writer.push(key, old)?;
+            writer.push((key, old))?;
         }
     }
     Ok(())

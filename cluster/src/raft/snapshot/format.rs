@@ -1,9 +1,11 @@
-//! Snapshot file format: a header, then refs in checksummed frames.
+//! Snapshot file format: a header, then rows in checksummed frames.
 //!
 //! ```text
 //!   "WEIRSNAP" version:u32
 //!   frame(SnapshotHeader)       position, cluster state, recent requests
 //!   frame(Vec<(RefKey, Ref)>)   refs, some hundred a frame, in the order of their keys
+//!   …
+//!   frame("R" Vec<(RecordKey, Record)>)   records in the same way, from cluster version 12
 //!   …
 //!   frame([])                   the end: a file without it is torn
 //!
@@ -20,7 +22,10 @@ use weir_core::{
     Error,
     disk::{Disk, DiskFile, read_exact_at},
 };
-use weir_state::{ClusterState, Ref, RefKey};
+use weir_state::{
+    ClusterState, Ref, RefKey,
+    records::{Record, RecordKey, Row, RowKey},
+};
 
 use super::TemporarySnapshot;
 use crate::raft::{
@@ -35,6 +40,12 @@ pub(crate) const PREFIX_BYTES: u64 = 12;
 
 /// Refs in one frame: less than a millisecond of work, for which a request may wait.
 pub(super) const REFS_PER_FRAME: usize = 256;
+
+/// Records in one frame. A history entry can be a hundred times as large as a ref.
+pub(crate) const RECORDS_PER_FRAME: usize = 32;
+
+/// The first byte of a frame of records. A frame of refs begins with [`codec::VERSION`].
+const RECORDS: u8 = b'R';
 
 /// Largest frame that is read: the head of a cluster of a thousand nodes with
 /// all its recent requests is a tenth of it.
@@ -61,6 +72,7 @@ pub(crate) struct Writer {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) written: TemporarySnapshot,
     pub(super) refs: Vec<(RefKey, Ref)>,
+    pub(super) records: Vec<(RecordKey, Record)>,
 }
 
 /// Reader of one snapshot file: refs in lots as they were written, checked as it
@@ -91,11 +103,15 @@ impl Writer {
         Reader::begin(Arc::clone(&self.file), &self.written.path)
     }
 
-    /// Adds a ref.
-    pub(crate) fn push(&mut self, key: RefKey, row: Ref) -> io::Result<()> {
-        self.refs.push((key, row));
-        if self.refs.len() >= REFS_PER_FRAME {
-            self.flush_refs()?;
+    /// Adds a row. Rows have to come in the order of their keys.
+    pub(crate) fn push(&mut self, row: (RowKey, Row)) -> io::Result<()> {
+        match row {
+            (RowKey::Ref(key), Row::Ref(found)) => self.refs.push((key, found)),
+            (RowKey::Record(key), Row::Record(record)) => self.records.push((key, record)),
+            _ => return Err(damaged("a row does not match its key")),
+        }
+        if self.refs.len() >= REFS_PER_FRAME || self.records.len() >= RECORDS_PER_FRAME {
+            self.flush_rows()?;
         }
         Ok(())
     }
@@ -129,9 +145,7 @@ impl Writer {
 
     /// Ends a snapshot of this node's own.
     pub(crate) fn finish(mut self) -> io::Result<TemporarySnapshot> {
-        if !self.refs.is_empty() {
-            self.flush_refs()?;
-        }
+        self.flush_rows()?;
         self.frame(&[])?;
         self.close()
     }
@@ -142,9 +156,18 @@ impl Writer {
         Ok(self.written)
     }
 
-    fn flush_refs(&mut self) -> io::Result<()> {
-        let content = codec::encode(&std::mem::take(&mut self.refs));
-        self.frame(&content)
+    fn flush_rows(&mut self) -> io::Result<()> {
+        let (refs, records) = (
+            std::mem::take(&mut self.refs),
+            std::mem::take(&mut self.records),
+        );
+        if !refs.is_empty() {
+            self.frame(&codec::encode(&refs))?;
+        }
+        if !records.is_empty() {
+            self.frame(&[&[RECORDS][..], &codec::encode(&records)].concat())?;
+        }
+        Ok(())
     }
 
     fn frame(&mut self, content: &[u8]) -> io::Result<()> {
@@ -230,7 +253,7 @@ impl Reader {
 }
 
 impl Iterator for Reader {
-    type Item = io::Result<Vec<(RefKey, Ref)>>;
+    type Item = io::Result<Vec<(RowKey, Row)>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.ended {
@@ -238,10 +261,21 @@ impl Iterator for Reader {
         }
         let frame = self.frame();
         self.ended = !matches!(frame, Ok(Some(_)));
-        frame
-            .transpose()
-            .map(|frame| decode::<Vec<(RefKey, Ref)>>(&frame?))
+        frame.transpose().map(|frame| decode_rows(&frame?))
     }
+}
+
+fn decode_rows(frame: &[u8]) -> io::Result<Vec<(RowKey, Row)>> {
+    Ok(match frame {
+        [RECORDS, records @ ..] => decode::<Vec<_>>(records)?
+            .into_iter()
+            .map(Row::of_record)
+            .collect(),
+        refs => decode::<Vec<_>>(refs)?
+            .into_iter()
+            .map(Row::of_ref)
+            .collect(),
+    })
 }
 
 fn decode<T: Codec>(bytes: &[u8]) -> io::Result<T> {

@@ -41,7 +41,7 @@ use crate::raft::{
 
 pub(crate) use before_images::BeforeImages;
 pub(crate) use builder::Builder;
-pub(crate) use format::{Reader, SYNC_BYTES, SnapshotHeader};
+pub(crate) use format::{RECORDS_PER_FRAME, Reader, SYNC_BYTES, SnapshotHeader};
 pub(crate) use receive::Received;
 
 /// A snapshot in openraft's terms: metadata and [`SnapshotData`].
@@ -189,6 +189,7 @@ impl Snapshots {
                 is_published: false,
             },
             refs: Vec::new(),
+            records: Vec::new(),
         })
     }
 

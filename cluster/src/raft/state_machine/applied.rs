@@ -8,7 +8,10 @@ use std::{io, ops::Range, sync::Arc};
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{EntryPayload, RaftLogReader, storage::RaftLogStorage};
 use weir_core::Error;
-use weir_state::{ClusterState, Ref, RefKey, RefRows, Response};
+use weir_state::{
+    ClusterState, Ref, RefKey, RefRows, Response,
+    records::{Record, RecordKey},
+};
 
 use super::{
     RemovedRefsSink,
@@ -160,6 +163,7 @@ impl AppliedState {
                                 .map_err(io::Error::other)?;
                         changed |= effects.changed;
                         overlay.batch.refs.extend(effects.rows);
+                        overlay.batch.records.extend(effects.records);
                         // A rejection changed nothing; it may be judged again.
                         if matches!(effects.response, Response::Done { .. }) {
                             overlay.batch.requests.push((index, request));
@@ -199,6 +203,13 @@ impl RefRows for Overlay<'_> {
         match self.batch.refs.get(key) {
             Some(row) => Ok(row.clone()),
             None => self.rows.get(key),
+        }
+    }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        match self.batch.records.get(key) {
+            Some(record) => Ok(record.clone()),
+            None => self.rows.record(key),
         }
     }
 }

@@ -38,6 +38,7 @@ use weir_core::{
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{RemovedRefs, RemovedRefsSink},
+    records::{Record, RecordKey},
 };
 
 use crate::raft::{
@@ -200,6 +201,23 @@ impl StateMachine {
         page.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 
+    pub(crate) fn get_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        let rebuilding = || Error::io("cannot read a record", being_rebuilt());
+        let record = self.shared.rows().ok_or_else(rebuilding)?.record(key);
+        record.inspect_err(|_| self.shared.compaction_due.notify_one())
+    }
+
+    /// A page of at most `most` records from behind the key `after`. Blocks.
+    pub(crate) fn records_after(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> io::Result<Vec<(RecordKey, Record)>> {
+        let rows = self.shared.rows().ok_or_else(being_rebuilt)?;
+        let page = rows.records_after(after, most);
+        page.inspect_err(|_| self.shared.compaction_due.notify_one())
+    }
+
     pub(crate) fn snapshots(&self) -> &Snapshots {
         &self.shared.snapshots
     }
@@ -258,7 +276,7 @@ fn removal(entry: &Entry) -> Option<RemovedRefs> {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return None;
     };
-    match &proposal.command {
+    match proposal.command.inner() {
         Command::RemoveRefs { refs, why, .. } if !why.is_empty() => Some(RemovedRefs {
             keys: refs.iter().map(|(key, _)| key.clone()).collect(),
             why: why.clone(),

@@ -55,7 +55,7 @@ impl Pacing {
         let mut payloads = request.entries.iter().map(|entry| &entry.payload);
         let has_only_pushes = payloads.all(|payload| {
             matches!(payload, EntryPayload::Normal(proposal)
-                if matches!(proposal.command, Command::SetRefs { .. } | Command::PushRefs { .. }))
+                if matches!(proposal.command.inner(), Command::Publish(_) | Command::SetRefs { .. } | Command::PushRefs { .. }))
         });
         let last = request.entries.last().map(|entry| entry.log_id);
         let is_catching_up = last.or(request.prev_log_id) < request.leader_commit;

@@ -88,10 +88,7 @@ pub(super) fn announce(
     };
     let changed = row != *member;
     *member = row;
-    Ok(Change {
-        changed,
-        rows: Vec::new(),
-    })
+    Ok(Change { changed })
 }
 
 /// `true` if a start of a node follows the one that was announced last: its data

@@ -1,15 +1,16 @@
-//! Commands on retention: pins, parts that refs go without, archived refs, and the end of a pass.
+//! Commands on retention: parts that refs go without, archived refs, and the end of a pass.
 
 use std::collections::BTreeSet;
 
-use weir_core::{Error, NodeId};
+use weir_core::NodeId;
 
 use super::{
-    CHANGED, Change, ClusterState, Ref, RefKey, RefRows, Rejection, check_count, is_spared,
+    CHANGED, Change, ClusterState, Failure, Ref, Rejection, UNCHANGED, check_count, is_spared,
 };
 use crate::{
-    NewPin, Pin, PinId,
+    RefKey,
     archive::{ArchiveId, NO_ARCHIVE},
+    records::transaction::Transaction,
     refs::manifest::ArtifactParts,
     retention::{MAX_USAGE_ROWS, Usage},
 };
@@ -47,55 +48,13 @@ pub(super) fn end_pass(
     Ok(CHANGED)
 }
 
-/// Overwrites or removes the pin without a name.
-pub(super) fn pin(
-    rows: &dyn RefRows,
-    refs: Vec<(RefKey, u64)>,
-    pin: Option<Pin>,
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Some(Err(reason)) = pin.as_ref().map(Pin::check) {
-        return Ok(Err(reason));
-    }
-    change(rows, refs, |row| row.pin.clone_from(&pin))
-}
-
-pub(super) fn add_pin(
-    rows: &dyn RefRows,
-    refs: Vec<(RefKey, u64)>,
-    new: &NewPin,
-    now: u64,
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Err(reason) = new.check() {
-        return Ok(Err(reason));
-    }
-    change(rows, refs, |row| row.add_pin(new, now))
-}
-
-/// Records that the refs of a change have gained a pin, so that each node can mark their blobs.
-pub(super) fn record_pin(state: &mut ClusterState, change: &mut Change, revision: u64) {
-    if state.has_deletion_proofs() {
-        for row in change.rows.iter_mut().filter_map(|(_, row)| row.as_mut()) {
-            row.pinned = revision;
-        }
-        (state.retention.pinned, change.changed) = (revision, true);
-    }
-}
-
-pub(super) fn remove_pin(
-    rows: &dyn RefRows,
-    refs: Vec<(RefKey, u64)>,
-    id: &PinId,
-) -> Result<Result<Change, Rejection>, Error> {
-    change(rows, refs, |row| row.retain_pins(|other, _| other != id))
-}
-
 /// Takes parts of artifacts out of what refs promise, so that their blobs may go.
 pub(super) fn trim(
-    rows: &dyn RefRows,
+    rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     parts: ArtifactParts,
     unless_pinned_at: Option<u64>,
-) -> Result<Result<Change, Rejection>, Error> {
+) -> Result<Change, Failure> {
     change(rows, refs, |row| {
         if !is_spared(row, unless_pinned_at) {
             row.without |= parts;
@@ -105,29 +64,31 @@ pub(super) fn trim(
 
 pub(super) fn archive(
     state: &ClusterState,
-    rows: &dyn RefRows,
+    rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     id: ArchiveId,
     round: Option<u64>,
-) -> Result<Result<Change, Rejection>, Error> {
+) -> Result<Change, Failure> {
     let archive = state.archive.as_ref().filter(|it| it.config.id == id);
     match archive.map(|archive| archive.check_round(round)) {
-        None => Ok(Err("the cluster does not use this archive".into())),
-        Some(Err(reason)) => Ok(Err(reason)),
+        None => Err(Failure::Rejected(
+            "the cluster does not use this archive".into(),
+        )),
+        Some(Err(reason)) => Err(reason.into()),
         Some(Ok(())) => change(rows, refs, |row| row.archive = Some(id)),
     }
 }
 
 pub(super) fn unarchive(
     state: &ClusterState,
-    rows: &dyn RefRows,
+    rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     round: u64,
     now: u64,
-) -> Result<Result<Change, Rejection>, Error> {
+) -> Result<Change, Failure> {
     match state.archive.as_ref().map(|it| it.check_round(Some(round))) {
-        None => Ok(Err(NO_ARCHIVE.into())),
-        Some(Err(reason)) => Ok(Err(reason)),
+        None => Err(Failure::Rejected(NO_ARCHIVE.into())),
+        Some(Err(reason)) => Err(reason.into()),
         Some(Ok(())) => change(rows, refs, |row| {
             if !row.is_pinned_at(now) {
                 row.archive = None;
@@ -137,22 +98,17 @@ pub(super) fn unarchive(
 }
 
 fn change(
-    rows: &dyn RefRows,
+    rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
     change: impl Fn(&mut Ref),
-) -> Result<Result<Change, Rejection>, Error> {
-    if let Err(reason) = check_count(refs.len()) {
-        return Ok(Err(reason));
-    }
-    let mut changed = Vec::new();
+) -> Result<Change, Failure> {
+    check_count(refs.len())?;
     for (key, revision) in refs {
-        if let Some(mut row) = rows.get(&key)?.filter(|row| row.revision == revision) {
+        if let Some(old) = rows.get_at(&key, revision)? {
+            let mut row = old.clone();
             change(&mut row);
-            changed.push((key, Some(row)));
+            rows.write(key, Some(&old), Some(row))?;
         }
     }
-    Ok(Ok(Change {
-        changed: false,
-        rows: changed,
-    }))
+    Ok(UNCHANGED)
 }

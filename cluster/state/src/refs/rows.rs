@@ -4,14 +4,20 @@ use weir_core::Digest;
 use weir_proto::cluster::{self as proto, NamedPin, RefRow};
 
 use crate::{
-    Pin, PinId, Ref, RefKey, RefKind, RefValue, archive::ArchiveId, refs::manifest::ArtifactParts,
+    Pin, PinId, Ref, RefKey, RefKind, RefValue,
+    archive::ArchiveId,
+    refs::{FirstPush, RefFlags, manifest::ArtifactParts},
 };
 
+/// The row of a ref. It names only inline pins, so expand the releases of the ref first.
 pub fn row(key: RefKey, found: Ref) -> RefRow {
     // Older programs read `pin` alone, and must not see less protection than there is.
-    let pin = found.longest_pin().map(|pin| proto::Pin {
-        until: pin.until.unwrap_or_default(),
-        note: pin.note.clone(),
+    let pin = found.pinned_until().map(|end| {
+        let longest = found.longest_pin().filter(|pin| pin.end() == end);
+        proto::Pin {
+            until: if end == u64::MAX { 0 } else { end },
+            note: longest.map(|pin| pin.note.clone()).unwrap_or_default(),
+        }
     });
     let pins = match found.named_pins.is_empty() {
         true => Vec::new(),
@@ -44,6 +50,9 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         kept_by: Vec::new(),
         lacks: String::new(),
         archive: found.archive.map_or(0, |id| id.0),
+        flags: found.flags.bits(),
+        first_pushed_at: found.first_push.as_ref().map_or(0, |first| first.at),
+        first_pushed_by: found.first_push.map(|first| first.by).unwrap_or_default(),
     }
 }
 
@@ -102,6 +111,9 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
     };
     let mut found = Ref::new(value, revision);
     found.archive = (row.archive > 0).then_some(ArchiveId(row.archive));
+    found.flags = RefFlags::from_bits_truncate(row.flags);
+    let (by, at) = (row.first_pushed_by, row.first_pushed_at);
+    found.first_push = (at > 0).then_some(FirstPush { by, at });
     let without = row.without.iter();
     found.without = without
         .filter_map(|it| ArtifactParts::of_name(it))

@@ -4,7 +4,6 @@
 //! minority.
 
 use std::{
-    collections::BTreeMap,
     ops::Bound,
     sync::{
         Arc,
@@ -20,7 +19,9 @@ use weir_core::{ClusterId, Error, NodeId, types::error::QuorumError};
 use crate::{
     ClusterState, ClusterVersion, Command, Member, MemberStatus, Ref, RefKey, Response, Settings,
     apply::apply,
-    consensus::{Consensus, Roles},
+    consensus::{Consensus, Roles, cluster_now},
+    history::Author,
+    records::{MemoryRows, Record, RecordKey},
 };
 
 /// In-memory consensus: one node, one mutex, no log.
@@ -39,7 +40,7 @@ pub struct MemoryConsensus {
 #[derive(Default)]
 struct Applied {
     state: ClusterState,
-    rows: BTreeMap<RefKey, Ref>,
+    rows: MemoryRows,
     revision: u64,
 }
 
@@ -132,12 +133,7 @@ impl MemoryConsensus {
         } = &mut *applied;
         *revision += 1;
         let effects = apply(state, rows, *revision, command)?;
-        for (key, row) in effects.rows {
-            match row {
-                Some(row) => rows.insert(key, row),
-                None => rows.remove(&key),
-            };
-        }
+        rows.write(&effects);
         if effects.changed {
             self.state.send_replace(Arc::new(state.clone()));
         }
@@ -161,6 +157,10 @@ impl MemoryConsensus {
 impl Consensus for MemoryConsensus {
     async fn propose(&self, command: Command) -> Result<Response, Error> {
         self.need_quorum("agree on a change")?;
+        let command = self
+            .state
+            .borrow()
+            .attributed(command, Author::default(), cluster_now(self));
         self.apply(command)
     }
 
@@ -171,7 +171,7 @@ impl Consensus for MemoryConsensus {
     }
 
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
-        Ok(self.applied.lock().rows.get(key).cloned())
+        Ok(self.applied.lock().rows.refs.get(key).cloned())
     }
 
     async fn applied_refs(
@@ -181,8 +181,30 @@ impl Consensus for MemoryConsensus {
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.applied.lock();
-        let page = applied.rows.range::<RefKey, _>((from, Bound::Unbounded));
+        let page = applied
+            .rows
+            .refs
+            .range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
+        Ok(page.take(most).collect())
+    }
+
+    fn applied_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        Ok(self.applied.lock().rows.records.get(key).cloned())
+    }
+
+    async fn applied_records(
+        &self,
+        after: Option<&RecordKey>,
+        most: usize,
+    ) -> Result<Vec<(RecordKey, Record)>, Error> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let applied = self.applied.lock();
+        let page = applied
+            .rows
+            .records
+            .range::<RecordKey, _>((from, Bound::Unbounded));
+        let page = page.map(|(key, record)| (key.clone(), record.clone()));
         Ok(page.take(most).collect())
     }
 

@@ -32,6 +32,11 @@ impl Configuration {
                 "the key `archive` needs `weir finalize` after the upgrade",
             ));
         }
+        if rules.has_release_keys() && !self.cluster.fresh_state().await?.has_releases() {
+            return Err(Status::failed_precondition(
+                "the keys `failed` and `immutable` need `weir finalize` after the upgrade",
+            ));
+        }
         match rules.new_syntax() {
             Some(value)
                 if self.cluster.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX =>

@@ -13,7 +13,7 @@ use weir_proto::cluster::{ExplainResultRequest, ExplainResultResponse, RefRow, R
 use weir_replication::retention::{ChunkStatus, RetentionAdmin};
 use weir_server::listen::caller::Connection;
 use weir_service::result_finder::ResultFinder;
-use weir_state::{Ref, RefKey, refs::artifact_name::normal_element};
+use weir_state::{Ref, RefKey, refs::artifact_name::normal_element, releases::ReleaseReader};
 
 use crate::{
     cluster_handle::ClusterHandle,
@@ -24,6 +24,9 @@ use crate::{
 
 /// Most refs of an answer, and the longest time for which they are looked for.
 const MAX_REFS: usize = 50;
+
+/// The newest releases of each ref that are shown.
+const SHOWN_RELEASES: usize = 100;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A question.
@@ -121,12 +124,16 @@ impl Searcher {
     ) -> Result<(), Status> {
         let (names, hash, begun) = (search.names(), search.hash(), Instant::now());
         let (now, text) = (self.cluster.now(), search.text.trim());
+        let (consensus, sought) = (&*self.cluster.consensus, text.to_owned());
+        let pins = ReleaseReader::matching(consensus, move |id, pin| {
+            id.name.contains(&sought) || pin.note.contains(&sought)
+        });
+        let all_pins = ReleaseReader::new(consensus);
         let fits = |(key, row): &&(RefKey, Ref)| {
-            let mut pins = row.pins();
             (names(key)
                 || row.value.pushed_by == text
                 || hash.is_some_and(|blob| blob.hash == row.value.digest.hash)
-                || pins.any(|(id, pin)| id.name.contains(text) || pin.note.contains(text)))
+                || pins.has_any(key, row).unwrap_or(false))
                 && (row.is_pinned_at(now) || !search.pinned)
                 && operator.may_see(&key.instance)
         };
@@ -139,6 +146,12 @@ impl Searcher {
             let mut page = page.await.map_err(to_status)?;
             let mut fitting: Vec<_> = page.iter().filter(fits).cloned().collect();
             to_skip -= fitting.drain(..to_skip.min(fitting.len())).count();
+            fitting.truncate(MAX_REFS + 1);
+            for (key, row) in &mut fitting {
+                all_pins
+                    .expand_newest(key, row, SHOWN_RELEASES)
+                    .map_err(to_status)?;
+            }
             if !fitting.is_empty() {
                 let mut kept_by = self.refs.kept_by(&page).await?;
                 found

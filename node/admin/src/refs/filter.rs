@@ -6,7 +6,7 @@ use weir_proto::cluster::RefFilter;
 use weir_state::{
     Ref, RefKey,
     refs::{
-        artifact_name::{ArtifactName, normal_element},
+        artifact_name::{ArtifactName, SHORT_KEY_DIGITS, normal_element},
         is_within,
     },
 };
@@ -23,8 +23,13 @@ pub(crate) struct Filter {
     project: Option<Glob>,
     element: Option<Glob>,
     pub(super) keys: ArtifactKeys,
-    pinned: Option<bool>,
+    pub(super) pinned: Option<bool>,
     pin: Option<Glob>,
+    pub(super) only_failures: bool,
+    /// `true` if rows may leave out pins that the filter does not name.
+    pub(super) is_brief: bool,
+    /// The pattern of [`Self::uri`].
+    uri_text: String,
     /// Unix second of the request: a pin that has ended by then counts as none.
     pub(crate) now: u64,
 }
@@ -39,6 +44,9 @@ impl Filter {
         }
         let glob = |text: String| (!text.is_empty()).then(|| Glob::new(text));
         Ok(Self {
+            uri_text: filter.uri.clone(),
+            only_failures: filter.failed,
+            is_brief: filter.brief,
             uri: glob(filter.uri),
             pushed_by: glob(filter.pushed_by),
             pushed_since: filter.pushed_since,
@@ -52,17 +60,26 @@ impl Filter {
         })
     }
 
+    /// `true` if the conditions on names and on the push match.
     pub(super) fn matches(&self, key: &RefKey, found: &Ref) -> bool {
         let value = &found.value;
         let pushed_by = self.pushed_by.as_ref();
-        let mut pins = found.pins();
         value.pushed_at >= self.pushed_since
             && pushed_by.is_none_or(|glob| glob.fits(&value.pushed_by))
-            && self
-                .pinned
-                .is_none_or(|is| is == found.is_pinned_at(self.now))
-            && (self.pin.is_none() || pins.any(|(id, pin)| self.matches_pin(&id.name, &pin.note)))
             && self.matches_key(key)
+    }
+
+    pub(super) fn names_pin(&self) -> bool {
+        self.pin.is_some()
+    }
+
+    /// `true` if a selected artifact was asked for by its cache key, or by one end of that.
+    pub(super) fn names_key_of(&self, key: &RefKey) -> bool {
+        let cache_key = ArtifactName::of(key).map_or("", |name| name.key);
+        let is_in_key = |part: &str| part.len() >= SHORT_KEY_DIGITS && cache_key.contains(part);
+        !self.keys.is_empty()
+            || self.uri_text == key.uri
+            || self.uri_text.split(['*', '/']).any(is_in_key)
     }
 
     pub(crate) fn matches_pin(&self, name: &str, note: &str) -> bool {

@@ -5,8 +5,11 @@ pub(crate) mod filter;
 pub mod keys;
 pub(crate) mod pins;
 pub(crate) mod read_blobs;
+pub(crate) mod replaced;
 pub(crate) mod restore;
+mod selection;
 pub(crate) mod unpushed;
+pub(crate) mod upgrade;
 pub(crate) mod verify;
 
 use std::{collections::HashMap, pin::pin, sync::Arc};
@@ -22,6 +25,7 @@ use weir_service::removals::RemovalLog;
 use weir_state::{Ref, RefKey, refs::artifact_name::ArtifactName};
 
 use self::filter::Filter;
+pub(crate) use self::selection::{Selected, Selection};
 use crate::{cluster_handle::ClusterHandle, refs::pins::Actor, to_status};
 pub(crate) use weir_state::refs::rows::row;
 
@@ -39,45 +43,6 @@ pub(crate) enum Action {
     Remove {
         why: String,
     },
-}
-
-/// The refs that match a filter, among those that an actor may see.
-pub(crate) struct Selection {
-    pub(crate) filter: Filter,
-    pub(crate) actor: Actor,
-}
-
-/// A ref of a selection, with only the pins that the actor may see.
-pub(crate) struct Selected {
-    pub(crate) key: RefKey,
-    pub(crate) found: Ref,
-    /// The rules that keep it, if they were asked for.
-    pub(crate) kept_by: Vec<String>,
-}
-
-impl Selected {
-    pub(crate) fn into_row(self) -> RefRow {
-        RefRow {
-            kept_by: self.kept_by,
-            ..row(self.key, self.found)
-        }
-    }
-}
-
-impl Selection {
-    fn select(&self, key: &RefKey, found: &Ref) -> Option<Selected> {
-        if !self.filter.matches(key, found) || !self.actor.sees_instance(&key.instance) {
-            return None;
-        }
-        let mut found = found.clone();
-        self.actor.hide_foreign_pins(&mut found);
-        // Again, or the filter would reveal the hidden pins.
-        self.filter.matches(key, &found).then(|| Selected {
-            key: key.clone(),
-            found,
-            kept_by: Vec::new(),
-        })
-    }
 }
 
 /// Refs and their pins.
@@ -118,9 +83,7 @@ impl Refs {
                 if let Action::Remove { why } = action {
                     job.remove_unpinned(&mut page, &why).await?;
                 }
-                let rows: Vec<Result<_, Status>> =
-                    page.into_iter().map(|one| Ok(one.into_row())).collect();
-                Ok(stream::iter(rows))
+                Ok(stream::iter(page.into_iter().map(Selected::into_row)))
             }
         });
         Ok(pages.try_flatten())
@@ -139,7 +102,11 @@ impl Refs {
             self.cluster.fresh_state().await?;
         }
         let filter = Filter::new(filter, self.cluster.now())?;
-        Ok(Arc::new(Selection { filter, actor }))
+        Ok(Arc::new(Selection::new(
+            &self.cluster.consensus,
+            filter,
+            actor,
+        )))
     }
 
     /// The selected refs, page by page in the order of their keys. `judged` asks for
@@ -159,7 +126,12 @@ impl Refs {
                 let mut page = page.map_err(to_status)?;
                 let mut selected = Vec::new();
                 for (key, found) in &page {
-                    selected.extend(selection.select(key, found));
+                    selected.extend(selection.select(key, found).map_err(to_status)?);
+                }
+                let only_failures = selection.filter.only_failures;
+                if only_failures || judged {
+                    job.inspect_selected(&mut selected).await;
+                    selected.retain(|one| !only_failures || one.found.is_failure());
                 }
                 if judged && !selected.is_empty() {
                     let mut kept_by = job.kept_by(&page).await?;
@@ -170,6 +142,16 @@ impl Refs {
                 Ok(page.pop().map(|(last, _)| (selected, Some(last))))
             }
         })
+    }
+
+    /// Completes the flags of the refs that an earlier cluster version wrote.
+    async fn inspect_selected(&self, page: &mut [Selected]) {
+        self.inspect(
+            page.iter_mut()
+                .map(|one| (&one.key, &mut one.found))
+                .collect(),
+        )
+        .await;
     }
 
     /// Checks a selection before anything is changed: each abbreviated key has to stand for one
@@ -248,7 +230,8 @@ impl Refs {
             let (now, mut refs) = (self.cluster.now(), Vec::new());
             for Selected { key, found, .. } in chunk {
                 found.retain_pins(|_, pin| pin.holds_at(now));
-                if !found.has_pins() {
+                if !found.is_pinned_at(now) {
+                    *found = found.without_pins();
                     refs.push((key.clone(), found.revision));
                 }
             }

@@ -22,7 +22,7 @@ use weir_core::{
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
 use weir_state::{
-    Command, NewPin, Pin, PinId, Ref,
+    Command, NewPin, Pin, PinId, Ref, RefFlags,
     pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_NAME_BYTES, MAX_PIN_BYTES, MAX_PINS},
     refs::rows::named_pin,
 };
@@ -32,7 +32,7 @@ pub(crate) use self::{
     service::{PinsService, admit},
 };
 use crate::{
-    refs::{REF_BATCH_SIZE, Refs, Selected, Selection},
+    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, selection::PinReader},
     to_status,
 };
 
@@ -46,18 +46,30 @@ pub(crate) const MAX_CLIENT_REFS: usize = 20_000;
 /// Longest pattern for names or owners of pins. It is logged.
 const PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
 
+const FAILED_BUILD: &str =
+    "it is a failed build; rebuild it with `bst build --retry-failed`, or add --allow-failed";
+
 /// Nothing is done before the stream is read, nor after it is dropped.
 pub(crate) type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
 enum Change {
-    Add(NewPin),
-    Remove(Removal),
+    Add { new: NewPin, allows_failures: bool },
+    Remove(Arc<Removal>),
 }
 
 struct Removal {
-    name: Glob,
-    owner: Glob,
+    /// Reads the pins that are to be removed.
+    pins: PinReader,
     is_preview: bool,
+}
+
+impl Removal {
+    /// The ref with only the pins that are to be removed.
+    fn of(&self, one: &Selected) -> Result<Ref, Status> {
+        let mut found = one.found.clone();
+        self.pins.expand(&one.key, &mut found).map_err(to_status)?;
+        Ok(found)
+    }
 }
 
 impl Refs {
@@ -84,8 +96,17 @@ impl Refs {
                  then, an operator can pin without a name",
             ));
         }
-        self.change_pins(request.filter, actor, Change::Add(new))
-            .await
+        let allows_failures =
+            request.allow_failed || request.filter.as_ref().is_some_and(|it| it.failed);
+        self.change_pins(
+            request.filter,
+            actor,
+            Change::Add {
+                new,
+                allows_failures,
+            },
+        )
+        .await
     }
 
     pub(crate) async fn remove_pins(
@@ -105,12 +126,13 @@ impl Refs {
             owner if owner.is_empty() && is_any_owner => "*".to_owned(),
             owner => owner,
         };
+        let (name, owner) = (Glob::new(request.name), Glob::new(owner));
+        let is_selected = move |id: &PinId, _: &Pin| name.fits(&id.name) && owner.fits(&id.owner);
         let removal = Removal {
-            name: Glob::new(request.name),
-            owner: Glob::new(owner),
+            pins: actor.pins_where(&self.cluster.consensus, is_selected),
             is_preview,
         };
-        self.change_pins(request.filter, actor, Change::Remove(removal))
+        self.change_pins(request.filter, actor, Change::Remove(Arc::new(removal)))
             .await
     }
 
@@ -123,7 +145,7 @@ impl Refs {
         let mut filter = filter.unwrap_or_default();
         filter.stale = false;
         let judged = filter.judged;
-        let is_limited = actor.is_client() && matches!(change, Change::Add(_));
+        let is_limited = actor.is_client() && matches!(change, Change::Add { .. });
         let selection = self.selection(filter, actor).await?;
         let (admin, selected) = (Arc::clone(self), Arc::clone(&selection));
         let checked = async move {
@@ -139,11 +161,13 @@ impl Refs {
             let context = Arc::clone(&context);
             async move {
                 let (admin, selection, change) = &*context;
-                let outcomes = match change {
-                    Change::Add(new) => admin.pin_page(page, new, selection).await?,
-                    Change::Remove(removal) => admin.unpin_page(page, removal, selection).await?,
-                };
-                Ok(stream::iter(outcomes).map(Ok::<_, Status>))
+                match change {
+                    Change::Add {
+                        new,
+                        allows_failures,
+                    } => admin.pin_page(page, new, *allows_failures, selection).await,
+                    Change::Remove(removal) => admin.unpin_page(page, removal, selection).await,
+                }
             }
         });
         Ok(pages.try_flatten().boxed())
@@ -151,10 +175,34 @@ impl Refs {
 
     pub(crate) async fn pin_page(
         &self,
-        page: Vec<Selected>,
+        mut selected: Vec<Selected>,
         new: &NewPin,
+        allows_failures: bool,
         selection: &Selection,
-    ) -> Result<Vec<PinOutcome>, Status> {
+    ) -> Result<Outcomes, Status> {
+        let (reader, now) = (
+            PinReader::new(Arc::clone(&self.cluster.consensus)),
+            selection.filter.now,
+        );
+        let pin_of = |found: &Ref| reader.pin_by_id(found, &new.id).map_err(to_status);
+        self.inspect_selected(&mut selected).await;
+        let (mut page, mut previous, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+        for one in selected {
+            let before = pin_of(&one.found)?.filter(|pin| pin.holds_at(now));
+            // A pin would freeze a key that is meant to move. One that has it already is extended.
+            if one.found.flags.contains(RefFlags::WEAK)
+                && before.is_none()
+                && !selection.filter.names_key_of(&one.key)
+            {
+                continue;
+            }
+            if one.found.is_failure() && !allows_failures {
+                outcomes.push((one, failure(FAILED_BUILD.into()), None));
+                continue;
+            }
+            page.push(one);
+            previous.push(before);
+        }
         let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
         let pass = state.borrow().retention.next_pass();
         let lacks = self.keep(&page, actor).await?;
@@ -177,58 +225,64 @@ impl Refs {
             // A retention pass has ended meanwhile, and the next one may come to them late.
             self.keep(&page, actor).await?;
         }
-        let now = selection.filter.now;
-        let mut outcomes = Vec::new();
-        for (one, lacks) in page.into_iter().zip(lacks) {
+        for ((one, lacks), before) in page.into_iter().zip(lacks).zip(previous) {
             if let Some(blob) = lacks {
-                let mut row = one.into_row();
-                row.lacks = blob.to_string();
-                outcomes.push(PinOutcome {
-                    row: Some(row),
-                    failure: format!("no node has its blob {blob}"),
-                    ..PinOutcome::default()
-                });
+                outcomes.push((one, failure(format!("no node has its blob {blob}")), lacks));
                 continue;
             }
-            let after = self.unchanged(&one)?;
-            let before = one.found.pin_by_id(&new.id).filter(|pin| pin.holds_at(now));
-            let mut outcome = PinOutcome::default();
-            match after.pin_by_id(&new.id) {
+            let mut after = self.unchanged(&one)?;
+            let (set, mut outcome) = (pin_of(&after)?, PinOutcome::default());
+            match &set {
                 Some(set) if set.end() == new.pin.end() => {
-                    let replaced = before.filter(|before| *before != set);
-                    outcome.removed = Vec::from_iter(replaced.map(|pin| named_pin(&new.id, pin)));
+                    let replaced = before.filter(|before| before != set);
+                    outcome.removed = Vec::from_iter(replaced.map(|pin| named_pin(&new.id, &pin)));
                 }
                 Some(set) if set.end() > new.pin.end() && !new.force => {
                     outcome.longer = Some(named_pin(&new.id, set));
                 }
+                _ if state.borrow().has_releases() => {
+                    outcome.failure = "its pins were changed meanwhile".into()
+                }
                 _ => outcome.failure = no_space(actor),
             }
-            outcome.row = Some(updated(one, after, selection).into_row());
-            outcomes.push(outcome);
+            // Reading the other releases of the ref would make each pin slower than the last.
+            if let Some(set) = set.filter(|_| selection.filter.is_brief) {
+                after = after.without_pins();
+                after.set_pin(new.id.clone(), set);
+            }
+            outcomes.push((updated(one, after, now), outcome, None));
         }
-        Ok(outcomes)
+        let outcomes = outcomes.into_iter().map(|(one, outcome, lacks)| {
+            let mut row = one.into_row()?;
+            row.lacks = lacks.map(|blob| blob.to_string()).unwrap_or_default();
+            Ok(PinOutcome {
+                row: Some(row),
+                ..outcome
+            })
+        });
+        Ok(stream::iter(outcomes).boxed())
     }
 
     async fn unpin_page(
         &self,
         page: Vec<Selected>,
-        removal: &Removal,
+        removal: &Arc<Removal>,
         selection: &Selection,
-    ) -> Result<Vec<PinOutcome>, Status> {
-        let mut by_pin = BTreeMap::<PinId, Vec<_>>::new();
-        for Selected { key, found, .. } in &page {
-            for (id, _) in found.pins() {
-                if removal.name.fits(&id.name) && removal.owner.fits(&id.owner) {
-                    let refs = by_pin.entry(id.clone()).or_default();
-                    refs.push((key.clone(), found.revision));
-                }
+    ) -> Result<Outcomes, Status> {
+        // These are places in the page: with a pattern, each ref can lose thousands of pins.
+        let mut by_pin = BTreeMap::<PinId, Vec<u32>>::new();
+        for (place, one) in (0..).zip(&page) {
+            for (id, _) in removal.of(one)?.pins() {
+                by_pin.entry(id.clone()).or_default().push(place);
             }
         }
-        for (id, refs) in by_pin.iter().filter(|_| !removal.is_preview) {
-            for refs in refs.chunks(REF_BATCH_SIZE) {
-                self.cluster
-                    .propose(id.clone().removal(refs.to_vec()))
-                    .await?;
+        for (id, places) in by_pin.iter().filter(|_| !removal.is_preview) {
+            for places in places.chunks(REF_BATCH_SIZE) {
+                let refs = places.iter().map(|place| &page[*place as usize]);
+                let refs = refs
+                    .map(|one| (one.key.clone(), one.found.revision))
+                    .collect();
+                self.cluster.propose(id.clone().removal(refs)).await?;
             }
         }
         let state = self.cluster.consensus.state().borrow().clone();
@@ -238,21 +292,38 @@ impl Refs {
             // Releases the blobs soon, and not at the next daily pass.
             self.cluster.propose(Command::RequestPass).await?;
         }
-        let mut outcomes = Vec::new();
-        for one in page {
-            let mut after = self
-                .cluster
+        let (cluster, removal, now) = (
+            self.cluster.clone(),
+            Arc::clone(removal),
+            selection.filter.now,
+        );
+        let outcomes = page.into_iter().map(move |one| {
+            // The reader still knows the releases that are deleted by now.
+            let removed = removal
+                .of(&one)?
+                .pins()
+                .map(|(id, pin)| named_pin(id, pin))
+                .collect();
+            let after = cluster
                 .applied(&one.key)?
-                .unwrap_or_else(|| one.found.clone());
-            after.retain_pins(|id, _| !by_pin.contains_key(id));
-            let mut outcome = PinOutcome::default();
-            for (id, pin) in one.found.pins().filter(|(id, _)| by_pin.contains_key(id)) {
-                outcome.removed.push(named_pin(id, pin));
+                .unwrap_or_else(|| one.found.without_pins());
+            let mut row =
+                updated(one, after, now).into_row_with(|id, _| !by_pin.contains_key(id))?;
+            if removal.is_preview
+                && row
+                    .pin
+                    .as_ref()
+                    .is_none_or(|pin| (1..=now).contains(&pin.until))
+            {
+                row.kept_by.retain(|rule| rule != PINS);
             }
-            outcome.row = Some(updated(one, after, selection).into_row());
-            outcomes.push(outcome);
-        }
-        Ok(outcomes)
+            Ok(PinOutcome {
+                row: Some(row),
+                removed,
+                ..PinOutcome::default()
+            })
+        });
+        Ok(stream::iter(outcomes).boxed())
     }
 
     /// The ref as it is now; fails if it is not the one that was selected.
@@ -305,25 +376,34 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
     }
 }
 
+fn failure(failure: String) -> PinOutcome {
+    PinOutcome {
+        failure,
+        ..PinOutcome::default()
+    }
+}
+
 fn no_space(actor: &Actor) -> String {
     let (pins, bytes) = match actor.is_client() {
         true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
         false => (MAX_PINS, MAX_PIN_BYTES),
     };
     format!(
-        "it has reached the limit of {pins} pins or {} KiB of names and notes, or its pins were \
-         changed meanwhile",
+        "it has reached the limit of {pins} pins or {} KiB of names and notes, which `weir finalize` \
+         lifts, or its pins were changed meanwhile",
         bytes >> 10
     )
 }
 
 /// A selected ref after its pins were changed.
-fn updated(mut one: Selected, mut after: Ref, selection: &Selection) -> Selected {
+fn updated(mut one: Selected, mut after: Ref, now: u64) -> Selected {
     one.kept_by.retain(|rule| rule != PINS);
-    if after.is_pinned_at(selection.filter.now) {
+    if after.is_pinned_at(now) {
         one.kept_by.push(PINS.into());
     }
-    selection.actor.hide_foreign_pins(&mut after);
+    if after.revision == one.found.revision {
+        after.flags |= one.found.flags;
+    }
     one.found = after;
     one
 }

@@ -286,8 +286,8 @@ async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
     let pinned = cluster
         .admin
         .refs
-        .pin_page(pages.unwrap(), &new, &selection);
-    refused(pinned.await, Code::Aborted, "pushed again");
+        .pin_page(pages.unwrap(), &new, false, &selection);
+    refused(pinned.await.map(drop), Code::Aborted, "pushed again");
 }
 
 #[tokio::test]

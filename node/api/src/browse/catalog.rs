@@ -14,6 +14,7 @@ use weir_replication::retention::RulesSource;
 use weir_state::{
     Ref, RefKey, RefKind,
     refs::artifact_name::{ArtifactName, FORMATS, SHORT_KEY_DIGITS, normal_element},
+    releases::ReleaseReader,
 };
 
 use super::{Instance, names::Names};
@@ -223,13 +224,27 @@ impl Instance {
         Ok(None)
     }
 
+    /// The names and ends of the pins of a ref that have not ended.
+    pub(crate) fn pins_keeping(
+        &self,
+        it: &ArtifactRef,
+    ) -> Result<Vec<(String, u64)>, weir_core::Error> {
+        let (now, mut found) = (self.browser.now(), it.found.clone());
+        let pins =
+            ReleaseReader::matching(&*self.parts().consensus, move |_, pin| pin.holds_at(now));
+        pins.expand(&it.key, &mut found)?;
+        Ok(found
+            .pins()
+            .map(|(id, pin)| (id.name.clone(), pin.end()))
+            .collect())
+    }
+
     /// The retention rules that keep a ref.
     pub(crate) async fn rules_keeping(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
         let parts = self.parts();
         let rules = RulesSource::new(parts.consensus.state()).rules();
         // Without its pins, which would count as a rule.
-        let mut page = [(it.key.clone(), it.found.clone())];
-        page[0].1.retain_pins(|_, _| false);
+        let page = [(it.key.clone(), it.found.without_pins())];
         let kept = (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
         let by = kept.await?.into_iter().flat_map(|kept| kept.by.iter());
         Ok(by.map(|index| rules.name(index).to_owned()).collect())

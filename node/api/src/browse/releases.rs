@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use weir_core::Error;
-use weir_state::{ClusterState, Ref, RefKey};
+use weir_state::{ClusterState, Ref, RefKey, releases::ReleaseReader};
 
 use super::{
     Browser, Instance,
@@ -87,13 +87,19 @@ impl Instance {
 async fn count(browser: Arc<Browser>, mut pace: Pace) -> Result<Releases, Error> {
     let (mut releases, state) = (Releases::default(), browser.state());
     let (mut after, mut refs) = (None, 0);
+    let pins = ReleaseReader::new(&*browser.parts.consensus);
     loop {
         let mut page = (browser.parts.consensus)
             .applied_refs(after.as_ref(), PAGE_REFS)
             .await?;
         refs += page.len() as u64;
         for (key, found) in &page {
-            releases.add(&state, key, found);
+            if found.has_pins() {
+                let mut found = found.clone();
+                pins.expand(key, &mut found)?;
+                releases.add(&state, key, &found);
+                tokio::task::yield_now().await;
+            }
         }
         let Some((last, _)) = page.pop() else {
             return Ok(releases);

@@ -118,9 +118,9 @@ async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -
             _ => is_known = false,
         }
     }
-    let pins = refs.iter().flat_map(|it| it.found.pins());
-    let pins = pins.filter(|(_, pin)| pin.holds_at(now));
-    let pins = BTreeSet::from_iter(pins.map(|(id, pin)| (&id.name, pin.end())));
+    let pins = Vec::from_iter(refs.iter().map(|it| instance.pins_keeping(it)));
+    is_known &= pins.iter().all(Result::is_ok);
+    let pins = BTreeSet::from_iter(pins.into_iter().flatten().flatten());
     html! {
         @for (name, end) in &pins {
             p { "the pin " (releases::link(instance, name)) ", which ends " (releases::end(*end, now)) }

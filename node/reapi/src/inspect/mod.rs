@@ -9,6 +9,7 @@ pub mod closest;
 pub mod comparison;
 pub mod directory;
 pub mod file_changes;
+mod flags;
 pub mod log;
 mod outputs;
 pub mod tar;
@@ -28,6 +29,7 @@ use weir_core::Digest;
 pub use self::{
     artifact::{Artifact, Part, Target},
     directory::{Entry, Node, read_directory, resolve},
+    flags::Build,
     outputs::Outputs,
     walk::Walk,
 };
@@ -41,8 +43,10 @@ pub type Content = BoxStream<'static, Result<Bytes, Error>>;
 /// The refs and blobs of one instance.
 #[async_trait]
 pub trait Source: Send + Sync {
-    /// Finds the artifact with this name, `PROJECT/ELEMENT/KEY`.
-    async fn find(&self, name: &str) -> Result<Option<Target>, Error>;
+    /// Finds the artifact with this name, `PROJECT/ELEMENT/KEY`. By default a source has only blobs.
+    async fn find(&self, _name: &str) -> Result<Option<Target>, Error> {
+        Ok(None)
+    }
 
     /// Reads blobs into memory, in order. Fails if one is missing.
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error>;

@@ -13,6 +13,7 @@ use prometheus_client::{
 };
 use weir_core::report::Traffic;
 use weir_proto::cluster::build_entry::Outcome;
+use weir_state::push::DropReason;
 
 use super::{
     activity::Activity,
@@ -37,6 +38,8 @@ pub struct Metrics {
     pub requests: RequestTimes,
     pub activity: Activity,
     pub lookups: Lookups,
+    #[doc(hidden)]
+    pub dropped_pushes: DroppedPushes,
     pub sizes: BlobSizes,
     /// Uploads and pushes that were answered OK and not kept, as an access rule says.
     pub skipped: Counter,
@@ -89,6 +92,11 @@ impl Metrics {
             "skipped_writes",
             "Uploads and pushes acknowledged but dropped because of an access rule",
             self.skipped.clone(),
+        );
+        page.register(
+            "dropped_pushes",
+            "Pushes acknowledged but dropped to protect a ref, by reason: failed, immutable or blocked",
+            self.dropped_pushes.0.clone(),
         );
         self.connections.register(page);
         self.peer_bytes.register(page);
@@ -244,6 +252,26 @@ impl From<Lookup> for Outcome {
             Lookup::Incomplete => Self::Incomplete,
             Lookup::Unreachable => Self::Unreachable,
         }
+    }
+}
+
+/// The number of pushes that were dropped to protect a ref, by reason. Clones share it.
+#[derive(Clone, Debug)]
+pub struct DroppedPushes(Family<[(&'static str, &'static str); 1], Counter>);
+
+impl Default for DroppedPushes {
+    fn default() -> Self {
+        let counters = Family::default();
+        for reason in DropReason::ALL {
+            drop(counters.get_or_create(&[("reason", reason.name())]));
+        }
+        Self(counters)
+    }
+}
+
+impl DroppedPushes {
+    pub fn count(&self, reason: DropReason) {
+        self.0.get_or_create(&[("reason", reason.name())]).inc();
     }
 }
 

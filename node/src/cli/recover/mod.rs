@@ -176,7 +176,7 @@ fn recover(
         ..Identity::new(cluster, old.node, &old.name, Origin::Founder(founding))
     };
     let index = salvage.seen_index + 1;
-    let fill = |disk| recovery::seed(disk, old.node, index, state, salvage.into_refs()?);
+    let fill = |disk| recovery::seed_rows(disk, old.node, index, state, salvage.into_rows()?);
     let aside = data.replace_cluster(&identity, fill).context(
         "the recovery did not finish; run it again. It needs as much free space as \
          raft/snapshots takes",

@@ -8,7 +8,7 @@ use weir_core::{
     types::{printable::printable, units::display::time_text},
 };
 use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
-use weir_state::refs::rows::pins_of_row;
+use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 use super::Selection;
 use crate::cli::{say, terminal::note};
@@ -66,6 +66,10 @@ fn columns(cells: [&str; 4], (by_width, instance_width): (usize, usize)) -> Stri
     format!("{at:<20}  {by:<by_width$}  {instance:<instance_width$}  {uri}")
 }
 
+pub(super) fn has_flag(row: &RefRow, flag: RefFlags) -> bool {
+    RefFlags::from_bits_truncate(row.flags).contains(flag)
+}
+
 pub(super) fn or_dash(text: &str) -> String {
     match text {
         "" => "-".into(),
@@ -110,6 +114,12 @@ pub(super) fn details(row: &RefRow) -> String {
     match &pins_of_row(row)[..] {
         [] => fields.push(("pinned", "no".into())),
         pins => fields.extend(pins.iter().map(|pin| ("pinned", pin_text(pin)))),
+    }
+    if has_flag(row, RefFlags::FAILED) {
+        fields.push(("build", "failed".into()));
+    }
+    if has_flag(row, RefFlags::WEAK) {
+        fields.push(("key", "weak".into()));
     }
     if row.archive > 0 {
         fields.push(("archived", "yes".into()));
@@ -174,6 +184,8 @@ pub(super) fn row_document(row: &RefRow) -> Value {
         "without": row.without,
         "kept_by": row.kept_by,
         "archived": row.archive > 0,
+        "failed": has_flag(row, RefFlags::FAILED),
+        "weak": has_flag(row, RefFlags::WEAK),
     })
 }
 

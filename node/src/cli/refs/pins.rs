@@ -43,8 +43,9 @@ type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 /// release a name, since releases share artifacts. Pinning again extends a pin, and
 /// shortens it only with --force.
 ///
-/// Reports keys without an artifact, and artifacts with a missing blob. The exit code
-/// is then 1, and the other refs are still pinned.
+/// Reports keys without an artifact, failed builds, and artifacts with a missing blob.
+/// The exit code is then 1, and the other refs are still pinned. A weak key is pinned
+/// only if --keys or the URI names it.
 ///
 /// --node may be the client address. There, pinning needs the permission to push, and a pin
 /// belongs to the identity that set it.
@@ -70,6 +71,9 @@ pub(super) struct Add {
     /// Replace the pin of this name even if it lasts longer
     #[arg(long)]
     force: bool,
+    /// Pin artifacts of failed builds too
+    #[arg(long)]
+    allow_failed: bool,
     /// Succeed if no ref matches
     #[arg(long)]
     allow_empty: bool,
@@ -149,7 +153,7 @@ impl PinCounts {
             note(&format!("{count} refs {what} {pin}"));
         }
         if self.0.len() > SHOWN_PINS {
-            note(&format!("and {} more pins", self.0.len() - SHOWN_PINS));
+            note("and more pins, which `weir ref pins` lists");
         }
     }
 }
@@ -168,15 +172,19 @@ impl Add {
             }
         }
         let mut tally = selection.begin(selection.json).await?;
+        tally.filter.brief = !selection.json;
+        tally.check_node().await?;
         let request = AddPinRequest {
             filter: Some(tally.filter.clone()),
             name: self.name.clone().unwrap_or_default(),
             until,
             note: self.note.clone(),
             force: self.force,
+            allow_failed: self.allow_failed,
         };
         let connection = selection.node.connect().await?;
-        let mut client = PinsClient::new(connection.clone());
+        let mut client = PinsClient::new(connection.clone())
+            .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
         let mut outcomes = match started(client.add_pin(request.clone()).await).await {
             Err(status) if status.code() == Code::Unimplemented => {
                 previous_release::add_pin(connection, request.clone()).await?
@@ -187,7 +195,7 @@ impl Add {
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
         while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
             let row = outcome.row.unwrap_or_default();
-            tally.count(&row.uri);
+            tally.count_row(&row);
             replaced.add(&outcome.removed);
             longer.add(&outcome.longer);
             match &*outcome.failure {
@@ -234,6 +242,8 @@ impl Unpin {
             selection.require_condition()?;
         }
         let mut tally = selection.begin(selection.json).await?;
+        tally.filter.brief = !selection.json;
+        tally.check_node().await?;
         let mut filter = tally.filter.clone();
         // With keys, a ref without the pin has to be told from a key without a ref.
         if filter.pin.is_empty() && filter.keys.is_empty() {
@@ -245,7 +255,8 @@ impl Unpin {
             owner: self.owner.clone().unwrap_or_default(),
         };
         let connection = selection.node.connect().await?;
-        let mut client = PinsClient::new(connection.clone());
+        let mut client = PinsClient::new(connection.clone())
+            .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
         let response = match self.removal.dry_run {
             true => client.preview_remove_pins(request.clone()).await,
             false => client.remove_pins(request.clone()).await,
@@ -266,7 +277,7 @@ impl Unpin {
         let mut unpinned = 0;
         while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
             let row = outcome.row.unwrap_or_default();
-            tally.count(&row.uri);
+            tally.count_row(&row);
             if outcome.removed.is_empty() && !name.is_empty() {
                 continue;
             }

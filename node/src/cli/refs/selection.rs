@@ -7,17 +7,20 @@ use clap::Args;
 use tonic::{Code, Status, Streaming};
 use weir_admin::{artifact_keys::ArtifactKeys, pin_label};
 use weir_core::types::{glob::Glob, instance_name::unlikely_instance, printable::printable};
-use weir_proto::cluster::{NamedPin, RefFilter, RefRow};
+use weir_proto::cluster::{
+    NamedPin, RefFilter, RefRow, RemovePinsRequest, pins_client::PinsClient,
+};
 use weir_state::refs::{
+    RefFlags,
     artifact_name::{ArtifactName, normal_element},
     rows::pins_of_row,
 };
 
-use super::key_list;
+use super::{instances::Instances, key_list, output::has_flag};
 use crate::cli::{
     NodeArgs,
     admin_client::{self, Client},
-    terminal::note,
+    terminal::{note, warn_once},
     times::Moment,
 };
 
@@ -54,6 +57,9 @@ pub(in crate::cli) struct Selection {
     /// note; one * is a wildcard
     #[arg(long, value_name = "NAME")]
     pub(super) pin: Option<String>,
+    /// Only BuildStream artifacts of failed builds
+    #[arg(long)]
+    pub(super) failed: bool,
     /// Print JSON, one document per line
     #[arg(long)]
     pub(in crate::cli) json: bool,
@@ -95,6 +101,7 @@ pub(in crate::cli) struct Tally<'a> {
     pub(super) filter: RefFilter,
     keys: ArtifactKeys,
     unmatched_keys: BTreeSet<String>,
+    instances: Instances,
     pub(in crate::cli) selected: u64,
     failed: u64,
 }
@@ -104,7 +111,10 @@ impl Selection {
     pub(super) fn require_condition(&self) -> anyhow::Result<()> {
         let names = [&self.uri, &self.element, &self.project, &self.by, &self.pin];
         ensure!(
-            names.iter().any(|name| name.is_some()) || self.keys.is_some() || self.since.is_some(),
+            names.iter().any(|name| name.is_some())
+                || self.keys.is_some()
+                || self.since.is_some()
+                || self.failed,
             "select refs with a URI, --element, --keys, --by or --since; the URI '*' is every ref"
         );
         Ok(())
@@ -137,12 +147,15 @@ impl Selection {
             pin: text(&self.pin),
             judged,
             stale: self.stale,
+            failed: self.failed,
+            brief: false,
         };
         Ok(Tally {
             selection: self,
             filter,
             keys: ArtifactKeys::new(keys.iter().cloned()),
             unmatched_keys: keys,
+            instances: Instances::default(),
             selected: 0,
             failed: 0,
         })
@@ -235,13 +248,57 @@ impl Tally<'_> {
         rows: &mut Streaming<RefRow>,
     ) -> anyhow::Result<Option<RefRow>> {
         while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+            self.check_row(&row)?;
             // A node of the previous release ignores this condition.
             if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
-                self.count(&row.uri);
+                self.count_row(&row);
                 return Ok(Some(row));
             }
         }
         Ok(None)
+    }
+
+    /// Fails if the node ignores `--failed`, so that a change would affect good artifacts too.
+    pub(super) async fn check_node(&self) -> anyhow::Result<()> {
+        if !self.selection.failed {
+            return Ok(());
+        }
+        // This is the one listing that is also served on the client port.
+        let request = RemovePinsRequest {
+            filter: Some(RefFilter {
+                brief: true,
+                ..self.filter.clone()
+            }),
+            ..RemovePinsRequest::default()
+        };
+        let mut client = PinsClient::new(self.selection.node.connect().await?);
+        let outcomes = client
+            .preview_remove_pins(request)
+            .await
+            .map_err(admin_client::explain)?;
+        let first = outcomes
+            .into_inner()
+            .message()
+            .await
+            .map_err(admin_client::explain)?;
+        first
+            .and_then(|it| it.row)
+            .map_or(Ok(()), |row| self.check_row(&row))
+    }
+
+    /// Fails if the row shows that the node ignores `--failed`.
+    pub(super) fn check_row(&self, row: &RefRow) -> anyhow::Result<()> {
+        ensure!(
+            !self.selection.failed || has_flag(row, RefFlags::FAILED),
+            "this node is too old for --failed; upgrade it first"
+        );
+        Ok(())
+    }
+
+    pub(super) fn count_row(&mut self, row: &RefRow) {
+        let keys = ArtifactName::parse(&row.uri).map(|name| self.keys.matching(name));
+        self.instances.add(&row.instance, &keys.unwrap_or_default());
+        self.count(&row.uri);
     }
 
     pub(super) fn count(&mut self, uri: &str) {
@@ -265,6 +322,13 @@ impl Tally<'_> {
 
     /// Reports what was not found, and returns the exit status.
     pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<ExitCode> {
+        // A plain listing of everything is expected to span instances.
+        if self.selection.require_condition().is_ok() {
+            self.instances
+                .warnings()
+                .iter()
+                .for_each(|it| warn_once(it));
+        }
         for key in &self.unmatched_keys {
             note(&key_list::not_found(key));
         }

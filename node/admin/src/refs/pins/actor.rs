@@ -1,12 +1,14 @@
 //! Who acts on pins, and which refs and pins it may see and change.
 
+use std::sync::Arc;
+
 use tokio::sync::SemaphorePermit;
 use tonic::Status;
 use weir_auth::access::{Identity, Permission, Permit};
 use weir_server::listen::{Port, caller::Connection};
-use weir_state::Ref;
+use weir_state::{Pin, PinId, consensus::Consensus};
 
-use crate::refs::Refs;
+use crate::refs::{Refs, selection::PinReader};
 
 /// Pages of refs, or lists of blobs, that are read for clients at once. Each of their calls goes
 /// through all refs, and must not crowd out builds.
@@ -65,7 +67,7 @@ impl Actor {
         }
     }
 
-    pub(super) fn is_client(&self) -> bool {
+    pub(crate) fn is_client(&self) -> bool {
         matches!(self, Self::Client(_))
     }
 
@@ -79,11 +81,16 @@ impl Actor {
         }
     }
 
-    pub(crate) fn hide_foreign_pins(&self, found: &mut Ref) {
-        if self.is_client() && found.has_pins() {
-            let owner = self.owner();
-            found.retain_pins(|id, _| id.owner == owner);
-        }
+    /// A reader of the pins that the actor may see, and that meet a condition.
+    pub(in crate::refs) fn pins_where(
+        &self,
+        consensus: &Arc<dyn Consensus>,
+        condition: impl Fn(&PinId, &Pin) -> bool + Send + Sync + 'static,
+    ) -> PinReader {
+        let owner = self.is_client().then(|| self.owner());
+        PinReader::matching(Arc::clone(consensus), move |id, pin| {
+            owner.as_ref().is_none_or(|owner| id.owner == *owner) && condition(id, pin)
+        })
     }
 }
 

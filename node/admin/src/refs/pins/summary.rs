@@ -1,19 +1,36 @@
 //! The list of pins: for each name and owner, its refs, their size and its end.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+};
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tonic::Status;
 use weir_core::Digest;
 use weir_proto::cluster::{PinSummary, RefFilter};
 use weir_replication::retention::DistinctBytes;
-use weir_state::{Pin, PinId, Ref, refs::rows::named_pin};
+use weir_state::{
+    Pin, PinId, Ref,
+    refs::rows::named_pin,
+    releases::{MAX_RELEASES, ReleaseSet},
+};
 
 use super::{Actor, CLOSURE_BATCH_SIZE};
-use crate::refs::{Refs, Selection, filter::pin_label};
+use crate::{
+    refs::{Refs, Selected, Selection, filter::pin_label, selection::PinReader},
+    to_status,
+};
 
-/// Most rows of one list. Counting the bytes of one takes up to 70 KB.
-const MAX_ROWS: usize = 2_000;
+/// The most rows of one list: all releases, and some pins without a name.
+const MAX_ROWS: usize = MAX_RELEASES as usize + 2_000;
+
+/// The rows that are counted in one scan of the refs. Counting the bytes of one takes up to 70 KB.
+const ROWS_PER_SCAN: usize = 500;
+
+/// What tells the rows apart: the id of a pin, and its name or else its note.
+type Label = (PinId, String);
 
 struct Total {
     /// The pin that ends first.
@@ -33,45 +50,102 @@ impl Refs {
         let only_in_force = filter.pinned == Some(true);
         let (admin, selection) = (Arc::clone(self), self.selection(filter, actor).await?);
         let counted = async move {
-            let rows = admin.count_pins(&selection, only_in_force).await?;
-            Ok::<_, Status>(stream::iter(rows).map(Ok))
+            let labels = admin.find_labels(&selection, only_in_force).await?;
+            let batches = stream::iter(labels)
+                .chunks(ROWS_PER_SCAN)
+                .then(move |labels| {
+                    let (admin, selection) = (Arc::clone(&admin), Arc::clone(&selection));
+                    async move { admin.count_pins(&selection, only_in_force, labels).await }
+                });
+            Ok::<_, Status>(
+                batches
+                    .map_ok(|rows| stream::iter(rows).map(Ok::<_, Status>))
+                    .try_flatten(),
+            )
         };
         Ok(stream::once(counted).try_flatten())
     }
 
+    /// A reader of the pins that are listed, and whose labels pass a test.
+    fn listed_pins(
+        &self,
+        selection: &Selection,
+        only_in_force: bool,
+        is_wanted: impl Fn(&Label) -> bool + Send + Sync + 'static,
+    ) -> PinReader {
+        let filter = Arc::clone(&selection.filter);
+        selection
+            .actor
+            .pins_where(&self.cluster.consensus, move |id, pin| {
+                filter.matches_pin(&id.name, &pin.note)
+                    && (!only_in_force || pin.holds_at(filter.now))
+                    && is_wanted(&label(id, pin))
+            })
+    }
+
+    /// Finds out which rows the list has.
+    async fn find_labels(
+        self: &Arc<Self>,
+        selection: &Arc<Selection>,
+        only_in_force: bool,
+    ) -> Result<BTreeSet<Label>, Status> {
+        let reader = self.listed_pins(selection, only_in_force, |_| true);
+        let (mut labels, mut seen) = (BTreeSet::new(), ReleaseSet::default());
+        let mut pages = pin!(self.pages(selection, false));
+        while let Some(page) = pages.try_next().await? {
+            for Selected { key, mut found, .. } in page {
+                let numbers = reader.numbers(&key, &found).map_err(to_status)?;
+                for number in numbers.difference(&seen).iter() {
+                    seen.insert(number);
+                    labels.extend(reader.get(number).map(|(id, pin)| label(&id, &pin)));
+                }
+                // This leaves the inline pins.
+                reader
+                    .expand_newest(&key, &mut found, 0)
+                    .map_err(to_status)?;
+                labels.extend(found.pins().map(|(id, pin)| label(id, pin)));
+            }
+            if labels.len() > MAX_ROWS {
+                return Err(Status::resource_exhausted(format!(
+                    "there are more than {MAX_ROWS} pins: select some with --pin or --pinned"
+                )));
+            }
+        }
+        Ok(labels)
+    }
+
+    /// Counts the rows with these sorted labels.
     async fn count_pins(
         self: &Arc<Self>,
         selection: &Arc<Selection>,
         only_in_force: bool,
+        labels: Vec<Label>,
     ) -> Result<Vec<PinSummary>, Status> {
-        let filter = &selection.filter;
-        let mut totals = BTreeMap::<(PinId, String), Total>::new();
+        let reader = self.listed_pins(selection, only_in_force, move |it| {
+            labels.binary_search(it).is_ok()
+        });
+        let mut totals = BTreeMap::<Label, Total>::new();
         let mut pages = pin!(self.pages(selection, false));
         while let Some(page) = pages.try_next().await? {
             let mut reads = Vec::new();
-            for one in page {
-                let mut found = one.found;
-                found.retain_pins(|id, pin| {
-                    filter.matches_pin(&id.name, &pin.note)
-                        && (!only_in_force || pin.holds_at(filter.now))
-                });
-                if found.has_pins() {
-                    reads.push(self.with_closure(found, &selection.actor));
+            for Selected { key, found, .. } in page {
+                if reader.has_any(&key, &found).map_err(to_status)? {
+                    reads.push(
+                        async move { (key, self.with_closure(found, &selection.actor).await) },
+                    );
                 }
             }
             let mut reads = stream::iter(reads).buffered(CLOSURE_BATCH_SIZE);
-            while let Some((found, closure)) = reads.next().await {
+            while let Some((key, (mut found, mut closure))) = reads.next().await {
+                reader.expand(&key, &mut found).map_err(to_status)?;
+                DistinctBytes::sort(closure.as_deref_mut().unwrap_or_default());
                 for (id, pin) in found.pins() {
-                    let label = pin_label(&id.name, &pin.note).to_owned();
-                    let total = totals.entry((id.clone(), label));
-                    let total = total.or_insert_with(|| Total::new(pin));
+                    let total = totals
+                        .entry(label(id, pin))
+                        .or_insert_with(|| Total::new(pin));
                     total.add(pin, closure.as_deref());
                 }
-                if totals.len() > MAX_ROWS {
-                    return Err(Status::resource_exhausted(format!(
-                        "there are more than {MAX_ROWS} pins: select some with --pin or --pinned"
-                    )));
-                }
+                tokio::task::yield_now().await;
             }
         }
         let rows = totals.into_iter().map(|((id, _), total)| PinSummary {
@@ -114,8 +188,10 @@ impl Total {
         }
         self.refs += 1;
         self.unread_refs += u64::from(closure.is_none());
-        for blob in closure.unwrap_or_default() {
-            self.bytes.add(blob);
-        }
+        self.bytes.add_sorted(closure.unwrap_or_default());
     }
+}
+
+fn label(id: &PinId, pin: &Pin) -> Label {
+    (id.clone(), pin_label(&id.name, &pin.note).to_owned())
 }

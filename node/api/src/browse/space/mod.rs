@@ -15,7 +15,9 @@ use weir_core::{
 use weir_replication::retention::{RulesSource, closure_batch_len};
 use weir_state::{
     Ref, RefKey,
+    consensus::Consensus,
     refs::{artifact_name::ArtifactName, manifest::ArtifactParts},
+    releases::ReleaseReader,
 };
 
 pub(crate) use self::tally::{Dimension, GROWTH_SECONDS, Usage};
@@ -64,12 +66,16 @@ struct Count {
     now: u64,
     tally: Tally,
     unread_refs: u64,
+    /// Reads the pins that have not ended.
+    pins: ReleaseReader<Arc<dyn Consensus>>,
 }
 
 impl Count {
     fn new(browser: Arc<Browser>) -> Self {
+        let (consensus, now) = (Arc::clone(&browser.parts.consensus), browser.now());
         Self {
-            now: browser.now(),
+            pins: ReleaseReader::matching(consensus, move |_, pin| pin.holds_at(now)),
+            now,
             browser,
             tally: Tally::default(),
             unread_refs: 0,
@@ -119,7 +125,10 @@ impl Count {
                 self.unread_refs += 1;
                 continue;
             };
-            let groups = self.groups(key, found, *is_kept);
+            let mut found = found.clone();
+            self.pins.expand(key, &mut found)?;
+            let groups = self.groups(key, &found, *is_kept);
+            tokio::task::yield_now().await;
             let mut part_groups = [None; u8::BITS as usize];
             for (blob, parts) in self.as_stored(closure).await? {
                 if !self.tally.wants(&blob) {
@@ -169,8 +178,7 @@ impl Count {
             (Dimension::Element, element.as_deref().unwrap_or_default()),
             (Dimension::Identity, &found.value.pushed_by),
         ];
-        let pins = found.pins().filter(|(_, pin)| pin.holds_at(self.now));
-        groups.extend(pins.map(|(id, _)| (Dimension::Pin, &*id.name)));
+        groups.extend(found.pins().map(|(id, _)| (Dimension::Pin, &*id.name)));
         let groups = groups.into_iter();
         let groups =
             groups.map(|(dimension, name)| self.tally.group(dimension, &key.instance, name));

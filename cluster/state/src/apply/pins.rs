@@ -1,0 +1,109 @@
+//! Commands that add and remove pins.
+
+use std::collections::BTreeMap;
+
+use super::{CHANGED, Change, Failure, UNCHANGED, check_count};
+use crate::{
+    ClusterState, NewPin, Pin, PinId, Ref, RefKey,
+    records::transaction::Transaction,
+    releases::{MAX_CLIENT_RELEASES, MAX_RELEASES},
+};
+
+/// Overwrites the pin without a name.
+pub(super) fn set_unnamed(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+    pin: &Pin,
+) -> Result<Change, Failure> {
+    pin.check()?;
+    let pinned = state.has_deletion_proofs().then_some(rows.revision);
+    change_pin(rows, refs, &PinId::default(), None, |row| {
+        row.pin = Some(pin.clone());
+        row.pinned = pinned.unwrap_or(row.pinned);
+    })?;
+    Ok(announce(state, rows.revision))
+}
+
+pub(super) fn add(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+    new: &NewPin,
+    now: u64,
+) -> Result<Change, Failure> {
+    new.check()?;
+    let pinned = state.has_deletion_proofs().then_some(rows.revision);
+    let releases = rows.release_totals()?.count;
+    change_pin(rows, refs, &new.id, Some(now), |row| {
+        row.add_pin(new, now);
+        row.pinned = pinned.unwrap_or(row.pinned);
+    })?;
+    rows.update_release_counts()?;
+    let limit = if new.id.owner.is_empty() {
+        MAX_RELEASES
+    } else {
+        MAX_CLIENT_RELEASES
+    };
+    if rows.release_totals()?.count > releases.max(limit) {
+        return Err(format!("the cluster has reached the limit of {limit} releases; remove old ones with `weir ref unpin`").into());
+    }
+    Ok(announce(state, rows.revision))
+}
+
+pub(super) fn remove(
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+    id: &PinId,
+) -> Result<Change, Failure> {
+    change_pin(rows, refs, id, None, |row| {
+        row.retain_pins(|other, _| other != id)
+    })?;
+    Ok(UNCHANGED)
+}
+
+/// Records that refs have gained a pin, so that each node can mark their blobs.
+pub(super) fn announce(state: &mut ClusterState, revision: u64) -> Change {
+    if !state.has_deletion_proofs() {
+        return UNCHANGED;
+    }
+    state.retention.pinned = revision;
+    CHANGED
+}
+
+/// Edits refs while their pin with this id is inline, and records what became of that pin. The refs
+/// leave the releases that have ended at the Unix second `now`, if that is given.
+fn change_pin(
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+    id: &PinId,
+    now: Option<u64>,
+    edit: impl Fn(&mut Ref),
+) -> Result<(), Failure> {
+    check_count(refs.len())?;
+    let mut by_change = BTreeMap::<_, Vec<_>>::new();
+    for (key, revision) in refs {
+        let Some(old) = rows.get_at(&key, revision)? else {
+            continue;
+        };
+        let mut row = old.clone();
+        rows.inline_pin(&mut row, id)?;
+        if let Some(now) = now {
+            rows.leave_ended_releases(&mut row, now)?;
+        }
+        let before = row.pin_by_id(id).cloned();
+        edit(&mut row);
+        let after = row.pin_by_id(id).cloned();
+        if before != after {
+            by_change
+                .entry([before, after])
+                .or_default()
+                .push((key.clone(), row.value.digest));
+        }
+        rows.write(key, Some(&old), Some(row))?;
+    }
+    for (change, refs) in by_change {
+        rows.log_pins(id, change, &refs)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! Commands that set, replace and remove refs.
+
+use weir_core::Digest;
+
+use super::{
+    CHANGED, Change, Failure, MAX_REF_KEY_BYTES, Rejection, UNCHANGED, check_count, is_spared, pins,
+};
+use crate::{
+    ClusterState, Ref, RefKey, RefValue,
+    history::{Author, Event, Lane},
+    push::{Block, Decision, MAX_BLOCKS, Protection, Push, PushedName, Replacement},
+    records::{Record, RecordKey, transaction::Transaction},
+    refs::{FirstPush, RefFlags},
+};
+
+/// Applies a push as [`Push::decide`] says.
+pub(super) fn publish(
+    state: &ClusterState,
+    rows: &mut Transaction<'_>,
+    mut push: Push,
+) -> Result<Change, Failure> {
+    let mut names = std::mem::take(&mut push.names);
+    check_keys(names.iter().map(|name| &name.key))?;
+    names.sort_by(|one, other| one.key.cmp(&other.key));
+    names.dedup_by(|one, other| one.key == other.key);
+    let author = Author {
+        identity: push.value.pushed_by.clone(),
+        address: std::mem::take(&mut push.address),
+    };
+    rows.author = Some((author, push.value.pushed_at));
+    let (pushed, mut accepted) = (push.value.digest, Vec::with_capacity(names.len()));
+    for name in names {
+        let held = rows.get(&name.key)?;
+        let is_blocked = state.blocks > 0
+            && rows
+                .record(&RecordKey::Block(name.key.clone(), pushed))?
+                .is_some();
+        match push.decide(state, &name, held.as_ref(), is_blocked) {
+            Decision::Set => accepted.push((name, held)),
+            Decision::Skip => {}
+            Decision::Drop(reason) => {
+                let (key, kept) = (name.key, held.map(|held| held.value.digest));
+                rows.log(
+                    Lane::Dropped,
+                    Event::Dropped {
+                        key,
+                        kept,
+                        pushed,
+                        reason,
+                    },
+                )?;
+                return Ok(UNCHANGED);
+            }
+        }
+    }
+    for (name, held) in accepted {
+        let new = pushed_row(&push.value, &name, held.as_ref(), rows.revision);
+        if let Some(held) = held
+            .as_ref()
+            .filter(|held| !held.value.means_the_same(&new.value))
+        {
+            let lane = match name.holds_strong_success(held) && name.retains(state, held) {
+                true => Lane::Retained,
+                false => Lane::Pushes,
+            };
+            rows.log_ref(lane, &name.key, [Some(held), Some(&new)], "")?;
+        }
+        rows.write(name.key, held.as_ref(), Some(new))?;
+    }
+    Ok(UNCHANGED)
+}
+
+/// The ref that a push leaves in place of `held`.
+fn pushed_row(value: &RefValue, name: &PushedName, held: Option<&Ref>, revision: u64) -> Ref {
+    let mut new = Ref::new(value.clone(), revision);
+    new.flags = name.flags;
+    if name.protection == Some(Protection::Immutable) {
+        // Otherwise a pusher could let the ref expire, and then replace it.
+        new.value.expire_at = None;
+    }
+    if held.is_some_and(|held| !held.flags.contains(RefFlags::UNRETAINED)) {
+        new.flags.remove(RefFlags::UNRETAINED);
+    }
+    if let Some(held) = held.filter(|held| held.value.digest == value.digest) {
+        let (by, at) = held.origin();
+        new.first_push = Some(FirstPush {
+            by: by.to_owned(),
+            at,
+        });
+    }
+    new
+}
+
+/// Sets refs, except for those that `stays` selects. This is a push of earlier cluster versions.
+pub(super) fn set(
+    rows: &mut Transaction<'_>,
+    keys: Vec<RefKey>,
+    value: &RefValue,
+    stays: impl Fn(&Ref) -> bool,
+) -> Result<Change, Failure> {
+    check_keys(keys.iter())?;
+    let row = Ref::new(value.clone(), rows.revision);
+    for key in keys {
+        let held = rows.get(&key)?;
+        match &held {
+            Some(held) if stays(held) => continue,
+            Some(held) if !held.value.means_the_same(value) => {
+                rows.log_ref(Lane::Pushes, &key, [Some(held), Some(&row)], "")?;
+            }
+            _ => {}
+        }
+        rows.write(key, held.as_ref(), Some(row.clone()))?;
+    }
+    Ok(UNCHANGED)
+}
+
+/// Removes refs whose revision is as given. A ref that was written again since has
+/// another revision and stays: a withdrawal never takes away a newer push.
+pub(super) fn remove(
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64)>,
+    why: &str,
+    unless_pinned_at: Option<u64>,
+) -> Result<Change, Failure> {
+    check_count(refs.len())?;
+    for (key, revision) in refs {
+        let as_seen = |row: &Ref| row.revision == revision && !is_spared(row, unless_pinned_at);
+        if let Some(old) = rows.get(&key)?.filter(as_seen) {
+            rows.log_ref(rows.lane_of_author(), &key, [Some(&old), None], why)?;
+            rows.write(key, Some(&old), None)?;
+        }
+    }
+    Ok(UNCHANGED)
+}
+
+/// Replaces the refs that are as expected, and not pinned at the Unix second `now`.
+pub(super) fn replace(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    refs: Vec<Replacement>,
+    why: &str,
+    now: u64,
+) -> Result<Change, Failure> {
+    check_keys(refs.iter().map(|it| &it.key))?;
+    let mut adds_pin = false;
+    for Replacement {
+        key,
+        expected,
+        mut with,
+    } in refs
+    {
+        let old = rows.get(&key)?;
+        let is_expected = old.as_ref().map(|old| old.revision) == expected;
+        if !is_expected || old.as_ref().is_some_and(|old| old.is_pinned_at(now)) {
+            continue;
+        }
+        if let Some(new) = &mut with {
+            if !new.releases.is_empty() {
+                return Err(Rejection::from("the pins of a new ref have to be inline").into());
+            }
+            (new.revision, new.archive) = (rows.revision, None);
+            new.pinned = if new.has_pins() { rows.revision } else { 0 };
+            adds_pin |= new.has_pins();
+        }
+        if old.is_some() {
+            rows.log_ref(
+                rows.lane_of_author(),
+                &key,
+                [old.as_ref(), with.as_ref()],
+                why,
+            )?;
+        }
+        rows.write(key, old.as_ref(), with)?;
+    }
+    Ok(if adds_pin {
+        pins::announce(state, rows.revision)
+    } else {
+        UNCHANGED
+    })
+}
+
+/// Adds the flags that an inspection has found. Writing a ref also moves its pins to releases.
+pub(super) fn upgrade(
+    rows: &mut Transaction<'_>,
+    refs: Vec<(RefKey, u64, RefFlags)>,
+) -> Result<Change, Failure> {
+    check_count(refs.len())?;
+    for (key, revision, flags) in refs {
+        if let Some(old) = rows.get_at(&key, revision)? {
+            let mut new = old.clone();
+            new.flags |= flags;
+            rows.write(key, Some(&old), Some(new))?;
+        }
+    }
+    Ok(UNCHANGED)
+}
+
+/// Adds blocks, or lifts them if `block` is `None`.
+pub(super) fn block(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    pushes: Vec<(RefKey, Digest)>,
+    block: Option<&Block>,
+) -> Result<Change, Failure> {
+    check_keys(pushes.iter().map(|(key, _)| key))?;
+    let mut count = state.blocks;
+    for (key, target) in pushes {
+        let key = RecordKey::Block(key, target);
+        if rows.record(&key)?.is_some() != block.is_some() {
+            count = count.saturating_add_signed(if block.is_some() { 1 } else { -1 });
+            rows.set_record(key, block.cloned().map(Record::Block));
+        }
+    }
+    if count > MAX_BLOCKS {
+        return Err(format!("more than {MAX_BLOCKS} values would be blocked; lift older blocks with `weir revert --lift`").into());
+    }
+    Ok(if std::mem::replace(&mut state.blocks, count) == count {
+        UNCHANGED
+    } else {
+        CHANGED
+    })
+}
+
+fn check_keys<'a>(keys: impl ExactSizeIterator<Item = &'a RefKey>) -> Result<(), Rejection> {
+    check_count(keys.len())?;
+    match keys.map(RefKey::text_bytes).max() {
+        None => Err("no keys to set".into()),
+        Some(bytes) if bytes > MAX_REF_KEY_BYTES => Err(format!(
+            "key of {bytes} bytes is longer than {MAX_REF_KEY_BYTES}"
+        )),
+        Some(_) => Ok(()),
+    }
+}

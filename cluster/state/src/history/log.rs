@@ -1,0 +1,155 @@
+//! Appends entries to the history, and discards the oldest ones of a full lane.
+
+use weir_core::{Digest, Error};
+
+use super::{Description, Entry, Event, HistoryIndex, Lane, MAX_DESCRIPTION_BYTES};
+use crate::{
+    Pin, PinId, Ref, RefKey,
+    records::{Record, RecordKey, transaction::Transaction},
+};
+
+/// The approximate sizes of the parts of an entry that are not text. The limits of lanes count
+/// these and not the encoded size, which is not the business of the state machine.
+const ENTRY_BYTES: usize = 120;
+const VALUE_BYTES: usize = 160;
+const TARGET_BYTES: usize = 70;
+
+/// A change of more pins than fit into this many bytes is split over several entries.
+const MAX_PINS_ENTRY_BYTES: usize = 32 << 10;
+
+impl Transaction<'_> {
+    /// Adds an entry for the current command, if that has an author.
+    pub(crate) fn log(&mut self, lane: Lane, event: Event) -> Result<(), Error> {
+        let (Some((author, at)), revision) = (self.author.clone(), self.revision) else {
+            return Ok(());
+        };
+        self.append(lane, |id| Entry {
+            id,
+            revision,
+            at,
+            author,
+            event,
+        })
+    }
+
+    /// Records that a ref was replaced or removed.
+    pub(crate) fn log_ref(
+        &mut self,
+        lane: Lane,
+        key: &RefKey,
+        values: [Option<&Ref>; 2],
+        why: &str,
+    ) -> Result<(), Error> {
+        let [old, new] = values.map(|row| row.map(|row| Box::new(row.without_pins())));
+        let (key, why) = (key.clone(), why.to_owned());
+        self.log(lane, Event::Ref { key, old, new, why })
+    }
+
+    /// Records that one pin of some refs has changed from `old` to `new`.
+    pub(crate) fn log_pins(
+        &mut self,
+        id: &PinId,
+        [old, new]: [Option<Pin>; 2],
+        refs: &[(RefKey, Digest)],
+    ) -> Result<(), Error> {
+        let lane = match &self.author {
+            Some((author, _)) if !id.owner.is_empty() && author.identity == id.owner => {
+                Lane::ClientPins
+            }
+            _ => Lane::Operators,
+        };
+        let longest = refs.iter().map(|(key, _)| key.text_bytes()).max();
+        let per_entry = MAX_PINS_ENTRY_BYTES / (TARGET_BYTES + longest.unwrap_or(0));
+        for refs in refs.chunks(per_entry.max(1)) {
+            let (id, old, new, refs) = (id.clone(), old.clone(), new.clone(), refs.to_vec());
+            self.log(lane, Event::Pins { id, old, new, refs })?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn log_description(&mut self, mut description: Description) -> Result<(), Error> {
+        let Description { subject, old, new } = &mut description;
+        for text in [subject, old, new] {
+            if let Some((end, _)) = text
+                .char_indices()
+                .find(|(at, _)| *at >= MAX_DESCRIPTION_BYTES)
+            {
+                text.replace_range(end.., "…");
+            }
+        }
+        self.log(Lane::Admin, Event::Admin(description))
+    }
+
+    /// The lane for a change of a ref that is not a push.
+    pub(crate) fn lane_of_author(&self) -> Lane {
+        match &self.author {
+            Some((author, _)) if !author.is_cluster() => Lane::Operators,
+            _ => Lane::Cleanup,
+        }
+    }
+
+    /// Stores the entry that `make` returns for the next id.
+    pub(crate) fn append(
+        &mut self,
+        lane: Lane,
+        make: impl FnOnce(u64) -> Entry,
+    ) -> Result<(), Error> {
+        let mut index = self.history_index()?;
+        let entry = Box::new(make(index.last_id + 1));
+        index.last_id = index.last_id.max(entry.id);
+        let bounds = index.lanes.entry(lane).or_default();
+        bounds.bytes += entry.bytes();
+        while bounds.bytes > lane.max_bytes() && bounds.discarded < bounds.written {
+            bounds.discarded += 1;
+            let key = RecordKey::Entry(lane, bounds.discarded);
+            if let Some(Record::Entry(oldest)) = self.record(&key)? {
+                bounds.bytes = bounds.bytes.saturating_sub(oldest.bytes());
+                bounds.discarded_until = bounds.discarded_until.max(Some(oldest.at));
+            }
+            self.set_record(key, None);
+        }
+        bounds.written += 1;
+        self.set_record(
+            RecordKey::Entry(lane, bounds.written),
+            Some(Record::Entry(entry)),
+        );
+        self.set_record(RecordKey::HistoryIndex, Some(Record::HistoryIndex(index)));
+        Ok(())
+    }
+
+    pub(crate) fn history_index(&self) -> Result<HistoryIndex, Error> {
+        Ok(match self.record(&RecordKey::HistoryIndex)? {
+            Some(Record::HistoryIndex(index)) => index,
+            _ => HistoryIndex::default(),
+        })
+    }
+}
+
+impl Entry {
+    /// The size with which the entry counts towards [`Lane::max_bytes`].
+    fn bytes(&self) -> u64 {
+        let event = match &self.event {
+            Event::Ref { key, old, new, why } => {
+                let values = old
+                    .iter()
+                    .chain(new)
+                    .map(|row| VALUE_BYTES + row.value.pushed_by.len());
+                key.text_bytes() + why.len() + values.sum::<usize>()
+            }
+            Event::Dropped { key, .. } => key.text_bytes() + 2 * TARGET_BYTES,
+            Event::Pins { id, old, new, refs } => {
+                let notes = old.iter().chain(new).map(|pin| pin.note.len());
+                let refs = refs.iter().map(|(key, _)| key.text_bytes() + TARGET_BYTES);
+                id.name.len() + id.owner.len() + notes.chain(refs).sum::<usize>()
+            }
+            Event::Admin(description) => description.text_bytes(),
+        };
+        (ENTRY_BYTES + self.author.identity.len() + self.author.address.len() + event) as u64
+    }
+}
+
+impl Description {
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.subject.len() + self.old.len() + self.new.len()
+    }
+}

@@ -1,0 +1,62 @@
+//! The records of a cluster that starts from a backup.
+
+use std::collections::BTreeMap;
+
+use weir_core::{Digest, Error};
+
+use super::{Record, RecordKey, transaction::Transaction};
+use crate::{
+    Ref, RefKey,
+    history::{Entry, Lane},
+    push::Block,
+};
+
+static NO_ROWS: BTreeMap<RefKey, Ref> = BTreeMap::new();
+
+/// Builds records in memory by the same rules as commands do. Release numbers and counts are
+/// derived from the refs, because a backup does not read all of its rows at one instant.
+pub struct Founding(Transaction<'static>);
+
+impl Default for Founding {
+    fn default() -> Self {
+        Self(Transaction::new(&NO_ROWS, 0, true))
+    }
+}
+
+impl Founding {
+    /// Turns the inline pins of a ref into releases. Call it once for each ref, and store the ref
+    /// as it is afterwards.
+    pub fn add_ref(&mut self, found: &mut Ref) -> Result<(), Error> {
+        self.0.move_pins_to_releases(found)?;
+        self.0.count_memberships(None, Some(found));
+        Ok(())
+    }
+
+    /// Appends an entry, which keeps its id. The entries of a lane have to come oldest first.
+    pub fn add_entry(&mut self, lane: Lane, entry: Entry) -> Result<(), Error> {
+        self.0.append(lane, |_| entry)
+    }
+
+    /// Records that a lane had already discarded entries up to this Unix second.
+    pub fn set_discarded_until(&mut self, lane: Lane, at: u64) -> Result<(), Error> {
+        let mut index = self.0.history_index()?;
+        index.lanes.entry(lane).or_default().discarded_until = Some(at);
+        self.0
+            .set_record(RecordKey::HistoryIndex, Some(Record::HistoryIndex(index)));
+        Ok(())
+    }
+
+    /// Adds a block. The caller counts it in [`ClusterState::blocks`](crate::ClusterState::blocks).
+    pub fn add_block(&mut self, key: RefKey, target: Digest, block: Block) {
+        self.0
+            .set_record(RecordKey::Block(key, target), Some(Record::Block(block)));
+    }
+
+    /// Returns the records in the order of their keys.
+    pub fn finish(self) -> Result<Vec<(RecordKey, Record)>, Error> {
+        let records = self.0.into_records()?.into_iter();
+        Ok(records
+            .filter_map(|(key, record)| Some((key, record?)))
+            .collect())
+    }
+}

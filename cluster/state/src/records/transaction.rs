@@ -1,0 +1,94 @@
+//! The rows that one command reads and writes.
+//!
+//! Every change of a ref passes through [`Transaction::write`], which keeps the releases
+//! consistent with the refs. Nothing reaches the stored rows unless the whole command succeeds.
+
+use std::collections::BTreeMap;
+
+use weir_core::Error;
+
+use super::{Record, RecordKey};
+use crate::{Ref, RefKey, RefRows, history::Author};
+
+/// Rows to write (`Some`) or to delete (`None`).
+pub(crate) type Changes<K, V> = Vec<(K, Option<V>)>;
+
+pub(crate) struct Transaction<'a> {
+    rows: &'a dyn RefRows,
+    /// The log index of the command.
+    pub(crate) revision: u64,
+    /// `true` if the cluster version stores named pins as releases.
+    pub(crate) has_releases: bool,
+    /// Who proposed the command, and at which Unix second. Without it, no history is written.
+    pub(crate) author: Option<(Author, u64)>,
+    /// The number of refs that each release has gained or lost.
+    pub(crate) release_growth: BTreeMap<u64, i64>,
+    /// The ends of the releases that were read, since many refs share the same thousands.
+    pub(crate) release_ends: BTreeMap<u64, u64>,
+    refs: BTreeMap<RefKey, Option<Ref>>,
+    records: BTreeMap<RecordKey, Option<Record>>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(rows: &'a dyn RefRows, revision: u64, has_releases: bool) -> Self {
+        Self {
+            rows,
+            revision,
+            has_releases,
+            author: None,
+            release_growth: BTreeMap::new(),
+            release_ends: BTreeMap::new(),
+            refs: BTreeMap::new(),
+            records: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
+        match self.refs.get(key) {
+            Some(row) => Ok(row.clone()),
+            None => self.rows.get(key),
+        }
+    }
+
+    /// Returns a ref if it still has the revision that the proposer has seen.
+    pub(crate) fn get_at(&self, key: &RefKey, revision: u64) -> Result<Option<Ref>, Error> {
+        Ok(self.get(key)?.filter(|row| row.revision == revision))
+    }
+
+    /// Writes or removes a ref. `old` is what [`Self::get`] has returned for its key.
+    pub(crate) fn write(
+        &mut self,
+        key: RefKey,
+        old: Option<&Ref>,
+        mut new: Option<Ref>,
+    ) -> Result<(), Error> {
+        if let Some(new) = &mut new {
+            self.move_pins_to_releases(new)?;
+        }
+        self.count_memberships(old, new.as_ref());
+        self.refs.insert(key, new);
+        Ok(())
+    }
+
+    pub(crate) fn record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
+        match self.records.get(key) {
+            Some(record) => Ok(record.clone()),
+            None => self.rows.record(key),
+        }
+    }
+
+    pub(crate) fn set_record(&mut self, key: RecordKey, record: Option<Record>) {
+        self.records.insert(key, record);
+    }
+
+    /// Returns the changed refs, in the order of their keys.
+    pub(crate) fn take_refs(&mut self) -> Changes<RefKey, Ref> {
+        std::mem::take(&mut self.refs).into_iter().collect()
+    }
+
+    /// Returns the changed records, in the order of their keys.
+    pub(crate) fn into_records(mut self) -> Result<Changes<RecordKey, Record>, Error> {
+        self.update_release_counts()?;
+        Ok(self.records.into_iter().collect())
+    }
+}

@@ -1,0 +1,84 @@
+//! Releases: pins that have a name or an owner, each stored once (docs/adr/0041).
+//!
+//! ```text
+//!   ReleaseName("4.2", "token:ci") ─► {7}       Release(7): name, owner, note, end, number of refs
+//!   Ref base/gcc ─► {1..=7}                     Ref app ─► {7}
+//! ```
+//!
+//! A ref stores the numbers of its releases as a compressed set, so its size hardly depends on how
+//! many releases share it. The note and the end of a numbered release never change. Refs that are
+//! pinned again with another note or end move to a new number, and a number without refs is deleted.
+
+mod reader;
+mod set;
+mod store;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::{reader::ReleaseReader, set::ReleaseSet};
+use crate::{Pin, PinId};
+
+/// The most releases of a cluster. A century of nightly releases is 36,500.
+pub const MAX_RELEASES: u64 = 50_000;
+
+/// The part of that limit that clients may fill, so that operators can always pin.
+pub const MAX_CLIENT_RELEASES: u64 = 40_000;
+
+/// A pin that any number of refs share.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Release {
+    pub id: PinId,
+    pub pin: Pin,
+    /// The number of its refs.
+    pub refs: u64,
+}
+
+/// The counters of all releases.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReleaseTotals {
+    pub count: u64,
+    pub last_number: u64,
+}
+
+/// The releases of one ref. It repeats their earliest and latest end, so that a push or a fetch
+/// knows from the ref alone whether it is pinned.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Memberships {
+    #[serde(rename = "n")]
+    numbers: ReleaseSet,
+    #[serde(rename = "f")]
+    first_end: u64,
+    #[serde(rename = "l")]
+    last_end: u64,
+}
+
+impl Memberships {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.numbers.is_empty()
+    }
+
+    #[must_use]
+    pub fn numbers(&self) -> &ReleaseSet {
+        &self.numbers
+    }
+
+    /// The latest [`Pin::end`] of the releases, if there are any.
+    #[must_use]
+    pub fn last_end(&self) -> Option<u64> {
+        (!self.is_empty()).then_some(self.last_end)
+    }
+
+    fn add(&mut self, number: u64, end: u64) {
+        self.first_end = if self.is_empty() {
+            end
+        } else {
+            self.first_end.min(end)
+        };
+        self.last_end = self.last_end.max(end);
+        self.numbers.insert(number);
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps the old values of retained refs pullable after a push has replaced them.
+//!
+//! Such blobs lose their retention mark, and may not have been used for years, so they would be the
+//! first to be evicted. A mark or a lease would keep them, but would let a bad writer fill the store
+//! until it rejects uploads. So they only count as recently used, and are evicted last.
+
+use std::{sync::Weak, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use weir_core::{Error, background::Task, throttle::DutyCycle};
+use weir_state::{
+    history::{Event, Lane, REPLACED_VALUE_SECONDS},
+    records::{Record, RecordKey},
+};
+
+use super::Refs;
+
+/// How soon a new entry is noticed. The retention mark protects its blobs until then.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often all old values are used again.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+
+const PAGE_ENTRIES: usize = 32;
+
+/// The task takes a tenth of the time at most.
+const PACE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(60));
+
+impl Refs {
+    /// Uses the old values in the page of entries behind a position of [`Lane::Retained`]. Returns
+    /// the last position of the page, unless it is empty.
+    pub(crate) async fn touch_replaced(&self, after: u64) -> Result<Option<u64>, Error> {
+        let (after, mut last) = (RecordKey::Entry(Lane::Retained, after), None);
+        for row in self
+            .cluster
+            .consensus
+            .applied_records(Some(&after), PAGE_ENTRIES)
+            .await?
+        {
+            let (RecordKey::Entry(Lane::Retained, position), Record::Entry(entry)) = row else {
+                break;
+            };
+            last = Some(position);
+            if let Event::Ref { old: Some(old), .. } = &entry.event
+                && self.cluster.now().saturating_sub(entry.at) < REPLACED_VALUE_SECONDS
+                && let Err(error) = self.retention.touch(old).await
+            {
+                tracing::debug!(%error, id = entry.id, "cannot renew the old value of a ref");
+            }
+        }
+        Ok(last)
+    }
+}
+
+/// Runs on the leader. Ends when the listener is dropped.
+pub(crate) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
+    let (mut position, mut begun) = (0, Instant::now());
+    while let Some(job) = weak.upgrade() {
+        let reached = match job.cluster.consensus.roles().leader == Some(job.cluster.me) {
+            true => task.run(job.touch_replaced(position)).await.ok().flatten(),
+            false => None,
+        };
+        drop(job);
+        match reached {
+            Some(last) => {
+                position = last;
+                task.pause(PACE).await;
+            }
+            None if begun.elapsed() >= RENEWAL_INTERVAL => (position, begun) = (0, Instant::now()),
+            None => sleep(POLL_INTERVAL).await,
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The refs that a request selects, and the pins of theirs that its caller gets to see.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use weir_core::Error;
+use weir_proto::cluster::RefRow;
+use weir_state::{
+    Pin, PinId, Ref, RefKey, consensus::Consensus, refs::rows::row, releases::ReleaseReader,
+};
+
+use super::{filter::Filter, pins::Actor};
+use crate::to_status;
+
+/// The releases that a brief row lists, besides those that the filter names.
+const BRIEF_RELEASES: usize = 16;
+
+pub(super) type PinReader = ReleaseReader<Arc<dyn Consensus>>;
+
+/// The refs that match a filter, among those that an actor may see.
+pub(crate) struct Selection {
+    pub(crate) filter: Arc<Filter>,
+    pub(crate) actor: Actor,
+    pins: Arc<VisiblePins>,
+}
+
+/// The pins that the actor may see. A filter is applied to these alone, or it would reveal others.
+struct VisiblePins {
+    all: PinReader,
+    /// Those that have not ended.
+    active: PinReader,
+    /// Those that the filter names, if it names any.
+    named: Option<PinReader>,
+    is_brief: bool,
+}
+
+/// A ref of a selection.
+pub(crate) struct Selected {
+    pub(crate) key: RefKey,
+    /// The ref as it is stored, with the pins of all owners.
+    pub(crate) found: Ref,
+    /// The rules that keep it, if they were asked for.
+    pub(crate) kept_by: Vec<String>,
+    pins: Arc<VisiblePins>,
+}
+
+impl Selection {
+    pub(super) fn new(consensus: &Arc<dyn Consensus>, filter: Filter, actor: Actor) -> Self {
+        let (now, filter) = (filter.now, Arc::new(filter));
+        let by_name = Arc::clone(&filter);
+        let is_named = move |id: &PinId, pin: &Pin| by_name.matches_pin(&id.name, &pin.note);
+        let pins = Arc::new(VisiblePins {
+            all: actor.pins_where(consensus, |_, _| true),
+            active: actor.pins_where(consensus, move |_, pin| pin.holds_at(now)),
+            named: filter
+                .names_pin()
+                .then(|| actor.pins_where(consensus, is_named)),
+            is_brief: filter.is_brief,
+        });
+        Self {
+            filter,
+            actor,
+            pins,
+        }
+    }
+
+    /// Tests all conditions but [`Filter::only_failures`], which may need to read a blob.
+    pub(super) fn select(&self, key: &RefKey, found: &Ref) -> Result<Option<Selected>, Error> {
+        let is_pinned = || match self.actor.is_client() {
+            true => self.pins.active.has_any(key, found),
+            false => Ok(found.is_pinned_at(self.filter.now)),
+        };
+        let matches = self.filter.matches(key, found)
+            && self.actor.sees_instance(&key.instance)
+            && (self.filter.pinned.is_none() || self.filter.pinned == Some(is_pinned()?))
+            && self
+                .pins
+                .named
+                .as_ref()
+                .map_or(Ok(true), |it| it.has_any(key, found))?;
+        Ok(matches.then(|| Selected {
+            key: key.clone(),
+            found: found.clone(),
+            kept_by: Vec::new(),
+            pins: Arc::clone(&self.pins),
+        }))
+    }
+}
+
+impl Selected {
+    /// The row with the pins that the actor may see. It can be large, so make it when it is sent.
+    pub(crate) fn into_row(self) -> Result<RefRow, Status> {
+        self.into_row_with(|_, _| true)
+    }
+
+    /// The same with only the pins for which `keep` is `true`.
+    pub(super) fn into_row_with(
+        mut self,
+        keep: impl Fn(&PinId, &Pin) -> bool,
+    ) -> Result<RefRow, Status> {
+        self.expand().map_err(to_status)?;
+        self.found.retain_pins(keep);
+        Ok(RefRow {
+            kept_by: self.kept_by,
+            ..row(self.key, self.found)
+        })
+    }
+
+    fn expand(&mut self) -> Result<(), Error> {
+        let Self {
+            key, found, pins, ..
+        } = self;
+        if !pins.is_brief
+            || found
+                .releases
+                .numbers()
+                .iter()
+                .nth(BRIEF_RELEASES)
+                .is_none()
+        {
+            return pins.all.expand(key, found);
+        }
+        let mut named = found.clone();
+        pins.active.expand_newest(key, found, BRIEF_RELEASES)?;
+        if let Some(reader) = &pins.named {
+            reader.expand(key, &mut named)?;
+            named
+                .pins()
+                .for_each(|(id, pin)| found.set_pin(id.clone(), pin.clone()));
+        }
+        Ok(())
+    }
+}

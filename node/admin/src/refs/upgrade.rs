@@ -1,0 +1,149 @@
+//! Brings refs that an earlier cluster version wrote into the current form: it finds out which are
+//! failed builds or weak keys, and moves their pins to releases.
+//!
+//! Nothing waits for this. Pushes and commands inspect a ref themselves when they need its flags.
+
+use std::{sync::Weak, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::sleep;
+use tonic::Status;
+use weir_core::{Digest, background::Task, throttle::DutyCycle};
+use weir_reapi::inspect::{Build, Content, Error, Source};
+use weir_service::sources::BlobSource;
+use weir_state::{Command, Ref, RefFlags, RefKey};
+
+use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
+use crate::to_status;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The upgrade pauses for as long as it has worked.
+const PACE: DutyCycle = DutyCycle::new(1.0, Duration::from_secs(10));
+
+/// Artifacts that are read at once. The message of one takes up to 4 MiB.
+const MAX_CONCURRENT_READS: usize = 4;
+
+impl Refs {
+    /// The flags of a ref, for which its target is read if nobody has done that yet. They lack
+    /// [`RefFlags::INSPECTED`] if the target cannot be read now.
+    pub(crate) async fn flags_of(&self, key: &RefKey, found: &Ref) -> RefFlags {
+        if !found.needs_inspection(key) {
+            return found.flags;
+        }
+        let is_archived = found.archive.is_some();
+        let blobs = UnusedBlobs {
+            refs: self,
+            is_archived,
+        };
+        let build = Build::read(&blobs, key.kind, found.value.digest).await;
+        found.flags | build.map(|it| it.flags(key)).unwrap_or_default()
+    }
+
+    /// Completes the flags of refs in memory.
+    pub(super) async fn inspect(&self, refs: Vec<(&RefKey, &mut Ref)>) {
+        let mut reads = Vec::new();
+        for (key, found) in refs {
+            if found.needs_inspection(key) {
+                reads.push(Box::pin(async move {
+                    found.flags = self.flags_of(key, found).await
+                }));
+            }
+        }
+        stream::iter(reads)
+            .buffer_unordered(MAX_CONCURRENT_READS)
+            .count()
+            .await;
+    }
+
+    /// Upgrades the page of refs behind a key. Returns its last key, unless it is empty.
+    pub(crate) async fn upgrade_page(
+        &self,
+        after: Option<&RefKey>,
+    ) -> Result<Option<RefKey>, Status> {
+        let page = self.cluster.consensus.applied_refs(after, PAGE_REFS).await;
+        let mut page = page.map_err(to_status)?;
+        let last = page.last().map(|(key, _)| key.clone());
+        page.retain(|(key, found)| found.needs_inspection(key) || !found.named_pins.is_empty());
+        self.inspect(page.iter_mut().map(|(key, found)| (&*key, found)).collect())
+            .await;
+        page.retain(|(key, found)| !found.needs_inspection(key) || !found.named_pins.is_empty());
+        for batch in page.chunks(REF_BATCH_SIZE) {
+            let refs = batch
+                .iter()
+                .map(|(key, it)| (key.clone(), it.revision, it.flags))
+                .collect();
+            self.cluster.propose(Command::UpgradeRefs { refs }).await?;
+        }
+        Ok(last)
+    }
+}
+
+/// Goes through all refs when this node begins to lead, and after each retention pass: a restore
+/// can bring old refs back at any time. Ends when the listener is dropped.
+pub(crate) async fn upgrade_in_background(weak: Weak<Refs>, task: Task) {
+    let (mut finished, mut after) = (None, None);
+    while let Some(job) = weak.upgrade() {
+        let (state, roles) = (
+            job.cluster.consensus.state().borrow().clone(),
+            job.cluster.consensus.roles(),
+        );
+        let round = Some((roles.term, state.retention.pass));
+        if roles.leader == Some(job.cluster.me) && state.has_releases() && finished != round {
+            match task.run(job.upgrade_page(after.as_ref())).await {
+                Ok(last) => {
+                    (finished, after) = (round.filter(|_| last.is_none()), last);
+                    drop(job);
+                    task.pause(PACE).await;
+                    continue;
+                }
+                Err(status) => tracing::debug!(%status, "cannot upgrade refs; will retry"),
+            }
+        }
+        drop(job);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reads blobs from the nodes or the archive, without counting that as a use.
+struct UnusedBlobs<'a> {
+    refs: &'a Refs,
+    is_archived: bool,
+}
+
+#[async_trait]
+impl Source for UnusedBlobs<'_> {
+    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
+        let mut contents = Vec::with_capacity(blobs.len());
+        for blob in blobs {
+            let pieces: Vec<_> = self.open(*blob).await?.try_collect().await?;
+            let bytes = Bytes::from(pieces.concat());
+            // The bucket's bytes are not verified yet.
+            contents.push(
+                Some(bytes)
+                    .filter(|it| blob.is_of(it))
+                    .ok_or(Error::Missing(*blob))?,
+            );
+        }
+        Ok(contents)
+    }
+
+    async fn open(&self, blob: Digest) -> Result<Content, Error> {
+        if blob.is_empty_blob() {
+            return Ok(stream::empty().boxed());
+        }
+        match self.refs.retention.peek(blob).await {
+            Err(_) if self.is_archived => Ok(self
+                .refs
+                .archive
+                .reader
+                .read(blob)
+                .await?
+                .err_into()
+                .boxed()),
+            stored => Ok(stored?.err_into().boxed()),
+        }
+    }
+}

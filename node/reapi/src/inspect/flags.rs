@@ -1,0 +1,50 @@
+//! Finds out whether a ref is a failed build, and whether its key is a weak one.
+
+use weir_core::Digest;
+use weir_state::{RefFlags, RefKey, RefKind, refs::artifact_name::ArtifactName};
+
+use super::{Artifact, Error, Source, Target};
+
+/// What the target of an artifact's ref says about its build.
+#[derive(Clone, Default, Debug)]
+pub struct Build {
+    has_failed: bool,
+    /// The weak key, unless it is also the strong key.
+    weak_key: Option<String>,
+}
+
+impl Build {
+    /// Reads the target of a ref. Anything can be pushed under the name of an artifact, and what is
+    /// no artifact counts as a success under a strong key.
+    pub async fn read(source: &dyn Source, kind: RefKind, target: Digest) -> Result<Self, Error> {
+        let target = match kind {
+            RefKind::Blob => Target::Message(target),
+            RefKind::Directory | RefKind::BuildStream1 => Target::Directory(target),
+        };
+        match Artifact::read(source, "", target).await {
+            Ok(artifact) => Ok(artifact.into()),
+            Err(Error::Unreadable(_) | Error::NotFound(_)) => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The flags of a ref with this key. A key that names no artifact has none.
+    pub fn flags(&self, key: &RefKey) -> RefFlags {
+        let Some(name) = ArtifactName::of(key) else {
+            return RefFlags::empty();
+        };
+        let mut flags = RefFlags::INSPECTED;
+        flags.set(RefFlags::FAILED, self.has_failed);
+        flags.set(RefFlags::WEAK, self.weak_key.as_deref() == Some(name.key));
+        flags
+    }
+}
+
+impl From<Artifact> for Build {
+    fn from(artifact: Artifact) -> Self {
+        Self {
+            has_failed: !artifact.succeeded,
+            weak_key: Some(artifact.weak_key).filter(|key| *key != artifact.strong_key),
+        }
+    }
+}

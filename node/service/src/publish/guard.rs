@@ -1,0 +1,209 @@
+//! Gathers the facts on which [`Push::decide`] protects good artifacts, and commits the push.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use tokio::sync::Semaphore;
+use weir_core::{
+    Digest, Error,
+    blob::{BlobStore, ByteRange},
+};
+use weir_reapi::inspect::{self, Artifact, Build, Content, Source};
+use weir_state::{
+    ClusterState, Command, Ref, RefFlags, RefKey, RefKind, Response,
+    consensus::Consensus,
+    push::{Decision, DropReason, Protection, Push, PushedName},
+    records::RecordKey,
+    refs::artifact_name::ArtifactName,
+};
+
+use crate::{
+    completeness::{Completeness, CompletenessChecker},
+    directories::read_whole,
+};
+
+/// Artifact messages up to this size, which is about 600 dependencies, are read without a permit
+/// and stay in memory for the walk of the closure.
+const SMALL_MESSAGE_BYTES: u64 = 64 << 10;
+
+/// Larger artifacts take several MiB each while they are read.
+const MAX_CONCURRENT_LARGE_READS: usize = 4;
+
+pub(crate) struct PushGuard {
+    consensus: Arc<dyn Consensus>,
+    blobs: StoredBlobs,
+    completeness: CompletenessChecker,
+    large_reads: Semaphore,
+}
+
+impl PushGuard {
+    pub(crate) fn new(
+        consensus: Arc<dyn Consensus>,
+        store: Arc<dyn BlobStore>,
+        completeness: CompletenessChecker,
+    ) -> Self {
+        Self {
+            consensus,
+            blobs: StoredBlobs(store),
+            completeness,
+            large_reads: Semaphore::new(MAX_CONCURRENT_LARGE_READS),
+        }
+    }
+
+    /// Sets the flags of the names that belong to artifacts. Returns the target's bytes if they
+    /// were read and are small.
+    pub(super) async fn inspect(
+        &self,
+        names: &mut [PushedName],
+        target: Digest,
+    ) -> Result<Option<Bytes>, Error> {
+        let Some(artifact) = names.iter().find(|it| ArtifactName::of(&it.key).is_some()) else {
+            return Ok(None);
+        };
+        // The future is boxed, so that other pushes do not pay for its size.
+        let (build, message) = Box::pin(self.read(artifact.key.kind, target)).await?;
+        for name in names {
+            name.flags |= build.flags(&name.key);
+        }
+        Ok(message)
+    }
+
+    /// Proposes a push. Returns its revision, or the reason why it was dropped.
+    pub(super) async fn commit(&self, mut push: Push) -> Result<Result<u64, DropReason>, Error> {
+        let state = self.consensus.state().borrow().clone();
+        let is_contested = push.names.iter().any(|name| {
+            name.flags.contains(RefFlags::FAILED) || name.protection == Some(Protection::Immutable)
+        });
+        if is_contested
+            && let Some(reason) = Box::pin(self.examine_current_refs(&state, &mut push)).await?
+        {
+            return Ok(Err(reason));
+        }
+        let proposed = (is_contested || state.blocks > 0).then(|| push.clone());
+        let revision = self.propose(state.publishing(push)).await?;
+        let dropped = proposed.and_then(|push| self.drop_reason(&state, &push, revision));
+        Ok(dropped.map_or(Ok(revision), Err))
+    }
+
+    /// Inspects the current refs that have no flags yet, and notes in the push which of them are
+    /// lost. Before `weir finalize`, the state machine cannot drop a push, so this node decides.
+    async fn examine_current_refs(
+        &self,
+        state: &ClusterState,
+        push: &mut Push,
+    ) -> Result<Option<DropReason>, Error> {
+        if !state.has_releases() {
+            self.consensus.barrier().await?;
+        }
+        for index in 0..push.names.len() {
+            let name = &mut push.names[index];
+            let held = self.consensus.applied_ref(&name.key)?;
+            let Some(mut held) = held.filter(|held| held.value.digest != push.value.digest) else {
+                continue;
+            };
+            self.add_flags(state, &name.key, &mut held).await?;
+            if name.flags.contains(RefFlags::FAILED) && name.holds_strong_success(&held) {
+                let checked = self.completeness.check(&name.key, &held).await;
+                name.lost = matches!(checked, Ok(Completeness::Lacks(_))).then_some(held.revision);
+            }
+            if !state.has_releases()
+                && let Decision::Drop(reason) =
+                    push.decide(state, &push.names[index], Some(&held), false)
+            {
+                return Ok(Some(reason));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Inspects a ref that has no flags yet. One that cannot be read goes on counting as a success.
+    async fn add_flags(
+        &self,
+        state: &ClusterState,
+        key: &RefKey,
+        held: &mut Ref,
+    ) -> Result<(), Error> {
+        if held.needs_inspection(key)
+            && let Ok((build, _)) = self.read(key.kind, held.value.digest).await
+        {
+            held.flags |= build.flags(key);
+            if state.has_releases() {
+                let refs = vec![(key.clone(), held.revision, held.flags)];
+                self.propose(Command::UpgradeRefs { refs }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the decision of the state machine, whose response does not include it. A ref that
+    /// has changed again since then says nothing.
+    fn drop_reason(&self, state: &ClusterState, push: &Push, revision: u64) -> Option<DropReason> {
+        push.names.iter().find_map(|name| {
+            let held = self.consensus.applied_ref(&name.key).ok()?;
+            let block = RecordKey::Block(name.key.clone(), push.value.digest);
+            let is_blocked = self.consensus.applied_record(&block).ok()?.is_some();
+            match push.decide(state, name, held.as_ref(), is_blocked) {
+                Decision::Drop(reason) if held.is_none_or(|it| it.revision < revision) => {
+                    Some(reason)
+                }
+                _ => None,
+            }
+        })
+    }
+
+    async fn read(&self, kind: RefKind, target: Digest) -> Result<(Build, Option<Bytes>), Error> {
+        if kind == RefKind::Blob && target.size <= SMALL_MESSAGE_BYTES {
+            let message = self.blobs.read_one(target).await?;
+            let artifact = Artifact::decode(target, message.clone());
+            return Ok((artifact.map(Build::from).unwrap_or_default(), Some(message)));
+        }
+        let _permit = self.large_reads.acquire().await;
+        match Build::read(&self.blobs, kind, target).await {
+            Ok(build) => Ok((build, None)),
+            Err(inspect::Error::Missing(blob)) => Err(Error::NotFound(blob)),
+            Err(error) => Err(Error::io(
+                "cannot read an artifact",
+                std::io::Error::other(error),
+            )),
+        }
+    }
+
+    /// Returns the revision of the command.
+    async fn propose(&self, command: Command) -> Result<u64, Error> {
+        match self.consensus.propose(command).await? {
+            Response::Done { revision } => Ok(revision),
+            Response::Refused { reason } => Err(Error::Invalid(reason)),
+        }
+    }
+}
+
+/// The blobs on the nodes, as a source that has no refs.
+struct StoredBlobs(Arc<dyn BlobStore>);
+
+impl StoredBlobs {
+    async fn read_one(&self, blob: Digest) -> Result<Bytes, Error> {
+        match blob.is_empty_blob() {
+            true => Ok(Bytes::new()),
+            false => read_whole(&*self.0, blob)
+                .await?
+                .ok_or(Error::NotFound(blob)),
+        }
+    }
+}
+
+#[async_trait]
+impl Source for StoredBlobs {
+    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, inspect::Error> {
+        let mut contents = Vec::with_capacity(blobs.len());
+        for blob in blobs {
+            contents.push(self.read_one(*blob).await?);
+        }
+        Ok(contents)
+    }
+
+    async fn open(&self, blob: Digest) -> Result<Content, inspect::Error> {
+        Ok(self.0.get(blob, ByteRange::ALL).await?.err_into().boxed())
+    }
+}
