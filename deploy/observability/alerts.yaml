@@ -321,7 +321,7 @@ groups:
     expr: max by (cluster) (weir_damaged_refs) > 0
     labels: {severity: critical}
     annotations:
-      summary: "{{ $value }} pinned or archived refs have lost blobs"
+      summary: "{{ $value }} pinned or archived refs are misses for clients"
       runbook_url: docs/operations/alerts.md#weirrefsaredamaged
 
   - alert: WeirArchiveIsDamaged

@@ -333,6 +333,10 @@ impl Command {
             Self::ChangeArchive { step } if step.needs_deletion_proofs() => {
                 ClusterVersion::DELETION_PROOFS
             }
+            Self::SetUpstream {
+                upstream: Some(upstream),
+                ..
+            } if upstream.drop_absent => ClusterVersion::RELEASES,
             Self::ChangeSettings { settings, .. } if !settings.downloads.is_default() => {
                 ClusterVersion::OUTSIDE_SOURCES
             }

@@ -55,6 +55,13 @@ impl ClusterState {
         self.is_archived(found) && self.damage_of(key, found).is_none()
     }
 
+    /// `false` if it is certain that no ref has ever been pinned.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_pins(&self) -> bool {
+        self.retention.pinned > 0 || !self.has_deletion_proofs()
+    }
+
     /// `true` while a placement names a node that is no longer a member, or there is no placement
     /// yet, as after a restore.
     pub(super) fn has_lost_owner(&self) -> bool {

@@ -39,12 +39,15 @@ pub struct Upstream {
     pub key_file: Option<String>,
     /// `true` if build trees, build roots and sources of artifacts are copied too.
     pub build_trees: bool,
-    /// Age at which a mirrored ref is compared with the upstream's again.
+    /// Age at which a mirrored ref or result is compared with the upstream's again.
     pub refresh_seconds: u32,
     /// Time after which a lookup counts as a miss.
     pub timeout_ms: u32,
     /// Bytes per second that each node reads from it at most; 0 for no limit.
     pub bytes_per_second: u64,
+    /// `true` if a refresh removes a copy whose absence the upstream confirms.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drop_absent: bool,
 }
 
 impl Upstream {
@@ -64,6 +67,7 @@ impl Upstream {
             refresh_seconds: 600,
             timeout_ms: 3_000,
             bytes_per_second: 0,
+            drop_absent: false,
         }
     }
 
@@ -94,11 +98,18 @@ pub fn identity(name: &str) -> String {
     format!("{IDENTITY_PREFIX}{name}")
 }
 
+/// The name of the upstream whose copies have this identity; `None` for that of a client.
+#[doc(hidden)]
+#[must_use]
+pub fn name_of(identity: &str) -> Option<&str> {
+    identity.strip_prefix(IDENTITY_PREFIX)
+}
+
 impl RefValue {
     /// Name of the upstream that it was copied from; none if a client pushed it.
     #[must_use]
     pub fn upstream(&self) -> Option<&str> {
-        self.pushed_by.strip_prefix(IDENTITY_PREFIX)
+        name_of(&self.pushed_by)
     }
 }
 

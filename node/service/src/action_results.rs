@@ -40,6 +40,7 @@ use crate::{
     record_reads::{RECORD_BYTES, RecordReads},
     result_bytes,
     result_finder::{Finding, ResultFinder, memory_bytes},
+    sources::{Miss, Reply},
 };
 
 /// Largest answer with contents inside; clients take messages up to 4 MiB.
@@ -112,7 +113,7 @@ impl ActionResults {
         self.finder.clone()
     }
 
-    /// The result of an action, encoded, with the permit for its memory; none if it is not known
+    /// The result of an action, encoded, with the permit for its memory; a miss if it is not known
     /// or lacks a blob. HTTP clients do not send the size of the action.
     #[instrument(level = "debug", skip_all, fields(%caller, %action))]
     pub async fn get(
@@ -121,13 +122,13 @@ impl ActionResults {
         action: BlobHash,
         action_size: Option<u64>,
         inline: &Inline,
-    ) -> Result<Option<(Bytes, MemoryPermit)>, Error> {
+    ) -> Result<Reply<(Bytes, MemoryPermit)>, Error> {
         let action = action.within(caller.keyspace());
         let note = |outcome| caller.note(Noted::Actions, outcome, || action.to_string());
         let found = match caller.check_pull() {
             Ok(()) => {
-                let lookup = self.find(caller, action, inline);
-                self.reads.leaderless.limit_lookup(lookup).await
+                self.find_refreshed(caller, action, action_size, inline)
+                    .await
             }
             Err(error @ Denied::NoRules) => Err(error.into()),
             Err(denied) => {
@@ -140,8 +141,8 @@ impl ActionResults {
             Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))
         };
         let (miss, hit) = match found {
-            Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Some((result, permit))),
-            Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, None),
+            Ok((Finding::Complete { result, .. }, permit)) => (Lookup::Hit, Ok((result, permit))),
+            Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, Err(Miss::Absent)),
             Ok((Finding::Absent, permit)) => {
                 drop(permit);
                 (Lookup::Absent, ask_upstreams(None).await)
@@ -153,23 +154,51 @@ impl ActionResults {
             }
             Err(error) => {
                 tracing::debug!(%error, "a result counts as a miss");
-                (Lookup::Unreachable, None)
+                (Lookup::Unreachable, Err(Miss::Unconfirmed))
             }
         };
-        let outcome = if hit.is_some() { Lookup::Hit } else { miss };
+        let outcome = if hit.is_ok() { Lookup::Hit } else { miss };
         self.reads.lookups.count(Cache::Actions, outcome);
         note(if is_removed {
             Outcome::Removed
         } else {
             outcome.into()
         });
-        let Some((result, mut permit)) = hit else {
-            return Ok(None);
+        let (result, mut permit) = match hit {
+            Ok(hit) => hit,
+            Err(miss) => return Ok(Err(miss)),
         };
         let filled = self.fill(caller, result, inline).await;
         let filled = filled.map_err(malformed)?;
         permit.shrink_to(filled.len() as u64);
-        Ok(Some((filled, permit)))
+        Ok(Ok((filled, permit)))
+    }
+
+    /// Finds a stored result, and compares a copy with its upstream's if that is due.
+    async fn find_refreshed(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        action_size: Option<u64>,
+        inline: &Inline,
+    ) -> Result<(Finding, MemoryPermit), Error> {
+        let find = || {
+            self.reads
+                .leaderless
+                .limit_lookup(self.find(caller, action, inline))
+        };
+        let found = find().await?;
+        if let Finding::Complete { record, result } = &found.0
+            && let Some(refresh) = self
+                .mirror
+                .refresh(caller, action, action_size, record, result)
+        {
+            // The upstream may be slow, so no memory is held meanwhile.
+            drop(found);
+            refresh.await;
+            return find().await;
+        }
+        Ok(found)
     }
 
     /// Finds a result at the upstreams. The caller holds no memory meanwhile, since they may be slow.
@@ -180,12 +209,13 @@ impl ActionResults {
         action_size: Option<u64>,
         inline: &Inline,
         incomplete: Option<ActionRecord>,
-    ) -> Option<(Bytes, MemoryPermit)> {
+    ) -> Reply<(Bytes, MemoryPermit)> {
         let result = self.mirror.find(caller, action, action_size, incomplete);
         let result = result.await?;
         // The result, and its copy in the response.
         let bytes = 2 * result.len() as u64 + inline.reserved_bytes();
-        Some((result, self.reads.reserve(caller, bytes).await.ok()?))
+        let permit = self.reads.reserve(caller, bytes).await;
+        Ok((result, permit.map_err(|_| Miss::Unconfirmed)?))
     }
 
     /// Finds a result within the memory budget. If it needs more than was reserved and has to wait for that, the lookup

@@ -90,7 +90,9 @@ async fn check(transfers: &Transfers, archive: &Source, found: &Ref) -> Result<(
     let memory = memory.map_err(SourceError::failed)?;
     let closure = closure(transfers, archive, found).await?;
     let absent = transfers.absent(&closure).await?;
-    absent.iter().try_for_each(|blob| transfers.admit(*blob))?;
+    absent
+        .iter()
+        .try_for_each(|blob| transfers.admit_read(archive, *blob))?;
     let Some(smallest) = absent.iter().copied().min_by_key(|blob| blob.size) else {
         return Ok(());
     };

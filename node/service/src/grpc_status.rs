@@ -7,6 +7,7 @@ use tonic::{Code, Status};
 use weir_core::Error;
 use weir_server::listen::grpc_status::retry_later;
 
+use crate::sources::{ABSENT_KEY, Miss};
 use crate::{downloads::Busy, error::explain};
 
 /// A push whose target is absent is NOT_FOUND: clients know this code for an absent blob,
@@ -58,6 +59,18 @@ fn code(error: &Error) -> Code {
         | Error::Io { .. } => Code::Unavailable,
         Error::Unsupported(_) => Code::Unimplemented,
         Error::Internal(_) => Code::Internal,
+    }
+}
+
+impl Miss {
+    /// A NOT_FOUND from which a mirror can tell whether the absence is confirmed.
+    pub fn into_status(self, message: impl Into<String>) -> Status {
+        let mut status = Status::not_found(message);
+        if self == Self::Absent {
+            let value = tonic::metadata::MetadataValue::from_static("confirmed");
+            status.metadata_mut().insert(ABSENT_KEY, value);
+        }
+        status
     }
 }
 

@@ -9,6 +9,8 @@
 //! Clients build what is a miss, and end their build on any error. So in the mode `available`
 //! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
 
+pub mod visibility;
+
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
@@ -28,6 +30,7 @@ use weir_state::{
     refs::artifact_name::PREFIX,
 };
 
+use self::visibility::Viewpoint;
 use super::{
     Error,
     archived_refs::ArchivedRefs,
@@ -35,6 +38,7 @@ use super::{
     leaderless::Leaderless,
     mirror::RefMirror,
     settings::ClusterSettings,
+    sources::Miss,
 };
 
 /// Finds refs that are neither expired nor incomplete.
@@ -107,7 +111,9 @@ pub struct Hit {
 #[derive(Debug)]
 pub enum RefLookup {
     Hit(Hit),
-    /// Confirmed by a read barrier: there is no such ref, or its closure is incomplete.
+    /// There is no such ref, as a read barrier and all upstreams have confirmed.
+    Absent,
+    /// Any other miss after a read barrier, such as that of a ref whose closure is incomplete.
     Miss,
     /// The ref may exist, but cannot be served now.
     Unconfirmed(Unconfirmed),
@@ -207,25 +213,25 @@ impl RefFinder {
             hidden: Vec::new(),
             step: Unconfirmed::NoState,
         };
-        let found = if available {
-            let lookup = self.find_available(asked, &mut progress);
-            self.leaderless.limit_lookup(lookup).await
-        } else {
-            self.find_linearizable(asked, &mut progress).await
-        };
+        let mut found = self.find_stored(asked, available, &mut progress).await;
+        if let (Ok(Some(hit)), Some(mirror)) = (&found, mirror)
+            && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
+        {
+            refresh.await;
+            found = self.find_stored(asked, available, &mut progress).await;
+        }
         let found = match (found, mirror) {
-            (Ok(Some(hit)), Some(mirror)) => {
-                mirror.refresh(caller, &keys[hit.index], &hit.value);
-                Ok(Some(hit))
-            }
             // Boxed, so that a hit does not pay for the size of this future.
-            (Ok(None), Some(mirror)) => Ok(Box::pin(mirror.find(caller, &keys, oldest)).await),
-            (found, _) => found,
+            (Ok(None), Some(mirror)) => {
+                Ok(Box::pin(mirror.find(caller, &keys, oldest, &progress.hidden)).await)
+            }
+            (found, _) => found.map(|hit| hit.ok_or(Miss::Absent)),
         };
         let (outcome, found) = match found {
-            Ok(Some(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
-            Ok(None) if progress.hidden.is_empty() => (Lookup::Absent, Ok(RefLookup::Miss)),
-            Ok(None) => (Lookup::Incomplete, Ok(RefLookup::Miss)),
+            Ok(Ok(hit)) => (Lookup::Hit, Ok(RefLookup::Hit(hit))),
+            Ok(Err(_)) if !progress.hidden.is_empty() => (Lookup::Incomplete, Ok(RefLookup::Miss)),
+            Ok(Err(Miss::Absent)) => (Lookup::Absent, Ok(RefLookup::Absent)),
+            Ok(Err(Miss::Unconfirmed)) => (Lookup::Absent, Ok(RefLookup::Miss)),
             Err(error) if available => {
                 tracing::debug!(%error, "a lookup counts as a miss");
                 return unconfirmed(progress.step);
@@ -235,6 +241,21 @@ impl RefFinder {
         self.lookups.count(Cache::Refs, outcome);
         names.note(caller, outcome.into());
         found
+    }
+
+    /// Looks in the cluster's own refs, in the read mode `available` or else linearizably.
+    async fn find_stored(
+        &self,
+        asked: Asked<'_>,
+        available: bool,
+        progress: &mut Progress,
+    ) -> Result<Option<Hit>, Error> {
+        if available {
+            let lookup = self.find_available(asked, progress);
+            return self.leaderless.limit_lookup(lookup).await;
+        }
+        self.consensus.barrier().await?;
+        self.find_applied(asked, progress).await
     }
 
     /// Looks in the applied refs and, before it returns none, once more after a read barrier.
@@ -253,15 +274,6 @@ impl RefFinder {
         self.find_applied(asked, progress).await
     }
 
-    async fn find_linearizable(
-        &self,
-        asked: Asked<'_>,
-        progress: &mut Progress,
-    ) -> Result<Option<Hit>, Error> {
-        self.consensus.barrier().await?;
-        self.find_applied(asked, progress).await
-    }
-
     /// Looks in the refs that this node has applied.
     async fn find_applied(
         &self,
@@ -275,20 +287,20 @@ impl RefFinder {
                 continue;
             };
             let now = cluster_now(&*self.consensus);
-            if hidden.contains(&found.closure_id()) || !asked.may_be_shown(&found, now) {
+            let is_index = self.settings.is_index_only(&key.instance);
+            if hidden.contains(&found.closure_id())
+                || !asked.may_be_shown(key, &found, now, is_index)
+            {
                 continue;
             }
-            let expire_at = found.value.expire_at;
+            let expire_at = visibility::expiry(&found);
             let hit = |expires_at| Hit {
                 index,
                 expires_at,
                 value: found.value.clone(),
             };
-            if self.settings.is_index_only(&key.instance) {
+            if is_index {
                 return Ok(Some(hit(expire_at)));
-            }
-            if found.value.index_only {
-                continue;
             }
             *step = Unconfirmed::Unreadable;
             let checked = self.completeness.check(key, &found).await;
@@ -322,12 +334,15 @@ impl RefFinder {
 }
 
 impl Asked<'_> {
-    /// `true` if a ref is neither expired nor older than the client accepts, and names a
-    /// blob that the client can read: not one of before its instance was isolated.
-    fn may_be_shown(&self, found: &Ref, now: u64) -> bool {
-        let expired = found.value.expire_at.is_some_and(|end| end <= now);
+    /// `true` if a ref is visible to the client, and not older than it accepts.
+    fn may_be_shown(&self, key: &RefKey, found: &Ref, now: u64, is_index: bool) -> bool {
+        let viewpoint = Viewpoint {
+            now,
+            space: self.space,
+            is_index,
+        };
         let too_old = (self.oldest).is_some_and(|oldest| found.value.pushed_at < oldest);
-        !expired && !too_old && found.value.digest.space == self.space
+        !too_old && viewpoint.check(key, found).is_ok()
     }
 }
 
@@ -376,10 +391,11 @@ mod tests {
                 space: Keyspace::SHARED,
                 oldest,
             };
-            let shown = asked.may_be_shown(&found, 100);
+            let key = RefKey::new(RefKind::Blob, "", "urn:a", Vec::new());
+            let shown = asked.may_be_shown(&key, &found, 100, false);
             assert_eq!(shown, expected, "{found:?} {oldest:?}");
             asked.space = Keyspace::of_namespace(1);
-            assert!(!asked.may_be_shown(&found, 100));
+            assert!(!asked.may_be_shown(&key, &found, 100, false));
         }
     }
 }

@@ -122,6 +122,12 @@ impl ClusterSettings {
         self.state.borrow().upstreams.contains_key(name)
     }
 
+    /// `true` if any upstream covers this instance.
+    pub(super) fn has_upstream_for(&self, instance: &str) -> bool {
+        let state = self.state.borrow();
+        state.upstreams.values().any(|it| it.covers(instance))
+    }
+
     /// The read mode of refs (`refs.reads`).
     pub(crate) fn ref_reads(&self) -> ReadMode {
         self.state.borrow().settings.ref_reads

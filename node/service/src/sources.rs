@@ -7,13 +7,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use tokio_util::sync::CancellationToken;
-use weir_core::{Digest, Error};
+use weir_core::{BlobHash, Digest, Error};
 use weir_proto::reapi::ActionResult;
 use weir_server::listen::caller::Caller;
 use weir_state::{RefKind, upstreams::Upstream};
 
 /// Most bytes in one [`BlobSource::read_batch`].
-pub(crate) const SOURCE_BATCH_BYTES: u64 = 4 << 20;
+pub const SOURCE_BATCH_BYTES: u64 = 4 << 20;
 
 /// A failure of a source. For a client, each is a miss.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -80,6 +80,24 @@ pub trait BlobSource: Send + Sync + 'static {
     }
 }
 
+/// Metadata key with which Weir confirms that a NOT_FOUND does not stem from an outage.
+pub const ABSENT_KEY: &str = "weir-absent";
+
+/// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
+pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
+
+/// The outcome of looking up a ref or an action result.
+pub type Reply<T> = Result<T, Miss>;
+
+/// A miss, by what a mirror may conclude from it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Miss {
+    /// The server has confirmed that it does not have the entry.
+    Absent,
+    /// The entry may exist, but is not served now.
+    Unconfirmed,
+}
+
 /// A ref of an upstream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UpstreamRef {
@@ -103,9 +121,14 @@ pub trait UpstreamCache: BlobSource {
         uris: &[String],
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
-    ) -> Result<Option<UpstreamRef>, SourceError>;
+    ) -> Result<Reply<UpstreamRef>, SourceError>;
 
-    async fn find_result(&self, action: Digest) -> Result<Option<ActionResult>, SourceError>;
+    /// Finds the result of an action. HTTP clients do not send its size.
+    async fn find_result(
+        &self,
+        action: BlobHash,
+        size: Option<u64>,
+    ) -> Result<Reply<ActionResult>, SourceError>;
 }
 
 /// The upstreams of the cluster.

@@ -98,9 +98,12 @@ struct Add {
     /// Also copy the build trees, build roots and sources of artifacts
     #[arg(long)]
     build_trees: bool,
-    /// Age at which a copied ref is compared with the upstream's again
+    /// Age at which a copied ref or action result is compared with the upstream's again
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_seconds)]
     refresh: u32,
+    /// Remove copies that the upstream no longer has, also if it evicted them; pinned and archived ones stay
+    #[arg(long)]
+    drop_absent: bool,
     /// Time after which a lookup counts as a miss
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration_ms)]
     lookup_timeout: u64,
@@ -126,20 +129,20 @@ impl Upstream {
             let connect = admin_client::connect(&node);
             let changed = match command.unwrap_or(UpstreamCommand::List) {
                 UpstreamCommand::Add(add) => {
-                    let request = add.request()?;
-                    connect.await?.add_upstream(request).await
+                    let dropping = add.drop_absent.then(|| add.name.clone());
+                    let (request, mut admin) = (add.request()?, connect.await?);
+                    let added = admin.add_upstream(request).await;
+                    if let (Ok(_), Some(name)) = (&added, dropping) {
+                        anyhow::ensure!(
+                            find(admin, &name).await?.drop_absent,
+                            "the upstream {name} is set without --drop-absent, which this node does not \
+                             support; upgrade the cluster, run `weir finalize`, and repeat with --replace"
+                        );
+                    }
+                    added
                 }
                 UpstreamCommand::Remove { name, removal } if removal.dry_run => {
-                    let listed = connect
-                        .await?
-                        .list_upstreams(ListUpstreamsRequest::default())
-                        .await;
-                    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
-                    let mut upstreams = rows.into_iter().filter_map(|row| row.upstream);
-                    let found = upstreams.find(|it| it.name == name);
-                    let url = found
-                        .with_context(|| format!("there is no upstream named {name}"))?
-                        .url;
+                    let url = find(connect.await?, &name).await?.url;
                     output.confirm(&format!(
                         "the upstream {name} ({url}) would be removed; nothing was changed"
                     ));
@@ -176,6 +179,7 @@ impl Add {
             refresh_seconds: self.refresh,
             timeout_ms: self.lookup_timeout.try_into().unwrap_or(u32::MAX),
             bytes_per_second: self.rate.unwrap_or(0),
+            drop_absent: self.drop_absent,
         };
         Ok(AddUpstreamRequest {
             upstream: Some(upstream),
@@ -194,6 +198,14 @@ fn checked_url(url: &str) -> anyhow::Result<String> {
 /// The certificates of a file, and nothing else of it: it may also contain a private key.
 fn read_ca(path: &Path) -> anyhow::Result<String> {
     Ok(pem::encode(&pem::read_cas(path)?))
+}
+
+async fn find(mut admin: admin_client::Client, name: &str) -> anyhow::Result<proto::Upstream> {
+    let listed = admin.list_upstreams(ListUpstreamsRequest::default()).await;
+    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
+    let mut upstreams = rows.into_iter().filter_map(|row| row.upstream);
+    let found = upstreams.find(|it| it.name == name);
+    found.with_context(|| format!("there is no upstream named {name}"))
 }
 
 async fn list(mut admin: admin_client::Client, output: Output) -> anyhow::Result<ExitCode> {
@@ -248,6 +260,7 @@ fn document(row: &UpstreamRow) -> serde_json::Value {
         "key_file": upstream.key_file,
         "build_trees": upstream.build_trees,
         "refresh_seconds": upstream.refresh_seconds,
+        "drop_absent": upstream.drop_absent,
         "timeout_ms": upstream.timeout_ms,
         "bytes_per_second": upstream.bytes_per_second,
         "error": row.error,

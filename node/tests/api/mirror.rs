@@ -1,6 +1,8 @@
 //! Protects: what an upstream has is served at once, published only when it is complete, and then
 //! independent of the upstream; a local push, a pin and a purge take precedence.
 
+mod refresh;
+
 use std::{future::ready, time::Duration};
 
 use bytes::Bytes;

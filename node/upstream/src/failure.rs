@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use tonic::{Code, Status};
 use weir_core::{Digest, types::printable::printable};
-use weir_service::sources::SourceError;
+use weir_service::sources::{ABSENT_KEY, Miss, SourceError, UNCONFIRMED_KEY};
 
 /// Most characters of an upstream's error message that are kept.
 const MESSAGE_CHARS: usize = 300;
@@ -14,6 +14,8 @@ const MESSAGE_CHARS: usize = 300;
 pub(super) struct Failure {
     pub(super) kind: Kind,
     pub(super) cause: String,
+    /// What a [`Kind::NotFound`] proves, if the response says so.
+    pub(super) miss: Option<Miss>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +38,11 @@ impl Failure {
     pub(super) fn new(kind: Kind, cause: impl Display) -> Self {
         let cause: String = cause.to_string().chars().take(MESSAGE_CHARS).collect();
         let cause = printable(&cause).into_owned();
-        Self { kind, cause }
+        Self {
+            kind,
+            cause,
+            miss: None,
+        }
     }
 
     pub(super) fn malformed(fault: impl Display) -> Self {
@@ -78,10 +84,19 @@ impl From<Status> for Failure {
             Code::DeadlineExceeded => Kind::Timeout,
             _ => Kind::Rejected,
         };
-        match status.message() {
+        let failure = match status.message() {
             "" => Self::new(kind, format!("{:?}", status.code())),
             message => Self::new(kind, format!("{:?}: {message}", status.code())),
-        }
+        };
+        let miss = if status.metadata().contains_key(UNCONFIRMED_KEY) {
+            Some(Miss::Unconfirmed)
+        } else {
+            status
+                .metadata()
+                .contains_key(ABSENT_KEY)
+                .then_some(Miss::Absent)
+        };
+        Self { miss, ..failure }
     }
 }
 

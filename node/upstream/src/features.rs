@@ -7,7 +7,11 @@ use weir_core::ClusterId;
 use weir_proto::reapi::{CacheCapabilities, compressor::Value as Compressor};
 use weir_server::listen::via::CLUSTER_KEY;
 
-use super::{failure::Failure, instance::RemoteInstance};
+use super::{
+    failure::Failure,
+    instance::RemoteInstance,
+    link::{Link, within},
+};
 
 /// gRPC's default limit of a message, which servers and proxies may apply to responses too.
 const MESSAGE_BYTES: u64 = 4 << 20;
@@ -64,6 +68,23 @@ impl RemoteInstance {
         let features = Features::of(&announced.unwrap_or_default(), cluster);
         *self.client.features.lock() = Some(features);
         Ok(features)
+    }
+
+    /// Finds out whether a server is a Weir. Returns `None` if it does not respond.
+    pub(super) async fn is_weir(&self, link: &Link) -> Option<bool> {
+        let known = *link.is_weir.lock();
+        if let Some((is_weir, _)) = known.filter(|(_, asked_at)| asked_at.elapsed() < MAX_AGE) {
+            return Some(is_weir);
+        }
+        let now = Instant::now();
+        let is_weir = match within(now, link.lookup_timeout(), self.capabilities(link)).await {
+            Ok(response) => response.metadata().contains_key(CLUSTER_KEY),
+            // A server that has only the Remote Asset API has no capabilities.
+            Err(failure) if failure.is_miss() => false,
+            Err(_) => return None,
+        };
+        *link.is_weir.lock() = Some((is_weir, now));
+        Some(is_weir)
     }
 
     /// For an upstream whose limit is lower than it announces.

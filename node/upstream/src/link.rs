@@ -62,6 +62,8 @@ pub(super) struct Link {
     must_reconnect: AtomicBool,
     /// Why the last call could not use the credentials. A blocking mutex: held to copy the value.
     credential_fault: Mutex<Option<String>>,
+    /// Whether the server is a Weir, and when it was asked. A blocking mutex: held to copy the value.
+    pub(super) is_weir: Mutex<Option<(bool, Instant)>>,
 }
 
 struct Session {
@@ -81,6 +83,7 @@ impl Link {
             breaker: Mutex::default(),
             session: tokio::sync::Mutex::default(),
             must_reconnect: AtomicBool::new(false),
+            is_weir: Mutex::default(),
             credential_fault: Mutex::default(),
         }
     }
@@ -176,7 +179,9 @@ impl Link {
             let message = credentials.redact(status.message());
             match is_refused {
                 true => Failure::new(Kind::Denied, format!("the token is rejected: {message}")),
-                false => Status::new(status.code(), message).into(),
+                false => {
+                    Status::with_metadata(status.code(), message, status.metadata().clone()).into()
+                }
             }
         });
         if !result.as_ref().is_err_and(Failure::is_outage) {

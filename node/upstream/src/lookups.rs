@@ -6,14 +6,14 @@ use async_trait::async_trait;
 use futures::{StreamExt, stream::FuturesOrdered};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
-use weir_core::{Digest, DigestFunction};
+use weir_core::{BlobHash, Digest, DigestFunction};
 use weir_proto::{
     asset::{FetchBlobRequest, Qualifier},
     reapi::ActionResult,
 };
 use weir_service::{
     downloads::{CHECKSUM, is_web_url},
-    sources::{SourceError, UpstreamCache, UpstreamRef},
+    sources::{Miss, Reply, SourceError, UpstreamCache, UpstreamRef},
 };
 use weir_state::{RefKind, upstreams::Upstream};
 
@@ -26,6 +26,10 @@ use super::{
 
 /// Time that an upstream has to download a file from its origin.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Size that is sent for an action whose size is unknown. Weir and bazel-remote ignore it, but
+/// reject zero.
+const UNKNOWN_SIZE: u64 = 1;
 
 #[async_trait]
 impl UpstreamCache for RemoteInstance {
@@ -43,24 +47,35 @@ impl UpstreamCache for RemoteInstance {
         uris: &[String],
         qualifiers: &[(String, String)],
         oldest: Option<u64>,
-    ) -> Result<Option<UpstreamRef>, SourceError> {
+    ) -> Result<Reply<UpstreamRef>, SourceError> {
         let request = &fetch_request(uris, qualifiers, oldest);
         let (index, downloads) = (&self.client.index, &self.client.downloads);
         let may_download = uris.iter().any(|uri| is_web_url(uri));
-        match may_download.then(|| downloads.try_acquire()) {
-            Some(Ok(_turn)) => {
-                let attempt = || self.await_download(kind, request);
-                self.lookup(index.guard(Patience::Download, attempt)).await
+        self.lookup(async {
+            let found = match may_download.then(|| downloads.try_acquire()) {
+                Some(Ok(_turn)) => {
+                    let attempt = || self.await_download(kind, request);
+                    index.guard(Patience::Download, attempt).await
+                }
+                _ => {
+                    let attempt = || self.fetch(kind, request, index.lookup_timeout());
+                    index.guard(Patience::Lookup, attempt).await
+                }
+            };
+            match found {
+                Err(failure) if failure.is_miss() => Ok(Err(self.classify(index, &failure).await)),
+                found => found.map(Ok),
             }
-            _ => {
-                let attempt = || self.fetch(kind, request, index.lookup_timeout());
-                self.lookup(index.guard(Patience::Lookup, attempt)).await
-            }
-        }
+        })
+        .await
     }
 
-    async fn find_result(&self, action: Digest) -> Result<Option<ActionResult>, SourceError> {
-        self.lookup(self.first_result(action)).await
+    async fn find_result(
+        &self,
+        action: BlobHash,
+        size: Option<u64>,
+    ) -> Result<Reply<ActionResult>, SourceError> {
+        self.lookup(self.first_result(action, size)).await
     }
 }
 
@@ -68,38 +83,74 @@ impl RemoteInstance {
     /// Runs a lookup, and counts it.
     async fn lookup<T>(
         &self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<Option<T>, SourceError> {
+        work: impl Future<Output = Result<Reply<T>, Failure>>,
+    ) -> Result<Reply<T>, SourceError> {
         let found = match self.client.storage.rejection() {
             // A hit whose blobs cannot be read is worse than a miss.
             Some(cause) => Err(Failure::new(Kind::Unsent, cause)),
             None => work.await,
         };
         let counts = &self.client.counts;
-        let (counter, found) = match found {
-            Ok(found) => (&counts.hits, Ok(Some(found))),
-            Err(failure) if failure.is_miss() => (&counts.misses, Ok(None)),
-            Err(failure) => (&counts.failures, Err(failure.into())),
+        let counter = match &found {
+            Ok(Ok(_)) => &counts.hits,
+            Ok(Err(_)) => &counts.misses,
+            Err(_) => &counts.failures,
         };
         counter.inc();
-        found
+        Ok(found?)
     }
 
-    /// Asks all action caches at once, and returns the hit of the first in order.
-    async fn first_result(&self, action: Digest) -> Result<ActionResult, Failure> {
+    /// Decides whether a miss confirms that the server does not have the entry.
+    ///
+    /// Weir also responds NOT_FOUND during its outages, so that builds go on, and its earlier
+    /// releases do not always say so. It therefore has to confirm an absence explicitly.
+    async fn classify(&self, link: &Link, failure: &Failure) -> Miss {
+        match (failure.kind, failure.miss) {
+            (Kind::NotFound, Some(miss)) => miss,
+            (Kind::NotFound, None)
+                if self.client.config.drop_absent && self.is_weir(link).await == Some(false) =>
+            {
+                Miss::Absent
+            }
+            _ => Miss::Unconfirmed,
+        }
+    }
+
+    /// Asks all action caches at once, and returns the hit of the first in order. Each server that
+    /// has an action cache has to confirm an absence.
+    async fn first_result(
+        &self,
+        action: BlobHash,
+        size: Option<u64>,
+    ) -> Result<Reply<ActionResult>, Failure> {
+        let action = action.with_size(size.unwrap_or(UNKNOWN_SIZE));
         let mut lookups = FuturesOrdered::new();
         for link in self.client.action_caches() {
-            lookups.push_back(link.guard(Patience::Lookup, move || self.get_result(link, action)));
+            let lookup = link.guard(Patience::Lookup, move || self.get_result(link, action));
+            lookups.push_back(async move { (link, lookup.await) });
         }
-        let mut outcome = miss();
-        while let Some(found) = lookups.next().await {
+        let mut failures = Vec::new();
+        while let Some((link, found)) = lookups.next().await {
             match found {
-                Ok(result) => return Ok(result),
-                Err(failure) if outcome.is_miss() => outcome = failure,
-                Err(_) => {}
+                Ok(result) => return Ok(Ok(result)),
+                Err(failure) if failure.kind == Kind::Unsupported => {}
+                Err(failure) => failures.push((link, failure)),
             }
         }
-        Err(outcome)
+        let mut is_absent = !failures.is_empty();
+        for (link, failure) in failures {
+            if !failure.is_miss() {
+                return Err(failure);
+            }
+            // Servers other than Weir may know an action only together with its true size.
+            let is_understood = size.is_some() || failure.miss.is_some();
+            is_absent &= is_understood && self.classify(link, &failure).await == Miss::Absent;
+        }
+        Ok(Err(if is_absent {
+            Miss::Absent
+        } else {
+            Miss::Unconfirmed
+        }))
     }
 
     /// A fetch that may take as long as a download, provided that the server responds to other calls.
@@ -159,7 +210,14 @@ impl RemoteInstance {
                 let failure = Failure::from(Status::new(code, status.message));
                 return Err(Failure::new(Kind::Rejected, failure));
             }
-            _ => return Err(miss()),
+            Code::NotFound => return Err(not_found()),
+            _ => {
+                let miss = Some(Miss::Unconfirmed);
+                return Err(Failure {
+                    miss,
+                    ..not_found()
+                });
+            }
         }
         // bazel-remote names no URI if it finds the blob by its checksum, which all URIs share.
         let has_checksum = request.qualifiers.iter().any(|it| it.name == CHECKSUM);
@@ -204,6 +262,6 @@ pub(super) fn fetch_request(
     }
 }
 
-fn miss() -> Failure {
+fn not_found() -> Failure {
     Failure::new(Kind::NotFound, "not found")
 }

@@ -60,6 +60,18 @@ pub trait ClusterBlobs: BlobStore {
     /// Reports on the copy of each owner of a blob, and of every other node that holds one.
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus>;
 
+    /// As [`Self::locate`], for the copies that are stored under exactly this digest. With `read`,
+    /// each holder also verifies its copy on disk, and a damaged one is [`Error::Corrupt`].
+    #[doc(hidden)]
+    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+        let mut copies = self.locate(stored).await;
+        for copy in copies.iter_mut().filter(|_| read) {
+            let reason = "this storage layer cannot verify single copies";
+            copy.idle_seconds = Err(Error::Unsupported(reason.into()));
+        }
+        copies
+    }
+
     /// The lists of those blobs that are stored as chunks. They take 0.02 % of the blobs' size.
     async fn stored_as(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error>;
 

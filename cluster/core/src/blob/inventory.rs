@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::{
-    BlobStore, BlobStream, Frame, FrameStream, Put, Verified, plain_frames, plain_frames_batch,
+    BlobStore, BlobStream, Frame, FrameStream, Put, Verified, VerifySteps, plain_frames,
+    plain_frames_batch, verify_stream,
 };
 use crate::{
     Digest, Error, Keyspace, Slot,
@@ -115,6 +116,14 @@ pub trait Inventory: BlobStore {
     /// As [`BlobStore::get_frames_batch`], without using the blobs.
     async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         plain_frames_batch(self.read_batch(digests).await)
+    }
+
+    /// Reads the stored copy of a blob past every cache, and hashes it. A damaged copy is
+    /// [`Error::Corrupt`]. The default is only right for a store without caches.
+    #[doc(hidden)]
+    async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {
+        let verified = verify_stream(digest, self.read(digest).await?);
+        Ok(Box::pin(futures::stream::once(verified)))
     }
 
     /// As [`BlobStore::put`], for a copy that keeps its age and lease.

@@ -32,6 +32,7 @@ mod gather;
 pub mod inventory;
 pub mod listing;
 pub mod stage;
+mod verification;
 
 #[doc(hidden)]
 pub use checked_frame::{CheckedFrame, MIN_COMPRESSED_BYTES, may_shrink};
@@ -46,6 +47,8 @@ pub use gather::Gathered;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
 pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};
+#[doc(hidden)]
+pub use verification::{VerifySteps, verify_stream};
 
 /// Largest blob that travels in batches and lives in segments. Above it a blob
 /// is streamed and lives in a file of its own.

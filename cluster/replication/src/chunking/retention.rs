@@ -162,6 +162,10 @@ impl ClusterBlobs for Chunked {
         if has_copy(&record) { record } else { whole }
     }
 
+    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+        self.inner.check_copies(stored, read).await
+    }
+
     async fn stored_as(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {
         let mut candidates = self.candidates(blobs);
         let records = candidates.iter().map(|blob| ListRecord::key(*blob));

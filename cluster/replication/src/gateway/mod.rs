@@ -34,7 +34,7 @@
 //! | `size_of` | dropped | everybody else who may hold the blob is asked | all are dropped |
 //! | `get`, `get_batch`, also of frames | dropped | the next candidate is asked, from the offset reached | all are dropped |
 //! | `mark` | awaited | the node is reported as unreached | all are dropped; marks stay |
-//! | `presence`, `locate` | awaited | the node's blobs are indeterminate | all are dropped |
+//! | `presence`, `locate`, `check_copies` | awaited | the node's blobs are indeterminate | all are dropped |
 //! | `peek`, `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
 
 mod calls;
@@ -278,6 +278,14 @@ impl ClusterBlobs for Replicated {
 
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
         presence::locate(&self.gateway, blob).await
+    }
+
+    async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+        let mut copies = presence::locate(&self.gateway, stored).await;
+        if read {
+            presence::verify(&self.gateway, stored, &mut copies).await;
+        }
+        copies
     }
 
     async fn stored_as(&self, _: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error> {

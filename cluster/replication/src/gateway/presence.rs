@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use futures::{StreamExt, future::join_all, stream};
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use weir_core::{
     Digest, Error, NodeId,
     blob::{CopyStatus, Presence},
@@ -23,7 +23,10 @@ use super::{
     GatewayState,
     fan_out::{CONCURRENT_NODES, by_node, other_holders, owners},
 };
-use crate::peer::EpochFenced;
+use crate::peer::{
+    EpochFenced,
+    deadline::{STEP_DEADLINE, with_deadline},
+};
 
 pub(super) async fn presence(gateway: &GatewayState, blobs: BTreeSet<Digest>) -> Presence {
     let view = gateway.view();
@@ -64,6 +67,29 @@ pub(super) async fn locate(gateway: &GatewayState, blob: Digest) -> Vec<CopyStat
     let mut copies = join_all(calls).await;
     copies.retain(|copy| copy.is_owner || matches!(copy.idle_seconds, Ok(Some(_))));
     copies
+}
+
+/// Has each node that holds a copy verify it, and updates the status of those that fail.
+pub(super) async fn verify(gateway: &GatewayState, blob: Digest, copies: &mut [CopyStatus]) {
+    let calls = copies.iter_mut().map(|copy| async move {
+        if matches!(copy.idle_seconds, Ok(Some(_))) {
+            match verify_on(gateway, copy.node, blob).await {
+                Ok(()) => {}
+                Err(Error::NotFound(_)) => copy.idle_seconds = Ok(None),
+                Err(error) => copy.idle_seconds = Err(error),
+            }
+        }
+    });
+    join_all(calls).await;
+}
+
+async fn verify_on(gateway: &GatewayState, node: NodeId, blob: Digest) -> Result<(), Error> {
+    if node != gateway.me {
+        return gateway.peers.verify(node, blob).await;
+    }
+    let mut steps = with_deadline(STEP_DEADLINE, node, gateway.local.verify(blob)).await?;
+    while let Some(()) = with_deadline(STEP_DEADLINE, node, steps.try_next()).await? {}
+    Ok(())
 }
 
 /// A search for any copy of some blobs, under one view.

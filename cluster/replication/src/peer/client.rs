@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::blob::Lease;
 use weir_proto::cluster::{
     GetBatchRequest, GetRequest, LackingRequest, ListRequest, OfferRequest, ReportRequest,
@@ -19,7 +20,7 @@ use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
         BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
-        Summaries, Verified, Version,
+        Summaries, Verified, Version, verify_stream,
     },
     types::{digest::pack, key::ActionKey},
 };
@@ -38,7 +39,7 @@ use super::{
         },
         report::report_of,
     },
-    deadline::{REPAIR_DEADLINE, with_deadline},
+    deadline::{REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
     remote_store::RemoteStore,
 };
 
@@ -219,16 +220,24 @@ impl Peers for GrpcPeers {
     }
 
     async fn read_frames(&self, to: NodeId, digest: Digest) -> Result<FrameStream, Error> {
-        let message = GetRequest {
-            digest: pack(&[digest]).into(),
-            offset: 0,
-            length: digest.size,
-            repair: true,
-            frames: true,
-            epoch: 0,
-        };
-        self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, message)
+        self.stream(to, REPAIR_DEADLINE, Traffic::Bulk, frames_request(digest))
             .await
+    }
+
+    async fn verify(&self, to: NodeId, digest: Digest) -> Result<(), Error> {
+        let message = GetRequest {
+            verify: true,
+            ..frames_request(digest)
+        };
+        let mut frames = self
+            .stream(to, STEP_DEADLINE, Traffic::Bulk, message)
+            .await?;
+        let Some(first) = frames.try_next().await? else {
+            return Ok(());
+        };
+        // The node runs an older release, and sends its stored frames instead of verifying them.
+        let frames = stream::iter([Ok(first)]).chain(frames).boxed();
+        verify_stream(digest, Frame::decompress_stream(digest, frames)).await
     }
 
     async fn read_batch(
@@ -258,5 +267,16 @@ impl Peers for GrpcPeers {
         })
         .await
         .map(drop)
+    }
+}
+
+/// A request for the stored frames of a whole blob, which does not count as a use.
+fn frames_request(digest: Digest) -> GetRequest {
+    GetRequest {
+        digest: pack(&[digest]).into(),
+        length: digest.size,
+        repair: true,
+        frames: true,
+        ..GetRequest::default()
     }
 }

@@ -43,7 +43,7 @@ use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
         BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
-        Summaries, Verified, Version, plain_frames, plain_frames_batch,
+        Summaries, Verified, Version, plain_frames, plain_frames_batch, verify_stream,
     },
     types::key::ActionKey,
 };
@@ -179,6 +179,12 @@ pub trait Peers: Send + Sync + 'static {
         digests: &[Digest],
     ) -> Result<Vec<Result<Vec<Frame>, Error>>, Error> {
         self.read_batch(to, digests).await.map(plain_frames_batch)
+    }
+
+    /// Has a node verify its stored copy of a blob. A damaged one is [`Error::Corrupt`].
+    #[doc(hidden)]
+    async fn verify(&self, to: NodeId, digest: Digest) -> Result<(), Error> {
+        verify_stream(digest, self.read(to, digest).await?).await
     }
 
     /// Starts a scrub of all copies on a node.

@@ -74,6 +74,7 @@ impl BlobStore for RemoteStore {
             offset: range.offset,
             length: range.length,
             repair: false,
+            verify: false,
             frames: false,
             epoch: self.epoch.0,
         };
@@ -99,6 +100,7 @@ impl BlobStore for RemoteStore {
             offset: 0,
             length: digest.size,
             repair: false,
+            verify: false,
             frames: true,
             epoch: self.epoch.0,
         };

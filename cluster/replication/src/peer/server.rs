@@ -11,13 +11,14 @@
 
 use std::{ops::Deref, pin::Pin, sync::Arc};
 
-use futures::{Stream, StreamExt, future::ready, stream};
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     blob::{
-        BlobStore, ByteRange, CheckedFrame, Inventory, Lease, Put, Upload, batch_outcome,
+        BlobStore, ByteRange, CheckedFrame, Frame, Inventory, Lease, Put, Upload, batch_outcome,
         plain_frames,
     },
 };
@@ -277,6 +278,10 @@ impl peer_server::Peer for PeerService {
         let request = self.authorize(request)?;
         let opened = async {
             let digest = codec::digest(&request.digest)?;
+            if request.verify {
+                let steps = self.local.verify(digest).await?;
+                return Ok(steps.map_ok(|()| Frame::Plain(Bytes::new())).boxed());
+            }
             let range = ByteRange {
                 offset: request.offset,
                 length: request.length,

@@ -203,6 +203,12 @@ impl RetentionAdmin {
         self.blobs.locate(blob).await
     }
 
+    /// See [`ClusterBlobs::check_copies`].
+    #[doc(hidden)]
+    pub async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
+        self.blobs.check_copies(stored, read).await
+    }
+
     /// Looks for each chunk of a blob. None if the blob is not stored as chunks.
     pub async fn chunk_status(&self, blob: Digest) -> Result<Option<ChunkStatus>, Error> {
         chunk_status(&*self.blobs, blob).await

@@ -44,6 +44,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(each(missing_blobs));
     weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
     weaker.extend(damaged_refs(reports));
+    weaker.extend(reports.hidden_pins.degraded());
     weaker.extend(each(marks_missing));
     weaker.extend(each(bucket_unreadable));
     weaker.extend(each(certificate_expired));

@@ -39,6 +39,8 @@ pub(crate) struct MemberReports {
     pub(crate) roles: Roles,
     /// The report of each member, or why there is none.
     pub(crate) by_node: BTreeMap<NodeId, Result<Report, String>>,
+    /// The pinned refs that this node has found to be misses for clients.
+    pub(crate) hidden_pins: Arc<super::hidden_pins::HiddenPins>,
 }
 
 /// Bytes that owners still have to fetch, and their transfer rate.
@@ -73,6 +75,7 @@ impl MemberReports {
             // After the reports, which may have taken long enough for an election.
             roles: poller.consensus.roles(),
             view,
+            hidden_pins: Arc::default(),
         };
         reports.estimate_missing_bytes();
         reports

@@ -54,8 +54,8 @@ pub(crate) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
     page.retention(&reports.view.state().retention.usage);
     page.gauge(
         "damaged_refs",
-        "Pinned or archived refs that have lost a blob",
-        reports.view.state().retention.damaged.refs.len(),
+        "Pinned or archived refs that have lost a blob, and pinned refs that are misses for another reason",
+        reports.view.state().retention.damaged.refs.len() + reports.hidden_pins.count,
     );
     if let Some(archive) = &reports.view.state().archive {
         page.archive(&archive.progress, unix_now());

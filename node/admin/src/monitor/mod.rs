@@ -7,6 +7,7 @@ pub(crate) mod copies;
 pub(crate) mod data_sizes;
 pub(crate) mod deduplication_stats;
 pub(crate) mod degraded;
+pub(crate) mod hidden_pins;
 pub(crate) mod history;
 pub(crate) mod links;
 pub(crate) mod member_reports;
@@ -25,7 +26,7 @@ use std::{
 use parking_lot::Mutex;
 use weir_auth::tls::NodeCa;
 use weir_core::{
-    background::Task,
+    background::{self, Task},
     clock::unix_now,
     disk::Disk,
     report::Report,
@@ -141,7 +142,10 @@ impl Monitor {
 
     /// Asks every member for its report, and keeps the answers.
     pub(crate) async fn poll_members(&self) -> Arc<MemberReports> {
-        let reports = Arc::new(MemberReports::collect(&self.poller).await);
+        let reports = Arc::new(MemberReports {
+            hidden_pins: self.tracker.hidden_pins(),
+            ..MemberReports::collect(&self.poller).await
+        });
         self.links.record(&reports);
         let weaker = degraded::promises(&reports);
         self.tracker.record(Instant::now(), &weaker);
@@ -172,6 +176,9 @@ impl Monitor {
 }
 
 pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
+    background::spawn("hidden-pins", |task| {
+        hidden_pins::search_in_background(weak.clone(), task)
+    });
     let (started, mut saved) = (Instant::now(), Instant::now());
     while let Some(job) = weak.upgrade() {
         let run = task.begin();

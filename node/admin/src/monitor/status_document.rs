@@ -8,6 +8,7 @@ use weir_core::{
 };
 use weir_state::{
     ClusterState, Member, MemberStatus,
+    damage::MAX_DAMAGED_REFS,
     placement::{
         Placement,
         failure_impact::{impact_by_node, impact_by_zone},
@@ -67,6 +68,7 @@ pub(crate) fn document(
         uri: key.uri.clone(),
         blob: damage.blob.to_string(),
     });
+    let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
     ClusterStatus {
         tasks: background::list(),
         cluster: cluster.id.to_string(),
@@ -99,7 +101,7 @@ pub(crate) fn document(
         former_client_ca: authority.has_former_client_ca,
         archive: ArchiveStatus::of(view.state(), now),
         upstreams: upstreams.collect(),
-        damaged_refs: damaged.collect(),
+        damaged_refs: damaged.chain(hidden).take(MAX_DAMAGED_REFS).collect(),
         waiting_for_finalize: waiting_for_finalize(view.state()),
         purge_pending_on: purge_pending_on(view.state()),
     }

@@ -1,10 +1,11 @@
-//! How long each promise has been degraded.
+//! Degradations that are remembered between polls, and how long each has lasted.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use weir_state::placement::degraded::Degraded;
 
+use super::hidden_pins::HiddenPins;
 use crate::status::{DegradedGuarantee, guarantee_name};
 
 /// Start times of degradations. One that is absent from a single poll is forgotten.
@@ -12,9 +13,25 @@ use crate::status::{DegradedGuarantee, guarantee_name};
 pub(crate) struct Tracker {
     // A blocking mutex: held for map operations only, never across an await.
     since: Mutex<BTreeMap<String, Instant>>,
+    // A blocking mutex: held to copy or replace the pointer.
+    hidden_pins: Mutex<Arc<HiddenPins>>,
 }
 
 impl Tracker {
+    /// The result of the latest search for pinned refs that are misses.
+    pub(super) fn hidden_pins(&self) -> Arc<HiddenPins> {
+        Arc::clone(&self.hidden_pins.lock())
+    }
+
+    pub(super) fn record_hidden_pins(&self, hidden: HiddenPins) {
+        if hidden.count > self.hidden_pins().count
+            && let Some((first, reason)) = hidden.named.first()
+        {
+            tracing::warn!(count = hidden.count, uri = ?first.uri, %reason, "pinned refs are misses for clients");
+        }
+        *self.hidden_pins.lock() = Arc::new(hidden);
+    }
+
     /// Records the degradations that a poll found.
     pub(crate) fn record(&self, now: Instant, weaker: &[Degraded]) {
         let mut since = self.since.lock();

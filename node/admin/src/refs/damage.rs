@@ -1,4 +1,4 @@
-//! Finds out whether a ref has lost a blob, and keeps the record of damaged refs current.
+//! Finds out whether clients can get a ref, and keeps the record of damaged refs current.
 
 use std::{sync::Weak, time::Duration};
 
@@ -8,11 +8,20 @@ use tokio::{
 };
 use tonic::Status;
 use weir_archive::Snapshot;
-use weir_core::{Digest, background::Task, throttle::DutyCycle};
+use weir_auth::access::Access;
+use weir_core::{
+    Digest,
+    background::{self, Task},
+    throttle::DutyCycle,
+};
 use weir_replication::retention::{RulesSource, report_damage};
-use weir_state::{Command, Ref, archive::ArchiveStep, damage::Damage};
+use weir_service::refs::visibility::{Hidden, Viewpoint, matches_checksum};
+use weir_state::{ClusterState, Command, Ref, RefKey, archive::ArchiveStep, damage::Damage};
 
-use crate::{refs::Refs, to_status};
+use crate::{
+    refs::{Refs, unpushed},
+    to_status,
+};
 
 /// Of the checks of damaged refs.
 const CHECKS: DutyCycle =
@@ -22,6 +31,16 @@ const CHECKS: DutyCycle =
 pub(crate) struct Checker<'a> {
     job: &'a Refs,
     archive: OnceCell<Snapshot<'a>>,
+    access: OnceCell<Access>,
+}
+
+/// The reason why a pin could not make a ref available to clients.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("no node has its blob {0}")]
+    Lost(Digest),
+    #[error("it is a miss for clients: {0}")]
+    Hidden(Hidden),
 }
 
 impl Refs {
@@ -29,6 +48,7 @@ impl Refs {
         Checker {
             job: self,
             archive: OnceCell::new(),
+            access: OnceCell::new(),
         }
     }
 
@@ -80,7 +100,10 @@ impl Refs {
                 Some(found)
                     if on_nodes.contains_key(&damage.blob) || (is_archived && packs_changed) =>
                 {
-                    checker.keep(&found).await.unwrap_or(Some(damage.blob))
+                    checker
+                        .keep_all(key, &found)
+                        .await
+                        .unwrap_or(Some(damage.blob))
                 }
                 Some(_) => continue,
             };
@@ -115,6 +138,51 @@ impl<'a> Checker<'a> {
     pub(crate) async fn archive(&self) -> Result<&Snapshot<'a>, Status> {
         let snapshot = self.archive.get_or_try_init(|| self.job.archive.snapshot());
         snapshot.await.map_err(unreadable)
+    }
+
+    /// The reason why a client of its instance gets a miss for a ref even if it is complete.
+    pub(crate) async fn hidden(&self, key: &RefKey, found: &Ref) -> Result<Option<Hidden>, Status> {
+        let cluster = &self.job.cluster;
+        let state = cluster.consensus.state().borrow().clone();
+        let access = self
+            .access
+            .get_or_try_init(|| async { access_rules(&state) })
+            .await?;
+        let viewpoint = Viewpoint::of_client(&state, access, key, found, cluster.now());
+        let hidden = viewpoint.check(key, found).err();
+        // A pin ends an expiry, so that must not conceal a wrong checksum.
+        if matches!(hidden, None | Some(Hidden::Expired)) && viewpoint.must_read_target(key, found)
+        {
+            let bytes = self.job.read_blob(found.value.digest).await?;
+            if !matches_checksum(key, found, bytes).await? {
+                return Ok(Some(Hidden::WrongChecksum));
+            }
+        }
+        Ok(hidden)
+    }
+
+    /// Has the nodes keep all that a ref needs, and checks that clients get it once it is pinned.
+    pub(crate) async fn prepare_pin(
+        &self,
+        key: &RefKey,
+        found: &Ref,
+    ) -> Result<Option<Obstacle>, Status> {
+        if let Some(blob) = self.keep_all(key, found).await? {
+            return Ok(Some(Obstacle::Lost(blob)));
+        }
+        let hidden = self.hidden(key, found).await?;
+        Ok(hidden
+            .filter(|it| *it != Hidden::Expired)
+            .map(Obstacle::Hidden))
+    }
+
+    /// As [`Self::keep`], including the blobs that the ref's push did not list.
+    async fn keep_all(&self, key: &RefKey, found: &Ref) -> Result<Option<Digest>, Status> {
+        if let Some(lost) = self.keep(found).await? {
+            return Ok(Some(lost));
+        }
+        let unlisted = self.job.unlisted(key, found).await.map_err(to_status)?;
+        self.job.keep_unlisted(&unlisted).await.map_err(to_status)
     }
 
     /// Has the nodes keep what a ref needs of them. Returns a blob that clients cannot get, if there
@@ -175,12 +243,22 @@ impl<'a> Checker<'a> {
     }
 }
 
+/// Parses the cluster's access rules, which decide the keyspace of each instance.
+pub(crate) fn access_rules(state: &ClusterState) -> Result<Access, Status> {
+    Access::parse(&state.access.text).map_err(|error| {
+        Status::failed_precondition(format!("the access rules cannot be read: {error}"))
+    })
+}
+
 pub(crate) fn unreadable(error: anyhow::Error) -> Status {
     Status::unavailable(format!("the archive cannot be checked: {error:#}"))
 }
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
+    background::spawn("unlisted-blobs", |task| {
+        unpushed::keep_in_background(weak.clone(), task)
+    });
     let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;

@@ -15,10 +15,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tonic::Status;
-use weir_core::{
-    Digest,
-    types::{glob::Glob, printable::printable, units::display::time_text},
-};
+use weir_core::types::{glob::Glob, printable::printable, units::display::time_text};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
 use weir_state::{
@@ -32,7 +29,7 @@ pub(crate) use self::{
     service::{PinsService, admit},
 };
 use crate::{
-    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, selection::PinReader},
+    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, damage::Obstacle, selection::PinReader},
     to_status,
 };
 
@@ -226,8 +223,13 @@ impl Refs {
             self.keep(&page, actor).await?;
         }
         for ((one, lacks), before) in page.into_iter().zip(lacks).zip(previous) {
-            if let Some(blob) = lacks {
-                outcomes.push((one, failure(format!("no node has its blob {blob}")), lacks));
+            if let Some(obstacle) = lacks {
+                // Commands of earlier releases recognize a failure only by this blob.
+                let blob = match obstacle {
+                    Obstacle::Lost(blob) => blob,
+                    Obstacle::Hidden(_) => one.found.value.digest,
+                };
+                outcomes.push((one, failure(obstacle.to_string()), Some(blob)));
                 continue;
             }
             let mut after = self.unchanged(&one)?;
@@ -338,17 +340,17 @@ impl Refs {
         })
     }
 
-    /// Has all nodes keep what refs need; returns for each a blob that it lacks, if any.
-    async fn keep(&self, refs: &[Selected], actor: &Actor) -> Result<Vec<Option<Digest>>, Status> {
+    /// Has all nodes keep what refs need; returns for each why it cannot be pinned, if so.
+    async fn keep(
+        &self,
+        refs: &[Selected],
+        actor: &Actor,
+    ) -> Result<Vec<Option<Obstacle>>, Status> {
         let (checker, mut marks) = (&self.checker(), Vec::new());
         for one in refs {
             marks.push(async move {
                 let _turn = self.client_permit(actor).await;
-                if let Some(lost) = checker.keep(&one.found).await? {
-                    return Ok(Some(lost));
-                }
-                let unpushed = self.unpushed(&one.key, &one.found).await;
-                Ok(unpushed.map_err(to_status)?.pop_first())
+                checker.prepare_pin(&one.key, &one.found).await
             });
         }
         let marks = stream::iter(marks).buffered(CLOSURE_BATCH_SIZE);

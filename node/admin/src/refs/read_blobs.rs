@@ -67,7 +67,7 @@ impl Refs {
     }
 
     /// Opens a blob on the nodes, or else in the archive.
-    async fn read_blob(
+    pub(super) async fn read_blob(
         &self,
         blob: Digest,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {

@@ -1,12 +1,18 @@
-//! Blobs that a pull of an artifact needs, and that its push did not have.
+//! Blobs that a BuildStream pull needs, and that the ref's manifest does not list.
 //!
-//! A manifest lists only what was present at the push, so it cannot show them.
+//! A manifest lists only what the push referred to, and only what was present then. Retention
+//! passes know nothing of the other blobs, so those of pinned refs are marked here after each pass.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, num::NonZeroUsize, sync::Weak, time::Duration};
 
+use lru::LruCache;
+use tokio::time::{Instant, sleep};
 use weir_core::{
     Digest, Error,
+    background::Task,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
+    memory,
+    throttle::{DutyCycle, Pacer},
 };
 use weir_reapi::{
     artifact::{Format, OPTIONAL, in_parts},
@@ -15,13 +21,15 @@ use weir_reapi::{
         closure::{ClosureLimits, ClosureWalk},
     },
 };
+use weir_replication::retention::report_damage;
 use weir_server::config::MAX_CLOSURE_DIGESTS;
 use weir_state::{
     Ref, RefKey,
-    refs::{artifact_name::PREFIX, manifest::ArtifactParts},
+    damage::Damage,
+    refs::{ClosureId, manifest::ArtifactParts},
 };
 
-use crate::refs::Refs;
+use crate::refs::{PAGE_REFS, Refs};
 
 /// The push has applied the configured limits.
 const LIMITS: ClosureLimits = ClosureLimits {
@@ -30,25 +38,40 @@ const LIMITS: ClosureLimits = ClosureLimits {
     depth: !0,
 };
 
+/// The pause after each step of a sweep over the pinned refs.
+const SWEEP: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(5));
+
+/// The interval at which the leader checks whether a sweep is due, and its pause after a failed one.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// The number of closures that are remembered as fully listed, so that they are walked once: 8 MB.
+const REMEMBERED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+
+/// The blobs that a pull needs beyond the closure of a ref.
+#[derive(Default)]
+pub(crate) struct Unlisted {
+    pub(crate) blobs: Vec<Digest>,
+    /// `true` if a message or directory could not be read from the nodes, so there may be more.
+    is_partial: bool,
+}
+
 impl Refs {
-    /// The blobs outside the closure of a BuildStream artifact that a pull needs, and that no node
-    /// has. Nothing is known below a directory that is not on the nodes.
-    pub(crate) async fn unpushed(
-        &self,
-        key: &RefKey,
-        found: &Ref,
-    ) -> Result<BTreeSet<Digest>, Error> {
+    /// Finds the blobs that a BuildStream artifact or source needs beyond its closure.
+    pub(crate) async fn unlisted(&self, key: &RefKey, found: &Ref) -> Result<Unlisted, Error> {
         let (retention, target) = (&self.retention, found.value.digest);
-        if !key.uri.starts_with(PREFIX) || found.value.index_only || target.size > SMALL_BLOB_BYTES
-        {
-            return Ok(BTreeSet::new());
-        }
-        let record = retention.read_batch(&[target]).await.remove(&target);
-        let record = record.unwrap_or_default();
-        let Ok(closure) = retention.closure(found).await else {
-            return Ok(BTreeSet::new());
+        let is_stored = !found.value.index_only && target.size <= SMALL_BLOB_BYTES;
+        let Some(format) = Format::of(key.kind, &key.uri).filter(|_| is_stored) else {
+            return Ok(Unlisted::default());
         };
-        let named = Format::Artifact.references(&record, target.space);
+        let record = retention.read_batch(&[target]).await.remove(&target);
+        let (Some(record), Ok(closure)) = (record, retention.closure(found).await) else {
+            return Ok(Unlisted {
+                blobs: Vec::new(),
+                is_partial: true,
+            });
+        };
+        let named = format.references(&record, target.space);
         let needed = !(OPTIONAL | found.without) | ArtifactParts::OTHER;
         let mut walk = ClosureWalk::new(LIMITS);
         for blob in in_parts(&named.blobs, needed) {
@@ -57,15 +80,106 @@ impl Refs {
         for tree in in_parts(&named.trees, needed) {
             walk.add_directory(tree, ArtifactParts::FILES)?;
         }
+        let mut is_partial = false;
         while let level @ [_, ..] = &*walk.level()? {
             for batch in batches_by_size(level, BatchLimits::STORE.bytes) {
-                for (directory, bytes) in retention.read_batch(batch).await {
+                let read = retention.read_batch(batch).await;
+                is_partial |= read.len() < batch.len();
+                for (directory, bytes) in read {
                     walk.take(directory, &bytes)?;
                 }
             }
         }
         let mut outside: BTreeSet<_> = walk.finish().into_iter().map(|(blob, _)| blob).collect();
         closure.iter().for_each(|blob| _ = outside.remove(blob));
-        Ok(retention.presence(outside).await.lost)
+        Ok(Unlisted {
+            blobs: Vec::from_iter(outside),
+            is_partial,
+        })
+    }
+
+    /// Protects unlisted blobs from eviction, and returns one that no node has, if there is any.
+    pub(crate) async fn keep_unlisted(&self, unlisted: &Unlisted) -> Result<Option<Digest>, Error> {
+        if unlisted.blobs.is_empty() {
+            return Ok(None);
+        }
+        let pass = self
+            .cluster
+            .consensus
+            .state()
+            .borrow()
+            .retention
+            .next_pass();
+        self.retention.mark(&unlisted.blobs, pass).await
+    }
+
+    /// Marks the unlisted blobs of all pinned refs. A ref that fails does not stop the sweep.
+    async fn sweep_pinned(&self, fully_listed: &mut LruCache<ClosureId, ()>) -> Result<(), Error> {
+        let (mut after, mut outcome) = (None, Ok(()));
+        let mut pacer = Pacer::new(SWEEP, Instant::now());
+        loop {
+            let mut page = self
+                .cluster
+                .consensus
+                .applied_refs(after.as_ref(), PAGE_REFS)
+                .await?;
+            let now = self.cluster.now();
+            for (key, found) in &page {
+                let closure = found.closure_id();
+                if found.is_pinned_at(now)
+                    && Format::of(key.kind, &key.uri).is_some()
+                    && fully_listed.get(&closure).is_none()
+                {
+                    match self.sweep_ref(key, found).await {
+                        Ok(true) => _ = fully_listed.put(closure, ()),
+                        Ok(false) => {}
+                        Err(error) => outcome = Err(error),
+                    }
+                    pacer.pause().await;
+                }
+            }
+            let Some((last, _)) = page.pop() else {
+                return outcome;
+            };
+            after = Some(last);
+            pacer.pause().await;
+        }
+    }
+
+    /// Marks the unlisted blobs of a ref, and reports it as damaged if one is lost. Returns `true`
+    /// if its manifest lists everything.
+    async fn sweep_ref(&self, key: &RefKey, found: &Ref) -> Result<bool, Error> {
+        let unlisted = self.unlisted(key, found).await?;
+        if let Some(blob) = self.keep_unlisted(&unlisted).await? {
+            let damage = Damage {
+                revision: found.revision,
+                blob,
+            };
+            report_damage(&*self.cluster.consensus, vec![(key.clone(), damage)]).await?;
+        }
+        Ok(unlisted.blobs.is_empty() && !unlisted.is_partial)
+    }
+}
+
+/// Sweeps the pinned refs after each retention pass while this node leads. A mark outlasts the next
+/// pass, so a sweep has that long to finish. Ends when the listener is dropped.
+pub(super) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
+    let mut fully_listed = LruCache::sparse(memory::scaled_entries(REMEMBERED_CLOSURES));
+    let (mut swept, mut pause) = (None, POLL_INTERVAL);
+    loop {
+        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
+        let Some(job) = weak.upgrade() else { return };
+        let state = job.cluster.consensus.state().borrow().clone();
+        let pass = Some(state.retention.next_pass());
+        let is_leader = job.cluster.consensus.roles().leader == Some(job.cluster.me);
+        if is_leader && state.may_have_pins() && swept != pass {
+            match task.run(job.sweep_pinned(&mut fully_listed)).await {
+                Ok(()) => swept = pass,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot mark the unlisted blobs of pinned refs");
+                    pause = RETRY_PAUSE;
+                }
+            }
+        }
     }
 }

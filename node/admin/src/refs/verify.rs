@@ -1,7 +1,15 @@
-//! `weir ref verify`: checks every blob of the selected refs, on the nodes and in the archive.
+//! `weir ref verify`: checks that a client would get each selected ref now.
+//!
+//! A ref has to pass the checks of a fetch, and every blob of it has to be on the nodes or in the
+//! archive. Unlike a fetch, verification trusts no earlier check and does not count as a use.
+
+mod bucket;
+mod copies;
+#[cfg(test)]
+mod tests;
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::HashSet,
     num::NonZeroUsize,
     pin::pin,
     sync::{
@@ -13,44 +21,32 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use lru::LruCache;
 use tonic::Status;
-use weir_core::{
-    Digest, Error,
-    blob::{SMALL_BLOB_BYTES, Stage},
-    memory,
-};
+use weir_core::{Digest, Error, memory};
 use weir_proto::cluster::{VerifiedRef, VerifyRefsRequest, VerifyRefsResponse};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
+use self::copies::{Copies, CopyCounter};
 use crate::{
     refs::{
         Refs,
         damage::{Checker, unreadable},
         pins::Actor,
-        row,
     },
     sources::archive::{Updates, with_progress},
     to_status,
 };
 
-/// Blobs that are looked for at once, and that are read at once.
-const LOOKUPS: usize = 32;
-const READS: usize = 4;
-
-/// Blobs whose copies are remembered, so that those which refs share are checked once: 12 MB.
+/// Blobs whose copies are remembered, so that those which refs share are checked once: 12 MB for
+/// the nodes, and as much for the archive.
 const REMEMBERED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// Most missing blobs that a result names.
 const NAMED_BLOBS: usize = 5;
 
-/// The copies of a blob on the nodes; of a chunked blob, those of the part that has the fewest.
-#[derive(Clone, Copy)]
-struct Copies {
-    nodes: u32,
-    zones: u32,
-    /// `true` if a node that did not respond may have another one.
-    may_be_more: bool,
-}
+/// The reason for the miss of a ref that only the archive has completely.
+const ARCHIVE_NOT_USED: &str =
+    "it is recorded as damaged, so its archived copy is not used; run `weir archive sync`";
 
 /// One run of the command.
 struct Run<'a> {
@@ -58,6 +54,8 @@ struct Run<'a> {
     checker: Checker<'a>,
     reads: bool,
     known: LruCache<Digest, Copies>,
+    /// Blobs that this run has read from the bucket.
+    intact_in_archive: LruCache<Digest, ()>,
     checked_blobs: &'a AtomicU64,
 }
 
@@ -85,12 +83,14 @@ impl Refs {
                     checker: job.checker(),
                     reads: request.read,
                     known: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
+                    intact_in_archive: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
                     checked_blobs: &checked_blobs,
                 };
                 let mut pages = pin!(job.pages(&selection, false));
                 while let Some(page) = pages.try_next().await? {
-                    for one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
-                        let verified = run.verify(one.key, one.found).await?;
+                    for mut one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
+                        let mut verified = run.verify(&one.key, &mut one.found).await;
+                        verified.row = Some(one.into_row()?);
                         let _ = sender.send(Ok(message(Some(verified)))).await;
                     }
                 }
@@ -98,99 +98,18 @@ impl Refs {
             },
         ))
     }
-
-    /// Looks for the copies of a blob and, if it `reads`, hashes one of them.
-    async fn copies_of(&self, state: &ClusterState, blob: Digest, reads: bool) -> Copies {
-        let mut copies = self.locate(state, blob).await;
-        match self
-            .retention
-            .stored_as(&[blob])
-            .await
-            .map(|mut it| it.remove(&blob))
-        {
-            Ok(Some(list)) => {
-                let parts = stream::iter(list.parts().collect::<BTreeSet<_>>());
-                let mut parts = parts.map(|part| self.locate(state, part)).buffered(LOOKUPS);
-                while let Some(part) = parts.next().await {
-                    copies = copies.fewest(part);
-                }
-            }
-            Ok(None) => {}
-            Err(_) => copies = Copies::none(true),
-        }
-        if copies.nodes == 0 || blob.size > SMALL_BLOB_BYTES {
-            // Lookups can miss a copy that is moving, or find the record of chunks that are gone.
-            let presence = self.retention.presence([blob].into()).await;
-            if presence.lost.contains(&blob) {
-                return Copies::none(false);
-            }
-        }
-        if reads && copies.nodes > 0 {
-            return match self.read_through(blob).await {
-                Ok(()) => copies,
-                Err(error) => Copies::none(!matches!(error, Error::NotFound(_))),
-            };
-        }
-        copies.may_be_more |= copies.nodes == 0;
-        copies
-    }
-
-    async fn locate(&self, state: &ClusterState, blob: Digest) -> Copies {
-        let responses = self.retention.locate(blob).await;
-        let holders = responses
-            .iter()
-            .filter(|it| matches!(it.idle_seconds, Ok(Some(_))));
-        let zones = holders.clone().filter_map(|it| state.members.get(&it.node));
-        Copies {
-            nodes: holders.count() as u32,
-            zones: zones
-                .map(|member| &member.zone)
-                .collect::<HashSet<_>>()
-                .len() as u32,
-            may_be_more: responses.iter().any(|it| it.idle_seconds.is_err()),
-        }
-    }
-
-    async fn read_through(&self, blob: Digest) -> Result<(), Error> {
-        let (mut bytes, mut stage) = (self.retention.read(blob).await?, Stage::new(blob));
-        while let Some(buffer) = bytes.try_next().await? {
-            stage.update(&buffer)?;
-            tokio::task::yield_now().await;
-        }
-        stage.finish().map(drop)
-    }
-}
-
-impl Copies {
-    fn none(may_be_more: bool) -> Self {
-        Self {
-            nodes: 0,
-            zones: 0,
-            may_be_more,
-        }
-    }
-
-    fn fewest(self, other: Self) -> Self {
-        Self {
-            nodes: self.nodes.min(other.nodes),
-            zones: self.zones.min(other.zones),
-            may_be_more: self.may_be_more || other.may_be_more,
-        }
-    }
 }
 
 impl Run<'_> {
-    async fn verify(&mut self, key: RefKey, found: Ref) -> Result<VerifiedRef, Status> {
+    /// Verifies a ref, and completes its flags.
+    async fn verify(&mut self, key: &RefKey, found: &mut Ref) -> VerifiedRef {
         let consensus = &*self.job.cluster.consensus;
         let state = consensus.state().borrow().clone();
         let (is_archived, is_pinned) = (
-            state.is_archived(&found),
+            state.is_archived(found),
             found.is_pinned_at(self.job.cluster.now()),
         );
-        let is_wanted = is_pinned
-            || RulesSource::new(consensus.state())
-                .rules()
-                .may_archive(&key);
+        let is_wanted = is_pinned || RulesSource::new(consensus.state()).rules().may_archive(key);
         let mut result = VerifiedRef {
             archive: match () {
                 () if is_archived => "archived",
@@ -200,17 +119,26 @@ impl Run<'_> {
             .into(),
             ..VerifiedRef::default()
         };
-        let lost = match self.closure(&found, is_archived).await {
-            Ok(Some(closure)) => self.check(&state, &closure, is_archived, &mut result).await,
-            Ok(None) => Vec::from_iter(found.value.manifest),
-            Err(status) => {
-                (result.unknown, result.detail) = (1, status.message().into());
-                Vec::new()
-            }
-        };
-        let unpushed = self.job.unpushed(&key, &found).await.map_err(to_status)?;
-        result.missing = (lost.len() + unpushed.len()) as u64;
-        result.missing_blobs = (lost.iter().chain(&unpushed))
+        let mut lost = Vec::new();
+        if let Err(status) = self
+            .check_ref(&state, key, found, &mut result, &mut lost)
+            .await
+        {
+            result.unknown += 1;
+            result.detail = status.message().into();
+        }
+        found.flags = self.job.flags_of(key, found).await;
+        if found.needs_inspection(key) && lost.is_empty() && result.unknown == 0 {
+            result.unknown = 1;
+            result.detail = "the outcome of its build cannot be read".into();
+        }
+        if result.detail.is_empty() {
+            // Commands of earlier releases do not know `miss`, and must not report success.
+            result.detail.clone_from(&result.miss);
+        }
+        result.missing = lost.len() as u64;
+        result.missing_blobs = lost
+            .iter()
             .take(NAMED_BLOBS)
             .map(Digest::to_string)
             .collect();
@@ -225,81 +153,146 @@ impl Run<'_> {
                 result.archive = "damaged".into();
             }
         }
-        result.row = Some(row(key, found));
-        Ok(result)
+        result
     }
 
-    /// None if the manifest is lost.
+    /// Fills in the result of a ref, and adds the blobs that are certainly lost to `lost`.
+    async fn check_ref(
+        &mut self,
+        state: &ClusterState,
+        key: &RefKey,
+        found: &Ref,
+        result: &mut VerifiedRef,
+        lost: &mut Vec<Digest>,
+    ) -> Result<(), Status> {
+        let is_archived = state.is_archived(found);
+        let Some(mut needed) = self.closure(found, is_archived).await? else {
+            lost.extend(found.value.manifest);
+            return Ok(());
+        };
+        // The blobs that only the nodes can supply; `None` if that is not known.
+        let mut unarchived = if is_archived {
+            self.check_archive(&needed, result).await
+        } else {
+            Some(needed.iter().copied().collect())
+        };
+        let unlisted = self
+            .job
+            .unlisted(key, found)
+            .await
+            .map_err(to_status)?
+            .blobs;
+        if let Some(unarchived) = &mut unarchived {
+            unarchived.extend(&unlisted);
+        }
+        needed.extend(unlisted);
+        for (blob, copies) in self.check_nodes(state, needed, result).await {
+            match unarchived.as_ref().map(|blobs| blobs.contains(&blob)) {
+                Some(false) if state.relies_on_archive(key, found) => {}
+                Some(false) => result.miss = ARCHIVE_NOT_USED.into(),
+                Some(true) if copies.is_lost => lost.push(blob),
+                _ => result.unknown += 1,
+            }
+        }
+        if lost.is_empty()
+            && let Some(hidden) = self.checker.hidden(key, found).await?
+        {
+            result.miss = hidden.to_string();
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the manifest is lost.
     async fn closure(&self, found: &Ref, is_archived: bool) -> Result<Option<Vec<Digest>>, Status> {
         let job = &self.job;
         if found.value.index_only {
             return Ok(Some(Vec::new()));
         }
-        match job.retention.closure(found).await {
+        let mut closure = job.retention.closure(found).await;
+        if matches!(closure, Err(Error::Corrupt(_))) {
+            // The damaged copies are quarantined now. A node that is down may have another one.
+            closure = job.retention.closure(found).await;
+        }
+        match closure {
             Err(_) if is_archived => job.archive.closure(found).await.map_err(unreadable),
-            Err(Error::NotFound(_)) => Ok(None),
+            Err(Error::NotFound(_) | Error::Corrupt(_)) => Ok(None),
             closure => closure.map(Some).map_err(to_status),
         }
     }
 
-    /// Fills in the figures of a closure, and returns the blobs that are certainly lost.
-    async fn check(
+    /// Fills in the state of the archive, and returns the blobs that it is missing, if it responds.
+    async fn check_archive(
+        &mut self,
+        closure: &[Digest],
+        result: &mut VerifiedRef,
+    ) -> Option<HashSet<Digest>> {
+        let absent = self.absent_from_archive(closure).await;
+        match &absent {
+            Ok(absent) if absent.is_empty() => {}
+            Ok(_) => result.archive = "damaged".into(),
+            Err(status) => {
+                result.archive = "unreachable".into();
+                result.detail = status.message().into();
+            }
+        }
+        absent.ok()
+    }
+
+    async fn absent_from_archive(&mut self, closure: &[Digest]) -> Result<HashSet<Digest>, Status> {
+        let absent = self.checker.archive().await?.absent(closure, false).await;
+        let mut absent = HashSet::from_iter(absent.map_err(unreadable)?);
+        if self.reads {
+            let mut unread = closure.to_vec();
+            unread.retain(|it| !absent.contains(it) && self.intact_in_archive.get(it).is_none());
+            let damaged = bucket::find_unreadable(&*self.job.archive.reader, unread).await;
+            absent.extend(damaged.map_err(|error| unreadable(error.into()))?);
+            for blob in closure.iter().filter(|blob| !absent.contains(*blob)) {
+                self.intact_in_archive.put(*blob, ());
+            }
+        }
+        Ok(absent)
+    }
+
+    /// Fills in the figures of the blobs, and returns those of which no copy was found on the nodes.
+    async fn check_nodes(
         &mut self,
         state: &ClusterState,
-        closure: &[Digest],
-        is_archived: bool,
+        blobs: Vec<Digest>,
         result: &mut VerifiedRef,
-    ) -> Vec<Digest> {
-        // The blobs that only the nodes can supply; none if that is not known.
-        let mut unarchived = Some(closure.iter().copied().collect::<HashSet<_>>());
-        if is_archived {
-            let absent = async {
-                let absent = self
-                    .checker
-                    .archive()
-                    .await?
-                    .absent(closure, self.reads)
-                    .await;
-                absent.map_err(unreadable)
-            };
-            let absent = absent.await;
-            match &absent {
-                Ok(absent) if absent.is_empty() => {}
-                Ok(_) => result.archive = "damaged".into(),
-                Err(status) => {
-                    (result.archive, result.detail) =
-                        ("unreachable".into(), status.message().into())
-                }
-            }
-            unarchived = absent.ok().map(HashSet::from_iter);
-        }
-        let (job, reads) = (self.job, self.reads);
-        let cached: Vec<_> = closure
-            .iter()
-            .map(|it| (*it, self.known.get(it).copied()))
+    ) -> Vec<(Digest, Copies)> {
+        let counter = CopyCounter {
+            blobs: &self.job.retention,
+            state,
+            reads: self.reads,
+        };
+        let cached: Vec<_> = blobs
+            .into_iter()
+            .map(|it| (it, self.known.get(&it).copied()))
             .collect();
-        let look_up = move |(blob, known): (Digest, Option<Copies>)| async move {
+        let count = move |(blob, known): (Digest, Option<Copies>)| async move {
             match known {
                 Some(copies) => (blob, copies),
-                None => (blob, job.copies_of(state, blob, reads).await),
+                None => (blob, counter.count(blob).await),
             }
         };
-        let at_once = if reads { READS } else { LOOKUPS };
-        let mut found = stream::iter(cached).map(look_up).buffered(at_once).boxed();
-        let (mut fewest, mut lost) = (None::<Copies>, Vec::new());
-        while let Some((blob, copies)) = found.next().await {
+        let mut counted = stream::iter(cached)
+            .map(count)
+            .buffered(counter.concurrency())
+            .boxed();
+        let (mut total, mut absent) = (None::<Copies>, Vec::new());
+        while let Some((blob, copies)) = counted.next().await {
             self.known.put(blob, copies);
             self.checked_blobs.fetch_add(1, Relaxed);
-            (result.blobs, result.bytes) = (result.blobs + 1, result.bytes + blob.size);
-            fewest = Some(fewest.map_or(copies, |fewest| fewest.fewest(copies)));
-            match unarchived.as_ref().map(|blobs| blobs.contains(&blob)) {
-                _ if copies.nodes > 0 => {}
-                Some(false) => {}
-                Some(true) if !copies.may_be_more => lost.push(blob),
-                _ => result.unknown += 1,
+            result.blobs += 1;
+            result.bytes = result.bytes.saturating_add(blob.size);
+            total = Some(total.map_or(copies, |total| total.and(copies)));
+            if copies.nodes == 0 {
+                absent.push((blob, copies));
             }
         }
-        (result.copies, result.zones) = fewest.map_or((0, 0), |it| (it.nodes, it.zones));
-        lost
+        let total = total.unwrap_or_default();
+        (result.copies, result.zones) = (total.nodes, total.zones);
+        result.damaged_copies = total.damaged;
+        absent
     }
 }

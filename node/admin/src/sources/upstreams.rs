@@ -34,6 +34,11 @@ impl Sources {
                 "upstreams need `weir finalize` after the upgrade",
             ));
         }
+        if config.drop_absent && !state.has_releases() {
+            return Err(Status::failed_precondition(
+                "--drop-absent needs `weir finalize` after the upgrade",
+            ));
+        }
         let mut message = match state.upstreams.get(&name) {
             None => format!("added the upstream {name}"),
             Some(known) if *known == config => {
@@ -198,6 +203,7 @@ pub fn to_message(name: String, upstream: Upstream) -> proto::Upstream {
         refresh_seconds: upstream.refresh_seconds,
         timeout_ms: upstream.timeout_ms,
         bytes_per_second: upstream.bytes_per_second,
+        drop_absent: upstream.drop_absent,
     }
 }
 
@@ -215,6 +221,7 @@ pub fn from_message(message: proto::Upstream) -> (String, Upstream) {
         refresh_seconds: message.refresh_seconds,
         timeout_ms: message.timeout_ms,
         bytes_per_second: message.bytes_per_second,
+        drop_absent: message.drop_absent,
     };
     (message.name, upstream)
 }

@@ -112,8 +112,8 @@ async fn get(
     };
     let found = results.get(&caller, action.into(), Some(action.size), &inline);
     match found.await? {
-        Some((result, permit)) => Ok(with_permit(Encoded(result), permit)),
-        None => Err(Status::not_found(format!("no result of action {action}"))),
+        Ok((result, permit)) => Ok(with_permit(Encoded(result), permit)),
+        Err(miss) => Err(miss.into_status(format!("no result of action {action}"))),
     }
 }
 

@@ -9,6 +9,7 @@ use weir_service::{
     downloads::{CANONICAL_ID, is_header},
     publish::Published,
     refs::{Hit, RefLookup, RefNames},
+    sources::{Miss, UNCONFIRMED_KEY},
 };
 use weir_state::RefKind;
 
@@ -35,9 +36,6 @@ const HEADER_BYTES: usize = 128 << 10;
 
 /// Response metadata key with the reason why a push was not kept.
 const NOT_KEPT: &str = "weir-not-kept";
-
-/// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
-const UNCONFIRMED: &str = "weir-unconfirmed";
 
 /// Checks the arguments of a call that name refs. Header qualifiers are no part of the names.
 ///
@@ -71,13 +69,14 @@ fn ref_names<'a>(
 pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     match found {
         RefLookup::Hit(hit) => Ok(hit),
+        RefLookup::Absent => Err(Miss::Absent.into_status(miss)),
         RefLookup::Miss => Err(Status::not_found(miss)),
         RefLookup::Unconfirmed(reason) => {
             let reason = reason.name();
             let message = format!("{miss} that can be served now ({reason}); see `weir status`");
             let mut status = Status::not_found(message);
             let reason = MetadataValue::from_static(reason);
-            status.metadata_mut().insert(UNCONFIRMED, reason);
+            status.metadata_mut().insert(UNCONFIRMED_KEY, reason);
             Err(status)
         }
     }

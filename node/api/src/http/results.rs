@@ -38,7 +38,7 @@ impl HttpCache {
     ) -> Result<Response<Body>, Rejection> {
         let inline = Inline::default();
         let found = self.results.get(caller, action, None, &inline).await?;
-        let (result, permit) = found.ok_or_else(|| {
+        let (result, permit) = found.map_err(|_| {
             let text = format!("no result of action {action}");
             Rejection::new(StatusCode::NOT_FOUND, text)
         })?;

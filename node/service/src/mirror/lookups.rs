@@ -17,6 +17,7 @@ use super::Remote;
 use crate::{
     copy_error::CopyError,
     single_flight::{SingleFlight, wait_for},
+    sources::{Miss, Reply},
 };
 
 /// Time for which a miss is remembered.
@@ -26,15 +27,15 @@ const MISS_LIFETIME: Duration = Duration::from_secs(10);
 const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
 /// The lookup at one upstream. It limits its own time.
-pub(super) type Lookup<V> = BoxFuture<'static, Result<Option<V>, CopyError>>;
+pub(super) type Lookup<V> = BoxFuture<'static, Result<Reply<V>, CopyError>>;
 
 /// A request, and the identities of the sources that are asked.
 type Key<K> = (K, Vec<Arc<str>>);
 
 /// The lookups of one kind of record.
 pub(super) struct Lookups<K, V> {
-    /// The outer option is `None` until the lookup has ended.
-    running: SingleFlight<Key<K>, Option<Option<V>>>,
+    /// The value is `None` until the lookup has ended.
+    running: SingleFlight<Key<K>, Option<Reply<V>>>,
     misses: Arc<Recent>,
 }
 
@@ -51,16 +52,17 @@ where
     }
 
     /// Asks all upstreams at once, and returns the hit of the first in order. A failure is a miss.
+    /// The absence is confirmed only if every upstream has just confirmed it.
     pub(super) async fn find(
         &self,
         request: K,
         remotes: Vec<Remote>,
         ask: impl Fn(Remote) -> Lookup<V>,
-    ) -> Option<V> {
+    ) -> Reply<V> {
         let sources = remotes.iter().map(|it| Arc::clone(&it.source.id));
         let key = (request, sources.collect());
         if self.misses.contains(&key, MISS_LIFETIME) {
-            return None;
+            return Err(Miss::Unconfirmed);
         }
         let (mut flight, leader) = self.running.join_or_lead(key.clone(), None);
         if let Some(leader) = leader {
@@ -68,13 +70,15 @@ where
             let misses = Arc::clone(&self.misses);
             // A task, so that it outlives the request that happened to come first.
             spawn(async move {
-                let mut is_certain = true;
+                let (mut is_certain, mut miss) = (true, Miss::Absent);
                 while let Some(outcome) = lookups.next().await {
                     match outcome {
-                        Ok(Some(hit)) => return leader.finish(Some(Some(hit))),
-                        Ok(None) => {}
+                        Ok(Ok(hit)) => return leader.finish(Some(Ok(hit))),
+                        Ok(Err(Miss::Absent)) => {}
+                        Ok(Err(Miss::Unconfirmed)) => miss = Miss::Unconfirmed,
                         Err(error) => {
                             tracing::debug!(?error, "a lookup at an upstream counts as a miss");
+                            miss = Miss::Unconfirmed;
                             is_certain &= matches!(error, CopyError::Permanent(_));
                         }
                     }
@@ -82,10 +86,12 @@ where
                 if is_certain {
                     misses.insert(&key);
                 }
-                leader.finish(Some(None));
+                leader.finish(Some(Err(miss)));
             });
         }
-        wait_for(&mut flight, Option::clone).await.flatten()
+        wait_for(&mut flight, Option::clone)
+            .await
+            .unwrap_or(Err(Miss::Unconfirmed))
     }
 }
 

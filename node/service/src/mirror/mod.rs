@@ -4,6 +4,7 @@
 //! cluster only after a background copy has stored its whole closure.
 
 mod lookups;
+mod refresh;
 mod refs;
 mod results;
 
@@ -14,6 +15,7 @@ use weir_core::Digest;
 
 pub(super) use self::{refs::RefMirror, results::ResultMirror};
 use weir_server::listen::caller::Caller;
+use weir_state::{ClusterState, upstreams};
 
 use super::{
     closure_builder::{ClosureBuilder, ClosureError, Roots},
@@ -48,6 +50,20 @@ impl Remote {
         };
         let upstreams = sources.upstreams.for_caller(caller);
         upstreams.into_iter().map(remote).collect()
+    }
+
+    /// The upstream of a caller whose copies have this writer.
+    fn of_writer(sources: &Sources, caller: &Caller, writer: &str) -> Option<Self> {
+        let name = upstreams::name_of(writer)?;
+        let mut remotes = Self::all(sources, caller).into_iter();
+        remotes.find(|remote| remote.upstream.name() == name)
+    }
+
+    /// `true` if the upstream is configured with `--drop-absent` in this state.
+    fn drops_absent(&self, state: &ClusterState) -> bool {
+        let config = self.upstream.config();
+        // What a server has confirmed says nothing about one that has replaced it since.
+        config.drop_absent && state.upstreams.get(self.upstream.name()) == Some(config)
     }
 
     /// `false` once an operator has removed the upstream. Nothing of it is published after that.

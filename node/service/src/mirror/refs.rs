@@ -1,14 +1,19 @@
 //! Mirroring of refs: lookup at upstreams, background copy, and refresh.
 
-use std::{sync::Arc, time::Duration};
+mod refresh;
+
+use std::sync::Arc;
 
 use futures::FutureExt;
 use weir_core::{Digest, Keyspace};
 use weir_reapi::artifact::{Format, OPTIONAL, References, in_parts};
+use weir_replication::retention::RulesSource;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::{
     RefKey, RefKind, RefValue,
     consensus::{Consensus, cluster_now},
+    records::RecordKey,
+    refs::{ClosureId, RefFlags},
     upstreams::identity,
 };
 
@@ -18,14 +23,12 @@ use crate::{
     directories::{READ_BATCH_BYTES, read_whole},
     downloads::CHECKSUM,
     jobs::{Job, Jobs},
-    mirror::{
-        Remote, in_time,
-        lookups::{Lookups, Recent},
-    },
+    mirror::{Remote, in_time, lookups::Lookups, refresh::Refresher},
     origin::Checksums,
     publish::Publisher,
     read_through::Sources,
     refs::Hit,
+    sources::{Miss, Reply},
 };
 
 /// Serves and copies the refs of upstreams.
@@ -36,8 +39,8 @@ pub(crate) struct RefMirror {
     lookups: Lookups<Request, Found>,
     /// Hits that are served but not published yet.
     copies: Jobs<(RefKey, Keyspace), Found>,
-    refreshes: Jobs<RefKey, ()>,
-    refreshed: Recent,
+    refresher: Refresher<RefKey>,
+    rules: RulesSource,
 }
 
 /// A fetch: keys that differ only in their URIs.
@@ -72,6 +75,7 @@ impl RefMirror {
     ) -> Arc<Self> {
         Arc::new(Self {
             sources,
+            rules: RulesSource::new(consensus.state()),
             consensus,
             copier: Arc::new(Copier {
                 closures,
@@ -79,37 +83,41 @@ impl RefMirror {
             }),
             lookups: Lookups::new(),
             copies: Jobs::new(config),
-            refreshes: Jobs::new(config),
-            refreshed: Recent::new(),
+            refresher: Refresher::new(config),
         })
     }
 
-    /// Asks the upstreams after a confirmed miss, and queues the copy of a hit.
+    /// Asks the upstreams after a confirmed miss, and queues the copy of a hit. `incomplete` has
+    /// the closures of the local refs that were passed over for their blobs.
     pub(crate) async fn find(
         &self,
         caller: &Caller,
         keys: &[RefKey],
         oldest: Option<u64>,
-    ) -> Option<Hit> {
+        incomplete: &[ClosureId],
+    ) -> Reply<Hit> {
         let remotes = Remote::all(&self.sources, caller);
         if remotes.is_empty() || keys.is_empty() || !keys.iter().all(|key| self.may_mirror(key)) {
-            return None;
+            return Err(Miss::Absent);
         }
         let space = caller.keyspace();
+        let consensus = &self.consensus;
         let mut pending = keys.iter().filter_map(|key| {
             let found = self.copies.pending(&(key.clone(), space))?;
+            let is_allowed =
+                found.remote.is_configured() && matches!(found.is_blocked(&**consensus), Ok(false));
             // Only the upstream knows when the ref was pushed.
-            (oldest.is_none() && found.remote.is_configured()).then_some(found)
+            (oldest.is_none() && is_allowed).then_some(found)
         });
         if let Some(found) = pending.next() {
-            return self.hit(keys, &found);
+            return self.hit(keys, &found, incomplete);
         }
         let request = Request {
             keys: keys.into(),
             space,
             oldest,
         };
-        let ask = |remote| look_up(remote, request.clone()).boxed();
+        let ask = |remote| look_up(Arc::clone(consensus), remote, request.clone()).boxed();
         let found = self.lookups.find(request.clone(), remotes, ask).await?;
         let (copier, copied) = (Arc::clone(&self.copier), found.clone());
         let job = Job {
@@ -120,49 +128,20 @@ impl RefMirror {
             attempt: Box::new(move || Arc::clone(&copier).copy(copied.clone()).boxed()),
         };
         self.copies.submit((found.key.clone(), space), job);
-        self.hit(keys, &found)
+        self.hit(keys, &found, incomplete)
     }
 
-    /// Compares a mirrored ref with its upstream in the background, if that is due.
-    pub(crate) fn refresh(&self, caller: &Caller, key: &RefKey, value: &RefValue) {
-        let Some(name) = value.upstream() else { return };
-        let mut remotes = Remote::all(&self.sources, caller).into_iter();
-        let Some(remote) = remotes.find(|remote| remote.upstream.name() == name) else {
-            return;
+    /// `true` if serving a hit would stand in for a different, successful build that this cluster
+    /// retains under a strong key. `incomplete` has the closures that it cannot serve now.
+    fn shadows_retained(&self, found: &Found, incomplete: &[ClosureId]) -> bool {
+        let Ok(Some(held)) = self.consensus.applied_ref(&found.key) else {
+            return false;
         };
-        let interval = u64::from(remote.upstream.config().refresh_seconds);
-        let age = cluster_now(&*self.consensus).saturating_sub(value.pushed_at);
-        if age < interval
-            || self.refreshed.contains(key, Duration::from_secs(interval))
-            || !self.may_mirror(key)
-        {
-            return;
-        }
-        self.refreshed.insert(key);
-        let request = Request {
-            keys: [key.clone()].into(),
-            space: value.digest.space,
-            oldest: None,
-        };
-        let (copier, known) = (Arc::clone(&self.copier), value.digest);
-        let attempt = move || {
-            let (copier, found) = (Arc::clone(&copier), ask(remote.clone(), request.clone()));
-            let refresh = async move {
-                match found.await? {
-                    Some(found) if found.digest != known => copier.copy(found).await,
-                    _ => Ok(()),
-                }
-            };
-            refresh.boxed()
-        };
-        let job = Job {
-            subject: key.uri.clone(),
-            value: (),
-            bytes: 4 * key.text_bytes(),
-            delay: self.sources.transfers.activity.quiet(),
-            attempt: Box::new(attempt),
-        };
-        self.refreshes.submit(key.clone(), job);
+        let is_archived = self.consensus.state().borrow().is_archived(&held);
+        incomplete.contains(&held.closure_id())
+            && held.value.digest != found.digest
+            && !held.flags.intersects(RefFlags::WEAK | RefFlags::FAILED)
+            && (is_archived || self.rules.rules().keep_new(&found.key))
     }
 
     fn may_mirror(&self, key: &RefKey) -> bool {
@@ -174,9 +153,15 @@ impl RefMirror {
             && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
     }
 
-    fn hit(&self, keys: &[RefKey], found: &Found) -> Option<Hit> {
-        Some(Hit {
-            index: keys.iter().position(|key| *key == found.key)?,
+    fn hit(&self, keys: &[RefKey], found: &Found, incomplete: &[ClosureId]) -> Reply<Hit> {
+        if self.shadows_retained(found, incomplete) {
+            return Err(Miss::Unconfirmed);
+        }
+        Ok(Hit {
+            index: keys
+                .iter()
+                .position(|key| *key == found.key)
+                .ok_or(Miss::Unconfirmed)?,
             value: RefValue {
                 digest: found.digest,
                 manifest: None,
@@ -192,29 +177,36 @@ impl RefMirror {
 }
 
 /// Asks one upstream for a ref, and checks a file against the checksum in its name.
-async fn ask(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
+async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
     let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
     let upstream = &remote.upstream;
     let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
     let found = found.await?.and_then(|found| {
-        Some(Found {
-            key: keys.get(found.index)?.clone(),
+        Ok(Found {
+            key: keys.get(found.index).ok_or(Miss::Unconfirmed)?.clone(),
             digest: found.digest.within(request.space),
             remote: remote.clone(),
         })
     });
-    if let Some(found) = &found {
+    if let Ok(found) = &found {
         found.verify_checksum().await?;
     }
     Ok(found)
 }
 
 /// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
-async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, CopyError> {
-    let Some(found) = ask(remote, request).await? else {
-        return Ok(None);
+/// A value that is blocked in this cluster is absent, also for those who mirror it.
+async fn look_up(
+    consensus: Arc<dyn Consensus>,
+    remote: Remote,
+    request: Request,
+) -> Result<Reply<Found>, CopyError> {
+    let found = match ask(remote, request).await? {
+        Ok(found) if found.is_blocked(&*consensus)? => return Ok(Err(Miss::Absent)),
+        Ok(found) => found,
+        miss => return Ok(miss),
     };
     in_time(async {
         let references = found.references().await?;
@@ -222,10 +214,16 @@ async fn look_up(remote: Remote, request: Request) -> Result<Option<Found>, Copy
         Ok(found.remote.check_present(&required).await?)
     })
     .await?;
-    Ok(Some(found))
+    Ok(Ok(found))
 }
 
 impl Found {
+    /// `true` if `weir revert` has blocked this value.
+    fn is_blocked(&self, consensus: &dyn Consensus) -> Result<bool, CopyError> {
+        let block = RecordKey::Block(self.key.clone(), self.digest);
+        Ok(consensus.applied_record(&block)?.is_some())
+    }
+
     /// Upstreams verify only the kinds of checksum that they know.
     async fn verify_checksum(&self) -> Result<(), CopyError> {
         let checksum = self

@@ -1,4 +1,6 @@
-//! Mirroring of action results: lookup at upstreams, and background copy.
+//! Mirroring of action results: lookup at upstreams, background copy, and refresh.
+
+mod refresh;
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -7,14 +9,14 @@ use futures::FutureExt;
 use prost::Message;
 use tokio::time::timeout;
 use weir_core::{
-    BlobHash,
+    BlobHash, Digest,
     blob::{Verified, put_blob},
 };
 use weir_proto::cluster::ActionRecord;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::upstreams::identity;
 
-use super::{Remote, in_time, lookups::Lookups};
+use super::{Remote, in_time, lookups::Lookups, refresh::Refresher};
 use crate::{
     action_results::check_entries,
     closure_builder::{ClosureBuilder, Roots},
@@ -22,16 +24,13 @@ use crate::{
     jobs::{Job, Jobs},
     read_through::Sources,
     record_reads::RECORD_BYTES,
-    result_finder::ResultFinder,
+    result_finder::{Finding, ResultFinder},
     result_outputs::outputs,
+    sources::{Miss, Reply},
 };
 
 /// Longest wait for the copy of a result that can only be served once it is stored.
 const COPY_WAIT: Duration = Duration::from_secs(30);
-
-/// Size that is sent for an action whose size is unknown. Weir and bazel-remote ignore it, but
-/// reject zero.
-const UNKNOWN_SIZE: u64 = 1;
 
 /// An instance and an action.
 type Key = (String, BlobHash);
@@ -48,6 +47,7 @@ pub(crate) struct ResultMirror {
     lookups: Lookups<Key, Arc<Found>>,
     /// Hits that are served but not stored yet.
     copies: Jobs<Key, Arc<Found>>,
+    refresher: Refresher<Key>,
 }
 
 /// A result of an upstream that passed the checks.
@@ -72,6 +72,7 @@ impl ResultMirror {
             max_bytes: config.max_result_bytes,
             lookups: Lookups::new(),
             copies: Jobs::new(config),
+            refresher: Refresher::new(config),
         })
     }
 
@@ -86,11 +87,11 @@ impl ResultMirror {
         action: BlobHash,
         action_size: Option<u64>,
         incomplete: Option<ActionRecord>,
-    ) -> Option<Bytes> {
-        let replaced = incomplete.map(version);
+    ) -> Reply<Bytes> {
+        let replaced = incomplete.map(|it| version(&it));
         let remotes = Remote::all(&self.sources, caller);
         if remotes.is_empty() {
-            return None;
+            return Err(Miss::Absent);
         }
         let key = (caller.instance().to_owned(), action);
         let found = match self.copies.pending(&key) {
@@ -105,7 +106,7 @@ impl ResultMirror {
             }
         };
         if self.finder.is_removed(&found.record) || !found.remote.is_configured() {
-            return None;
+            return Err(Miss::Unconfirmed);
         }
         let copy = Arc::new(ResultCopy {
             finder: self.finder.clone(),
@@ -126,11 +127,16 @@ impl ResultMirror {
         };
         self.copies.submit(key.clone(), job);
         if action_size.is_some() {
-            return Some(found.record.result.clone());
+            return Ok(found.record.result.clone());
         }
-        timeout(COPY_WAIT, self.copies.attempted(&key)).await.ok()?;
-        let stored = self.finder.find(caller.instance(), action).await.ok()?;
-        stored.into_result()
+        timeout(COPY_WAIT, self.copies.attempted(&key))
+            .await
+            .map_err(|_| Miss::Unconfirmed)?;
+        let stored = self.finder.find(caller.instance(), action).await;
+        stored
+            .ok()
+            .and_then(Finding::into_result)
+            .ok_or(Miss::Unconfirmed)
     }
 }
 
@@ -139,14 +145,26 @@ async fn look_up(
     remote: Remote,
     action: BlobHash,
     action_size: Option<u64>,
+    record: ActionRecord,
+    max_bytes: u64,
+) -> Result<Reply<Arc<Found>>, CopyError> {
+    let result = match remote.upstream.find_result(action, action_size).await? {
+        Ok(result) => result.encode_to_vec().into(),
+        Err(miss) => return Ok(Err(miss)),
+    };
+    validate(remote, action, result, record, max_bytes)
+        .await
+        .map(Ok)
+}
+
+/// Checks the limits and the outputs of an upstream's result, and puts it into a new record.
+async fn validate(
+    remote: Remote,
+    action: BlobHash,
+    result: Bytes,
     mut record: ActionRecord,
     max_bytes: u64,
-) -> Result<Option<Arc<Found>>, CopyError> {
-    let digest = action.with_size(action_size.unwrap_or(UNKNOWN_SIZE));
-    let Some(result) = remote.upstream.find_result(digest).await? else {
-        return Ok(None);
-    };
-    let result = Bytes::from(result.encode_to_vec());
+) -> Result<Arc<Found>, CopyError> {
     if result.len() as u64 > max_bytes {
         let problem = format!("the result exceeds {max_bytes} bytes (api.max_result_bytes)");
         return Err(CopyError::Permanent(problem));
@@ -157,11 +175,11 @@ async fn look_up(
     in_time(async { Ok(remote.check_present(&named).await?) }).await?;
     record.written_by = identity(remote.upstream.name());
     record.result = result;
-    Ok(Some(Arc::new(Found {
+    Ok(Arc::new(Found {
         remote,
         action,
         record,
-    })))
+    }))
 }
 
 /// The outputs that a result names, and those that it contains, verified.
@@ -179,8 +197,8 @@ fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verifie
     Ok((roots, inline))
 }
 
-fn version(record: ActionRecord) -> Version {
-    (record.written_at, record.written_by)
+fn version(record: &ActionRecord) -> Version {
+    (record.written_at, record.written_by.clone())
 }
 
 /// The background copy of one result.
@@ -210,14 +228,38 @@ impl ResultCopy {
             true => None,
             false => Some(self.closures.list(action.space, roots.directories).await?),
         };
-        let share = remote.transfers.limits.responses.for_the_node();
-        let memory = share.acquire(RECORD_BYTES).await;
-        let _memory = memory.map_err(|error| CopyError::Transient(error.to_string()))?;
-        let newest = self.finder.newest(&record.instance, *action).await?;
-        let has_appeared = newest.is_some_and(|it| Some(version(it)) != self.replaced);
-        if has_appeared || self.finder.is_removed(record) || !remote.is_configured() {
-            return Ok(());
-        }
-        Ok(self.finder.put(*action, record.clone(), manifest).await?)
+        put_unless_changed(
+            &self.finder,
+            &remote,
+            *action,
+            self.replaced.as_ref(),
+            record.clone(),
+            manifest,
+        )
+        .await
     }
+}
+
+/// Stores a record, unless a result other than `replaced` has appeared, or an operator has removed
+/// the record or its upstream.
+async fn put_unless_changed(
+    finder: &ResultFinder,
+    remote: &Remote,
+    action: BlobHash,
+    replaced: Option<&Version>,
+    record: ActionRecord,
+    manifest: Option<Digest>,
+) -> Result<(), CopyError> {
+    let share = remote.transfers.limits.responses.for_the_node();
+    let memory = share.acquire(RECORD_BYTES).await;
+    let _memory = memory.map_err(|error| CopyError::Transient(error.to_string()))?;
+    let is_tombstone = |it: &ActionRecord| it.value.as_ref().is_some_and(|value| value.removed);
+    let newest = finder.newest(&record.instance, action).await?;
+    let has_appeared =
+        newest.is_some_and(|it| !is_tombstone(&it) && Some(&version(&it)) != replaced);
+    let is_removed = !is_tombstone(&record) && finder.is_removed(&record);
+    if has_appeared || is_removed || !remote.is_configured() {
+        return Ok(());
+    }
+    Ok(finder.put(action, record, manifest).await?)
 }

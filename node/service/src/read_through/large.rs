@@ -193,7 +193,7 @@ impl Transfers {
                 return Ok(None);
             }
             let (file, end) = readable(&mut transfer, blob, &range).await?;
-            this.admit(blob)?;
+            this.check_not_purged(blob)?;
             let len = (end - range.start).min(BUFFER_BYTES);
             let buffer = file.read(range.start, len as usize).await;
             range.start += len;

@@ -52,6 +52,9 @@ use super::{
 /// Batches or large blobs that one copy transfers at once.
 const COPY_CONCURRENCY: usize = 4;
 
+/// The identity of the archive. That of an upstream contains spaces.
+const ARCHIVE_ID: &str = "archive";
+
 /// A source with its identity. Only transfers from the same source are shared: another source may
 /// have a blob that this one is missing.
 #[derive(Clone)]
@@ -68,7 +71,7 @@ type TransferKey = (Arc<str>, Digest);
 
 impl Source {
     pub(super) fn archive(blobs: Arc<dyn BlobSource>) -> Self {
-        Self::new("archive", blobs)
+        Self::new(ARCHIVE_ID, blobs)
     }
 
     /// The identity includes the clusters that a request has passed. If it joined the request of a
@@ -247,7 +250,7 @@ impl Transfers {
 
     /// Checks that a source delivers a blob: all of a small one, the beginning of a large one.
     pub(super) async fn probe(&self, source: &Source, blob: Digest) -> Result<(), SourceError> {
-        self.admit(blob)?;
+        self.admit_read(source, blob)?;
         let read = match is_small(&blob) {
             true => self.read_small(source, &[blob]).await.pop(),
             false => source.blobs.read(blob).await?.next().await,
@@ -264,9 +267,26 @@ impl Transfers {
 
     /// Rejects a blob that must not be fetched or served: it is purged, or too large to store.
     pub(super) fn admit(&self, blob: Digest) -> Result<(), SourceError> {
+        if blob.size > self.max_blob_bytes {
+            return Err(SourceError::NotFound(blob));
+        }
+        self.check_not_purged(blob)
+    }
+
+    /// As [`Self::admit`], for a client's read. The cluster has accepted what is in its archive, so
+    /// lowering the size limit later must not make a release a miss.
+    pub(super) fn admit_read(&self, source: &Source, blob: Digest) -> Result<(), SourceError> {
+        if &*source.id == ARCHIVE_ID {
+            self.check_not_purged(blob)
+        } else {
+            self.admit(blob)
+        }
+    }
+
+    fn check_not_purged(&self, blob: Digest) -> Result<(), SourceError> {
         let settings = &self.settings;
         let is_purged = settings.with_blob_purges(|purges| purges.contains(&blob.hash));
-        match is_purged || blob.size > self.max_blob_bytes {
+        match is_purged {
             true => Err(SourceError::NotFound(blob)),
             false => Ok(()),
         }

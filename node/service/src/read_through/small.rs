@@ -47,7 +47,7 @@ impl Transfers {
             let received = async {
                 let received = wait_for(&mut transfer?, |it| it.received.clone()).await;
                 // It may have been purged meanwhile.
-                self.admit(*blob)?;
+                self.admit_read(source, *blob)?;
                 received.ok_or_else(aborted)?
             };
             results.push(received.await);

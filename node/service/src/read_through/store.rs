@@ -69,16 +69,19 @@ impl ReadThrough {
         self.is_client.then(|| self.transfers.activity.begin())
     }
 
+    fn admits(&self, source: &Source, blob: Digest) -> bool {
+        self.transfers.admit_read(source, blob).is_ok()
+    }
+
     /// Opens a range of a blob at the first source that has it.
     async fn fetch(&self, blob: Digest, range: Range<u64>) -> Option<BlobStream> {
-        self.transfers.admit(blob).ok()?;
         if is_small(&blob) {
             let bytes = self.fetch_small(&[blob]).await.pop()??;
             let part = bytes.slice(range.start as usize..range.end as usize);
             return Some(stream::iter((!part.is_empty()).then_some(Ok(part))).boxed());
         }
         let reading = self.begin();
-        for source in self.sources.iter() {
+        for source in self.sources.iter().filter(|it| self.admits(it, blob)) {
             let opened = if range.is_empty() {
                 let probed = self.transfers.probe(source, blob).await;
                 probed.map(|()| stream::empty().boxed())
@@ -107,7 +110,8 @@ impl ReadThrough {
         let _reading = self.begin();
         let mut found = vec![None; blobs.len()];
         for source in self.sources.iter() {
-            let wanted = (0..blobs.len()).filter(|index| found[*index].is_none());
+            let wanted = (0..blobs.len())
+                .filter(|index| found[*index].is_none() && self.admits(source, blobs[*index]));
             let wanted: Vec<_> = wanted.collect();
             let digests: Vec<_> = wanted.iter().map(|index| blobs[*index]).collect();
             let read = self.transfers.read_small(source, &digests).await;
@@ -127,7 +131,9 @@ impl ReadThrough {
     ) {
         let (mut small, mut large) = (Vec::new(), Vec::new());
         for (blob, result) in blobs.iter().zip(results) {
-            if result.as_ref().is_err_and(is_miss) && self.transfers.admit(*blob).is_ok() {
+            if result.as_ref().is_err_and(is_miss)
+                && self.sources.iter().any(|it| self.admits(it, *blob))
+            {
                 let list = if is_small(blob) {
                     &mut small
                 } else {

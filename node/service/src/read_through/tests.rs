@@ -178,3 +178,17 @@ async fn a_copy_and_reads_far_above_the_memory_budget_finish() {
         assert_eq!(store.digests().len(), blobs.len());
     }
 }
+
+#[tokio::test]
+async fn a_lowered_size_limit_applies_to_upstreams_but_not_to_the_archive() {
+    for size in SIZES {
+        let (blob, bytes) = with_digest(sample(1, size));
+        let (mut transfers, _) = transfers(Spool::default());
+        Arc::get_mut(&mut transfers.0).unwrap().max_blob_bytes = 100;
+        let source = Fake::of([(blob, bytes.clone())]);
+        let upstream = ReadThrough::new(transfers.clone(), Source::new("a [] ", source.clone()));
+        assert!(read(&upstream, blob, ByteRange::ALL).await.is_err());
+        let archive = ReadThrough::new(transfers, Source::archive(source));
+        assert!(read(&archive, blob, ByteRange::ALL).await.unwrap() == bytes);
+    }
+}

@@ -10,6 +10,7 @@ use serde_json::json;
 use tonic::Code;
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
+use weir_state::refs::RefFlags;
 
 use super::{Empty, Reading, Selection, output};
 use crate::cli::{
@@ -20,12 +21,13 @@ use crate::cli::{
 /// A check that is faster than this shows no progress.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Check every blob of refs, on the nodes and in the archive
+/// Check that clients would get refs now, with every blob, from the nodes or the archive
 ///
 /// Prints for each ref the fewest copies and zones that any of its blobs has on the nodes, and its
 /// state in the archive. A check does not count as a use.
 ///
-/// Exit code: 1 if a ref is damaged on the nodes or in the archive, or cannot be checked now.
+/// Exit code: 1 if a ref is damaged on the nodes or in the archive, is a miss for the clients of
+/// its instance, is a failed build, or cannot be checked now.
 ///
 /// Examples:
 ///   weir ref verify --pin 4.2
@@ -35,9 +37,12 @@ const QUIET: Duration = Duration::from_secs(1);
 pub(super) struct Verify {
     #[command(flatten)]
     reading: Reading,
-    /// Also read and hash each blob, from one node and from the bucket
+    /// Also read and hash every copy on the nodes' disks, and each blob in the bucket
     #[arg(long)]
     read: bool,
+    /// Accept failed builds; --failed implies this
+    #[arg(long)]
+    allow_failed: bool,
     /// Succeed if no ref matches
     #[arg(long)]
     allow_empty: bool,
@@ -47,6 +52,7 @@ impl Verify {
     pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
         let selection = Selection::from(self.reading);
         let mut tally = selection.begin(false).await?;
+        let allows_failed = self.allow_failed || tally.filter.failed;
         let mut admin = admin_client::connect(&selection.node).await?;
         let request = VerifyRefsRequest {
             filter: Some(tally.filter.clone()),
@@ -66,14 +72,18 @@ impl Verify {
         while let Some(update) = updates.message().await.map_err(admin_client::explain)? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
+                let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
+                let verdict = Verdict::of(&verified, is_failure && !allows_failed);
                 progress.end();
                 tally.count(&row.uri);
                 say(match selection.json {
-                    true => document(&row, &verified),
-                    false => line(&row, &verified),
+                    true => document(&row, &verified, &verdict),
+                    false => line(&row, &verified, &verdict),
                 });
-                if let Some(why) = problem(&verified) {
-                    tally.fail(&row.uri, &printable(&why));
+                if let Some(why) = &verdict.problem {
+                    tally.fail(&row.uri, &printable(why));
+                } else {
+                    note_caveats(&row, &verified);
                 }
                 if verified.blobs > 0 {
                     let (copies, zones) = fewest.unwrap_or((u32::MAX, u32::MAX));
@@ -97,35 +107,88 @@ impl Verify {
     }
 }
 
-fn state(verified: &VerifiedRef) -> &'static str {
-    match (verified.missing, verified.unknown) {
-        (0, 0) => "ok",
-        (0, _) => "unknown",
-        _ => "damaged",
+/// The outcome for one ref.
+struct Verdict {
+    state: &'static str,
+    /// What keeps the ref from counting as intact.
+    problem: Option<String>,
+}
+
+impl Verdict {
+    fn of(verified: &VerifiedRef, is_unwanted_failure: bool) -> Self {
+        let VerifiedRef {
+            missing,
+            unknown,
+            detail,
+            miss,
+            damaged_copies,
+            ..
+        } = verified;
+        let on_nodes = if *unknown > 0 { "unknown" } else { "ok" };
+        let (state, mut problem) = if *missing > 0 {
+            let named = verified.missing_blobs.join(", ");
+            (
+                "damaged",
+                format!("lacks {missing} blobs, among them {named}"),
+            )
+        } else if !miss.is_empty() {
+            ("miss", format!("is a miss for clients: {miss}"))
+        } else if is_unwanted_failure {
+            (
+                "failed",
+                "is a failed build; --allow-failed accepts it".into(),
+            )
+        } else if !detail.is_empty() {
+            (on_nodes, format!("cannot be checked now: {detail}"))
+        } else if *unknown > 0 {
+            (
+                on_nodes,
+                format!("has {unknown} blobs that may be on a node that is down"),
+            )
+        } else if verified.archive == "damaged" {
+            (
+                on_nodes,
+                "is incomplete in the bucket; run `weir archive verify --repair`".into(),
+            )
+        } else {
+            return Self {
+                state: "ok",
+                problem: None,
+            };
+        };
+        if *damaged_copies > 0 {
+            problem += &format!("; {damaged_copies} copies on the nodes were damaged");
+        }
+        Self {
+            state,
+            problem: Some(problem),
+        }
     }
 }
 
-/// What keeps a ref from counting as intact.
-fn problem(verified: &VerifiedRef) -> Option<String> {
-    let VerifiedRef {
-        missing,
-        unknown,
-        detail,
-        ..
-    } = verified;
-    Some(match &*verified.archive {
-        _ if *missing > 0 => {
-            let named = verified.missing_blobs.join(", ");
-            format!("lacks {missing} blobs, among them {named}")
-        }
-        _ if !detail.is_empty() => format!("cannot be checked now: {detail}"),
-        _ if *unknown > 0 => format!("has {unknown} blobs that may be on a node that is down"),
-        "damaged" => "is incomplete in the bucket; run `weir archive verify --repair`".into(),
-        _ => return None,
-    })
+/// Prints what an operator should know about a ref that counts as intact.
+fn note_caveats(row: &RefRow, verified: &VerifiedRef) {
+    let uri = printable(&row.uri);
+    if let count @ 1.. = verified.damaged_copies {
+        note(&format!(
+            "{uri} had {count} damaged copies; each blob still has an intact one"
+        ));
+    }
+    if row.index_only {
+        note(&format!(
+            "{uri} has its blobs on another server, which was not checked"
+        ));
+    }
+    if !row.without.is_empty() {
+        let parts = row.without.join(", ");
+        note(&format!(
+            "{uri} no longer has these optional parts: {}",
+            printable(&parts)
+        ));
+    }
 }
 
-fn line(row: &RefRow, verified: &VerifiedRef) -> String {
+fn line(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
     let VerifiedRef {
         blobs,
         copies,
@@ -139,17 +202,17 @@ fn line(row: &RefRow, verified: &VerifiedRef) -> String {
     };
     format!(
         "{:<7}  copies {copies}  zones {zones}  archive {:<11}  {blobs:>6} blobs {:>9}  {}{place}",
-        state(verified),
+        verdict.state,
         printable(archive),
         bytes_text(verified.bytes),
         printable(&row.uri),
     )
 }
 
-fn document(row: &RefRow, verified: &VerifiedRef) -> String {
+fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
     let document = json!({
         "ref": output::row_document(row),
-        "state": state(verified),
+        "state": verdict.state,
         "blobs": verified.blobs,
         "bytes": verified.bytes,
         "copies": verified.copies,
@@ -158,7 +221,8 @@ fn document(row: &RefRow, verified: &VerifiedRef) -> String {
         "missing": verified.missing,
         "missing_blobs": verified.missing_blobs,
         "unknown": verified.unknown,
-        "problem": problem(verified),
+        "damaged_copies": verified.damaged_copies,
+        "problem": verdict.problem,
     });
     document.to_string()
 }

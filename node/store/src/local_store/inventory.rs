@@ -22,7 +22,7 @@ use weir_core::{
     Digest, Error, Keyspace, Slot,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Put,
-        SMALL_BLOB_BYTES, Summaries, Verified, Version, put_verified,
+        SMALL_BLOB_BYTES, Summaries, Verified, VerifySteps, Version, put_verified,
     },
     types::{ids::SLOTS, key::ActionKey},
 };
@@ -128,6 +128,10 @@ impl Inventory for LocalStore {
 
     async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         self.reader.read_all_frames(digests).await
+    }
+
+    async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {
+        self.reader.verify(digest).await
     }
 
     async fn adopt(&self, blob: Held) -> Result<Put, Error> {

@@ -4,6 +4,7 @@ pub(crate) mod buffers;
 pub(crate) mod decoded;
 pub(crate) mod large;
 mod small;
+pub(crate) mod verify;
 
 use std::{ops::Range, sync::Arc};
 

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Most lookups of a blob that keeps moving. Each move is an eviction or a rewrite of its segment.
-const LOOKUPS_MAX: u32 = 8;
+pub(super) const LOOKUPS_MAX: u32 = 8;
 
 impl Reader {
     /// Reads a blob if its record is in the page cache and, if it is compressed, its size can be

@@ -7,16 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use weir_core::{
-    Digest, Error,
-    blob::{STREAM_BUFFER_BYTES, batch_len},
-    disk::read_exact_at,
-    report::ScrubReport,
-    types::hasher::Hasher,
-};
+use weir_core::{Digest, Error, blob::batch_len, disk::read_exact_at, report::ScrubReport};
 
 use super::{
-    records::{MISMATCH, take_group, verify_one},
+    records::take_group,
     state::{Cursor, State},
 };
 use crate::{
@@ -24,7 +18,10 @@ use crate::{
     index::{Index, shard_of},
     layout::{Extent, checkpoint::SHARDS, record},
     quarantine::{Defect, Quarantine},
-    read::{Reader, large::OpenFile},
+    read::{
+        Reader,
+        verify::{FileCheck, MISMATCH, verify_record},
+    },
     segments::{Segment, Segments},
     volume::Volume,
 };
@@ -54,7 +51,7 @@ pub(super) struct Pass<'a> {
     /// Files of one shard, in order.
     files: VecDeque<Digest>,
     /// The file that is being read.
-    file: Option<OpenCopy>,
+    file: Option<FileCheck>,
     saved: Instant,
     /// `true` if the state differs from what was saved.
     dirty: bool,
@@ -63,13 +60,6 @@ pub(super) struct Pass<'a> {
 struct Records {
     segment: u32,
     waiting: VecDeque<(Extent, Digest)>,
-}
-
-struct OpenCopy {
-    digest: Digest,
-    open: OpenFile,
-    hasher: Hasher,
-    at: u64,
 }
 
 impl<'a> Pass<'a> {
@@ -280,7 +270,7 @@ impl<'a> Pass<'a> {
         for (index, (extent, digest)) in group.iter().enumerate() {
             let verified = match intact.get(index) {
                 Some(is_intact) => is_intact.then_some(()).ok_or(MISMATCH),
-                None => verify_one(file, digest, *extent),
+                None => verify_record(file, digest, *extent),
             };
             match verified {
                 Ok(()) => self.count(digest),
@@ -296,47 +286,27 @@ impl<'a> Pass<'a> {
     }
 
     fn open(&mut self, digest: Digest) {
-        match OpenFile::open(self.replicas.reader.clone(), &digest) {
-            Ok(open) => {
-                self.file = Some(OpenCopy {
-                    digest,
-                    open,
-                    hasher: Hasher::new(digest.space.function),
-                    at: 0,
-                });
-            }
+        match FileCheck::open(self.replicas.reader.clone(), digest) {
+            Ok(check) => self.file = Some(check),
             Err(error) => self.finish_file(&digest, Some(&error)),
         }
     }
 
     /// Verifies the next piece of the open file.
     fn read_file(&mut self) -> u64 {
-        let Some(mut copy) = self.file.take() else {
+        let Some(check) = self.file.take() else {
             return 0;
         };
-        let digest = copy.digest;
-        let end = (copy.at + STREAM_BUFFER_BYTES as u64).min(digest.size);
-        copy.open.uncache(copy.at..end);
-        let bytes = match copy.open.read(copy.at..end) {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                self.finish_file(&digest, Some(&error));
-                return end - copy.at;
+        let (digest, bytes) = (check.digest, check.step_bytes());
+        match check.step() {
+            Ok(Some(rest)) => self.file = Some(rest),
+            Ok(None) => {
+                self.count(&digest);
+                self.finish_file(&digest, None);
             }
-        };
-        copy.hasher.update(&bytes);
-        copy.open.uncache(copy.at..end);
-        copy.at = end;
-        if end < digest.size {
-            self.file = Some(copy);
-        } else if copy.hasher.finish() == digest.hash {
-            self.count(&digest);
-            self.finish_file(&digest, None);
-        } else {
-            let error = copy.open.quarantine(&Defect::HASH);
-            self.finish_file(&digest, Some(&error));
+            Err(error) => self.finish_file(&digest, Some(&error)),
         }
-        bytes.len() as u64
+        bytes
     }
 
     fn count(&mut self, digest: &Digest) {

@@ -1,19 +1,13 @@
-//! Verification of records: groups that are read at once, and their check.
+//! Groups of records that the scrub reads at once.
 
 use std::collections::VecDeque;
 
-use weir_core::{Digest, disk::DiskFile};
+use weir_core::Digest;
 
-use crate::{
-    layout::{Extent, record},
-    quarantine::Defect,
-};
+use crate::layout::Extent;
 
 /// Bytes that a step reads at most, but for a record that is longer.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// Defect of a record that was read and is not intact.
-pub(super) const MISMATCH: Defect = Defect::Bytes("bytes do not match");
 
 /// Takes as many records from the front as are read at once.
 pub(super) fn take_group(waiting: &mut VecDeque<(Extent, Digest)>) -> Vec<(Extent, Digest)> {
@@ -27,17 +21,4 @@ pub(super) fn take_group(waiting: &mut VecDeque<(Extent, Digest)>) -> Vec<(Exten
         group.extend(waiting.pop_front());
     }
     group
-}
-
-/// Reads one record again, alone.
-pub(super) fn verify_one(
-    file: &dyn DiskFile,
-    digest: &Digest,
-    extent: Extent,
-) -> Result<(), Defect> {
-    match record::read(file, digest, extent) {
-        Ok(Some(body)) if body.is_of(digest) => Ok(()),
-        Ok(_) => Err(MISMATCH),
-        Err(error) => Err(Defect::Unread(error)),
-    }
 }

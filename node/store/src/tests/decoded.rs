@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use weir_core::{
     Digest, Error,
-    blob::{BlobStore, ByteRange, FRAME_BYTES, collect, put_bytes},
+    blob::{BlobStore, ByteRange, FRAME_BYTES, Inventory, collect, put_bytes},
     testing::SimDisk,
 };
 
 use super::{compressible, small};
-use crate::LocalStore;
+use crate::{LocalStore, files, segments};
 
 /// A store with a small and a large compressed blob.
 async fn store(disk: &SimDisk) -> (Arc<LocalStore>, [Bytes; 2]) {
@@ -102,4 +103,24 @@ async fn memory_is_returned_when_the_index_needs_it_and_when_reads_end() {
     store.clock.advance(301);
     cache.trim();
     assert_eq!(cache.bytes(), 0);
+}
+
+#[tokio::test]
+async fn verification_finds_damage_behind_the_cache() {
+    let disk = SimDisk::new();
+    let (store, blobs) = store(&disk).await;
+    let [small, large] = [0, 1].map(|index| Digest::of(&blobs[index]));
+    let verify = async |blob| store.verify(blob).await?.try_collect::<()>().await;
+    let extent = store.index.extent(&small).unwrap();
+    let segment = segments::path(extent.location.segment);
+    read_all(&store, &blobs, 3).await;
+    for (blob, path, start) in [
+        (small, segment, extent.range().start),
+        (large, files::path(&large), 0),
+    ] {
+        verify(blob).await.unwrap();
+        disk.flip_bits(&path, start + 200, 1).unwrap();
+        assert!(matches!(verify(blob).await, Err(Error::Corrupt(_))));
+        assert!(matches!(verify(blob).await, Err(Error::NotFound(_))));
+    }
 }

@@ -7,7 +7,7 @@ pub(crate) type Reply = Option<(Vec<Vec<u8>>, Code)>;
 
 /// A gRPC server that records requests, and replies as a script says.
 pub(crate) struct Scripted {
-    pub(super) url: String,
+    pub(crate) url: String,
     pub(super) requests: Arc<Mutex<Vec<(HeaderMap, Bytes)>>>,
 }
 

@@ -62,6 +62,7 @@ fn reads_stay_as_they_are() {
         offset: 4,
         length: 5,
         repair: true,
+        verify: false,
         frames: false,
         epoch: 0,
     };
@@ -170,6 +171,13 @@ fn frames_stay_as_they_are() {
         ..GetRequest::default()
     };
     check(&get, &[b"\x28\x01"]);
+    check(
+        &GetRequest {
+            verify: true,
+            ..get
+        },
+        &[b"\x28\x01\x38\x01"],
+    );
     let got = GetResponse {
         data: bytes("x"),
         uncompressed_bytes: 9,

@@ -1,0 +1,121 @@
+//! Finds the pinned refs that are misses for clients although none of their blobs is lost.
+//!
+//! That follows from the agreed state alone, so each node searches its own copy of the refs, and
+//! nothing has to be replicated. It searches again after each change that can hide a pinned ref.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+use weir_core::{
+    background::Task,
+    throttle::{DutyCycle, Pacer},
+    types::printable::printable,
+};
+use weir_service::refs::visibility::{Hidden, Viewpoint};
+use weir_state::{ClusterState, damage::MAX_DAMAGED_REFS, placement::degraded::Degraded};
+
+use super::Monitor;
+use crate::{
+    cluster_handle::ClusterHandle,
+    refs::{PAGE_REFS, damage::access_rules},
+    status::DamagedRef,
+    to_status,
+};
+
+/// The pause after each page of a search, and the pause between two searches.
+const PAGES: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(1));
+const SEARCHES: DutyCycle =
+    DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(1));
+
+/// The limit of the names in [`HiddenPins::named`], which each status document repeats.
+const MAX_NAME_BYTES: usize = 256 << 10;
+
+/// The result of a search.
+#[derive(Default)]
+pub(crate) struct HiddenPins {
+    pub(crate) count: usize,
+    /// The first of the refs, each with its target as the blob that clients cannot get.
+    pub(crate) named: Vec<(DamagedRef, Hidden)>,
+}
+
+impl HiddenPins {
+    pub(super) fn degraded(&self) -> Option<Degraded> {
+        let (first, reason) = self.named.first()?;
+        let uri = printable(&first.uri);
+        let what = match self.count {
+            1 => format!("{uri} is pinned, but is a miss for clients: {reason}"),
+            count => format!("{count} pinned refs are misses for clients, such as {uri}: {reason}"),
+        };
+        let until = "the rule or setting is changed back, or the refs are unpinned; \
+                     `weir ref verify --pinned` lists them";
+        Some(Degraded::new("hidden", "P7", what, until))
+    }
+
+    async fn search(cluster: &ClusterHandle, state: &ClusterState) -> Result<Self, Status> {
+        let (access, now) = (access_rules(state)?, cluster.now());
+        let (mut hidden, mut name_bytes, mut after) = (Self::default(), 0, None);
+        let mut pacer = Pacer::new(PAGES, Instant::now());
+        loop {
+            let page = cluster.consensus.applied_refs(after.as_ref(), PAGE_REFS);
+            let mut page = page.await.map_err(to_status)?;
+            for (key, found) in &page {
+                if found.is_pinned_at(now)
+                    && let Err(reason) =
+                        Viewpoint::of_client(state, &access, key, found, now).check(key, found)
+                    && state.damage_of(key, found).is_none()
+                {
+                    hidden.count += 1;
+                    name_bytes += key.text_bytes();
+                    if hidden.count <= MAX_DAMAGED_REFS && name_bytes <= MAX_NAME_BYTES {
+                        let named = DamagedRef {
+                            instance: key.instance.clone(),
+                            uri: key.uri.clone(),
+                            blob: found.value.digest.to_string(),
+                        };
+                        hidden.named.push((named, reason));
+                    }
+                }
+            }
+            let Some((last, _)) = page.pop() else {
+                return Ok(hidden);
+            };
+            after = Some(last);
+            pacer.pause().await;
+        }
+    }
+}
+
+/// `true` if a search in the new state may find refs that one in the old state did not.
+fn may_hide_more(old: &ClusterState, new: &ClusterState) -> bool {
+    old.access != new.access
+        || old.settings.index_only != new.settings.index_only
+        || old.retention.pinned != new.retention.pinned
+        || old.retention.damaged.refs != new.retention.damaged.refs
+}
+
+/// Keeps the monitor's list current. Ends when the listener is dropped.
+pub(super) async fn search_in_background(weak: Weak<Monitor>, task: Task) {
+    // The state in which a search last found nothing. Otherwise the search is repeated, since pins
+    // end without a change of the state.
+    let mut clean: Option<Arc<ClusterState>> = None;
+    while let Some(monitor) = weak.upgrade() {
+        let (cluster, started) = (&monitor.cluster, Instant::now());
+        let state = cluster.consensus.state().borrow().clone();
+        let is_due = clean.as_ref().is_none_or(|old| may_hide_more(old, &state));
+        if is_due && state.cluster.is_some() && state.may_have_pins() {
+            match task.run(HiddenPins::search(cluster, &state)).await {
+                Ok(hidden) => {
+                    clean = (hidden.count == 0).then_some(state);
+                    monitor.tracker.record_hidden_pins(hidden);
+                }
+                Err(status) => tracing::debug!(%status, "cannot check the pinned refs; will retry"),
+            }
+        }
+        drop(monitor);
+        sleep(SEARCHES.pause(started.elapsed())).await;
+    }
+}

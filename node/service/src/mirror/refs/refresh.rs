@@ -1,0 +1,125 @@
+//! The refresh of a mirrored ref.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use weir_core::Digest;
+use weir_server::listen::caller::Caller;
+use weir_state::{
+    RefKey,
+    consensus::{Consensus, cluster_now},
+};
+
+use super::{Copier, Found, RefMirror, Request, ask};
+use crate::{
+    copy_error::CopyError,
+    mirror::{Remote, refresh::Copied},
+    sources::Reply,
+};
+
+/// A mirrored ref as it was when its refresh became due.
+struct CopiedRef {
+    consensus: Arc<dyn Consensus>,
+    copier: Arc<Copier>,
+    remote: Remote,
+    key: RefKey,
+    target: Digest,
+    revision: u64,
+    is_failure: bool,
+}
+
+impl RefMirror {
+    /// Compares a mirrored ref with its upstream's, if that is due. If this returns a future, the
+    /// caller awaits it and repeats its lookup.
+    pub(crate) fn refresh(&self, caller: &Caller, key: &RefKey) -> Option<BoxFuture<'_, ()>> {
+        if !self
+            .sources
+            .transfers
+            .settings
+            .has_upstream_for(&key.instance)
+        {
+            return None;
+        }
+        let held = self.consensus.applied_ref(key).ok()??;
+        let is_failure = held.is_failure();
+        // A client that pushes a copied failure back must not keep it from being healed.
+        let (writer, written_at) = if is_failure {
+            held.origin()
+        } else {
+            (&*held.value.pushed_by, held.value.pushed_at)
+        };
+        let remote = Remote::of_writer(&self.sources, caller, writer)?;
+        let age = cluster_now(&*self.consensus).saturating_sub(written_at);
+        if !self.refresher.is_due(key, &remote, age, is_failure) || !self.may_mirror(key) {
+            return None;
+        }
+        let copy = CopiedRef {
+            consensus: Arc::clone(&self.consensus),
+            copier: Arc::clone(&self.copier),
+            remote,
+            key: key.clone(),
+            target: held.value.digest,
+            revision: held.revision,
+            is_failure,
+        };
+        self.refresher.start(key.clone(), copy)
+    }
+}
+
+#[async_trait]
+impl Copied for CopiedRef {
+    type Entry = Found;
+
+    fn remote(&self) -> &Remote {
+        &self.remote
+    }
+
+    fn subject(&self) -> String {
+        self.key.uri.clone()
+    }
+
+    fn memory_bytes(&self) -> usize {
+        4 * self.key.text_bytes()
+    }
+
+    fn is_failure(&self) -> bool {
+        self.is_failure
+    }
+
+    async fn compare(&self) -> Result<Reply<Option<Found>>, CopyError> {
+        let request = Request {
+            keys: [self.key.clone()].into(),
+            space: self.target.space,
+            oldest: None,
+        };
+        Ok(match ask(self.remote.clone(), request).await? {
+            Ok(found) if found.digest == self.target || found.is_blocked(&*self.consensus)? => {
+                Ok(None)
+            }
+            reply => reply.map(Some),
+        })
+    }
+
+    async fn replace(&self, found: Found) -> Result<(), CopyError> {
+        Arc::clone(&self.copier).copy(found).await
+    }
+
+    async fn remove(&self) -> Result<(), CopyError> {
+        let consensus = &*self.consensus;
+        // The command checks the revision and the pins, but not whether the ref is archived.
+        consensus.barrier().await?;
+        let state = consensus.state().borrow().clone();
+        let held = consensus.applied_ref(&self.key)?;
+        if self.remote.drops_absent(&state) && held.is_some_and(|it| !state.is_archived(&it)) {
+            let why = format!(
+                "the upstream {} no longer has it",
+                self.remote.upstream.name()
+            );
+            let refs = vec![(self.key.clone(), self.revision)];
+            let removal = state.removal(refs, &why, Some(cluster_now(consensus)));
+            consensus.propose(removal).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,134 @@
+//! The refresh of a mirrored action result.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use prost::Message;
+use weir_core::{BlobHash, Digest};
+use weir_proto::cluster::{ActionRecord, Value};
+use weir_server::listen::caller::Caller;
+
+use super::{ResultCopy, ResultMirror, Version, put_unless_changed, validate, version};
+use crate::{
+    closure_builder::ClosureBuilder,
+    copy_error::CopyError,
+    mirror::{Remote, refresh::Copied},
+    result_finder::ResultFinder,
+    sources::{Miss, Reply},
+};
+
+/// A mirrored result as it was when its refresh became due.
+struct CopiedResult {
+    finder: ResultFinder,
+    closures: ClosureBuilder,
+    max_bytes: u64,
+    remote: Remote,
+    action: BlobHash,
+    action_size: Option<u64>,
+    version: Version,
+    /// The digest of the encoded result, which may be too large to wait in a queue.
+    content: Digest,
+    /// The record that replaces it, so far without a result. Any later removal covers it.
+    successor: ActionRecord,
+}
+
+impl ResultMirror {
+    /// Compares a mirrored result with its upstream's, if that is due. If this returns a future,
+    /// the caller awaits it and repeats its lookup.
+    pub(crate) fn refresh(
+        &self,
+        caller: &Caller,
+        action: BlobHash,
+        action_size: Option<u64>,
+        record: &ActionRecord,
+        result: &[u8],
+    ) -> Option<BoxFuture<'_, ()>> {
+        let remote = Remote::of_writer(&self.sources, caller, &record.written_by)?;
+        let key = (caller.instance().to_owned(), action);
+        let age = self.finder.now().saturating_sub(record.written_at);
+        if !self.refresher.is_due(&key, &remote, age, false) {
+            return None;
+        }
+        let copy = CopiedResult {
+            finder: self.finder.clone(),
+            closures: self.closures.clone(),
+            max_bytes: self.max_bytes,
+            remote,
+            action,
+            action_size,
+            version: version(record),
+            content: Digest::of(result),
+            successor: ActionRecord {
+                written_by: record.written_by.clone(),
+                ..self.finder.new_record(caller, action, String::new())
+            },
+        };
+        self.refresher.start(key, copy)
+    }
+}
+
+#[async_trait]
+impl Copied for CopiedResult {
+    type Entry = Bytes;
+
+    fn remote(&self) -> &Remote {
+        &self.remote
+    }
+
+    fn subject(&self) -> String {
+        format!("the result of action {}", self.action)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + 4 * self.successor.instance.len()
+    }
+
+    fn is_failure(&self) -> bool {
+        false
+    }
+
+    async fn compare(&self) -> Result<Reply<Option<Bytes>>, CopyError> {
+        let reply = self
+            .remote
+            .upstream
+            .find_result(self.action, self.action_size);
+        // A build reads thousands of results, so an outage is neither retried nor logged for each.
+        let reply = reply.await.unwrap_or(Err(Miss::Unconfirmed));
+        Ok(reply.map(|result| {
+            let result = Bytes::from(result.encode_to_vec());
+            (Digest::of(&result) != self.content).then_some(result)
+        }))
+    }
+
+    async fn replace(&self, result: Bytes) -> Result<(), CopyError> {
+        let (remote, record) = (self.remote.clone(), self.successor.clone());
+        let found = validate(remote, self.action, result, record, self.max_bytes).await?;
+        let copy = ResultCopy {
+            finder: self.finder.clone(),
+            closures: self.closures.clone(),
+            found,
+            replaced: Some(self.version.clone()),
+            is_awaited: self.remote.upstream.config().drop_absent,
+        };
+        Arc::new(copy).run().await
+    }
+
+    /// Writes a tombstone, which lookups treat as an absent result.
+    async fn remove(&self) -> Result<(), CopyError> {
+        let state = self.finder.consensus.state().borrow().clone();
+        if !self.remote.drops_absent(&state) {
+            return Ok(());
+        }
+        let tombstone = ActionRecord {
+            value: Some(Value {
+                removed: true,
+                ..Value::default()
+            }),
+            ..self.successor.clone()
+        };
+        let (finder, replaced) = (&self.finder, Some(&self.version));
+        put_unless_changed(finder, &self.remote, self.action, replaced, tombstone, None).await
+    }
+}
