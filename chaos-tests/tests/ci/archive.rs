@@ -5,6 +5,7 @@
 mod bucket_faults;
 mod disaster;
 mod eviction;
+mod fingerprints;
 mod maintenance;
 mod restricted_buckets;
 

@@ -4,6 +4,7 @@
 //! back from a file, and the blobs are where they were; a backup needs no quorum; a restore
 //! neither opens the cluster nor drops a pin silently.
 
+mod meaning;
 mod recorded_bucket;
 mod release;
 mod revocations;

@@ -24,6 +24,7 @@ impl fmt::Display for Proposal {
             Command::Publish(_) => "publish refs",
             Command::ReplaceRefs { .. } => "replace refs",
             Command::UpgradeRefs { .. } => "upgrade refs",
+            Command::RestorePins { .. } => "restore pins",
             Command::BlockPushes { .. } => "block pushes",
             Command::Recorded { .. } | Command::Note => "add to the history",
             Command::InitCluster { .. } => "init cluster",

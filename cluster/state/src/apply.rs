@@ -145,6 +145,7 @@ fn dispatch(
         Command::ReplaceRefs { refs, why, now } => {
             return refs::replace(state, rows, refs, &why, now);
         }
+        Command::RestorePins { batch, now } => return pins::restore(state, rows, batch, now),
         Command::UpgradeRefs { refs } => return refs::upgrade(rows, refs),
         Command::BlockPushes { pushes, block } => {
             return refs::block(state, rows, pushes, block.as_ref());

@@ -5,10 +5,13 @@
 //! name the round that made them, and the beginning of a round invalidates all earlier ones
 //! (docs/adr/0032).
 
+pub mod signing;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use self::signing::Signing;
 use super::{ClusterState, Ref, upstreams::MAX_CONFIG_BYTES};
 
 /// Most retired packs: 640 GiB of garbage in one grace period, and 150 KB of state.
@@ -166,6 +169,8 @@ pub struct Archive {
     pub history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrubbed: Option<ScrubPosition>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signing: Option<Signing>,
 }
 
 /// The latest report of the node that writes the archive. Times are Unix seconds, 0 for never.
@@ -236,6 +241,9 @@ pub enum ArchiveStep {
     Settle { sequence: u64 },
     /// Moves the scrub on.
     Scrubbed { position: ScrubPosition },
+    /// Replaces [`Archive::signing`], if that still has the same revision. Without a key, the
+    /// current one stays.
+    ChangeSigning { signing: Box<Signing> },
 }
 
 impl ArchiveStep {
@@ -315,6 +323,7 @@ impl Archive {
             progress: ArchiveProgress::default(),
             history: History::default(),
             scrubbed: None,
+            signing: None,
         }
     }
 
@@ -412,10 +421,16 @@ pub(super) fn apply(
         }
         ArchiveStep::Reserve { round, backup } => {
             archive.check_round(Some(round))?;
+            // The number is chosen before the backup is composed, so a former leader cannot put an
+            // older state after a newer one.
+            if archive.signing.is_some() && backup.sequence <= archive.history.last() {
+                return Err("another backup has been written meanwhile".into());
+            }
             archive.history.reserve(backup);
         }
         ArchiveStep::Settle { sequence } => archive.history.settle(sequence),
         ArchiveStep::Scrubbed { position } => archive.scrubbed = Some(position),
+        ArchiveStep::ChangeSigning { signing } => archive.change_signing(*signing, revision)?,
     }
     Ok(())
 }

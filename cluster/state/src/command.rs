@@ -14,6 +14,7 @@ use super::{
     history::{Author, Description},
     push::{Block, Push, Replacement},
     refs::{RefFlags, manifest::ArtifactParts},
+    releases::PinBatch,
     retention::Usage,
     upstreams::Upstream,
 };
@@ -235,6 +236,9 @@ pub enum Command {
     /// Adds flags to refs that an earlier cluster version has written, and moves their pins to
     /// releases. Each ref has to have the given revision.
     UpgradeRefs { refs: Vec<(RefKey, u64, RefFlags)> },
+    /// Adds many pins as [`Self::AddPin`] would, except for those that have ended at the Unix second
+    /// `now`.
+    RestorePins { batch: PinBatch, now: u64 },
     /// Blocks pushes of these targets under these keys, or lifts their blocks if `block` is `None`.
     BlockPushes {
         pushes: Vec<(RefKey, Digest)>,
@@ -272,6 +276,7 @@ impl Command {
                 | Self::Publish(_)
                 | Self::ReplaceRefs { .. }
                 | Self::UpgradeRefs { .. }
+                | Self::RestorePins { .. }
                 | Self::PushRefs { .. }
                 | Self::RemoveRefs { .. }
                 | Self::PinRefs { .. }
@@ -306,6 +311,7 @@ impl Command {
             }
             | Self::UnarchiveRefs { now, .. }
             | Self::ReplaceRefs { now, .. }
+            | Self::RestorePins { now, .. }
             | Self::AddPin { now, .. } => *now = time.earliest,
             _ => {}
         }
@@ -321,6 +327,10 @@ impl Command {
             | Self::ReplaceRefs { .. }
             | Self::UpgradeRefs { .. }
             | Self::BlockPushes { .. }
+            | Self::RestorePins { .. }
+            | Self::ChangeArchive {
+                step: ArchiveStep::ChangeSigning { .. },
+            }
             | Self::Note => ClusterVersion::RELEASES,
             Self::ReportDamage { .. }
             | Self::PurgeResultsAt { .. }
@@ -413,6 +423,7 @@ impl Command {
                 let pins = pins.map(|(id, pin)| id.name.len() + id.owner.len() + pin.note.len());
                 refs.iter().map(|it| it.key.text_bytes()).chain(pins).sum()
             }
+            Self::RestorePins { batch, .. } => batch.text_bytes(),
             Self::UpgradeRefs { refs } => refs.iter().map(|(key, ..)| key.text_bytes()).sum(),
             Self::BlockPushes { pushes, .. } => {
                 pushes.iter().map(|(key, _)| key.text_bytes()).sum()

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use weir_core::Digest;
 
 pub use self::describe::describe;
-use crate::{ClusterState, Command, Pin, PinId, Ref, RefKey, push::DropReason};
+use crate::{
+    ClusterState, Command, Pin, PinId, Ref, RefKey, archive::ArchiveStep, push::DropReason,
+};
 
 /// The longest text in a [`Description`], in bytes. Longer ones are truncated.
 pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
@@ -169,6 +171,10 @@ impl ClusterState {
             | Command::PinRefs { .. }
             | Command::AddPin { .. }
             | Command::RemovePin { .. } => None,
+            Command::RestorePins { batch, .. } => Some(batch.description()),
+            Command::ChangeArchive {
+                step: ArchiveStep::ChangeSigning { signing },
+            } => signing.description(self),
             other => match describe(self, other) {
                 None => return command,
                 description => description,

@@ -10,12 +10,17 @@
 //! pinned again with another note or end move to a new number, and a number without refs is deleted.
 
 mod reader;
+mod restore;
 mod set;
 mod store;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::{reader::ReleaseReader, set::ReleaseSet};
+pub use self::{
+    reader::ReleaseReader,
+    restore::{MAX_BATCH_PINS, MAX_BATCH_REFS, PinBatch},
+    set::ReleaseSet,
+};
 use crate::{Pin, PinId};
 
 /// The most releases of a cluster. A century of nightly releases is 36,500.
@@ -72,7 +77,7 @@ impl Memberships {
         (!self.is_empty()).then_some(self.last_end)
     }
 
-    fn add(&mut self, number: u64, end: u64) {
+    pub(crate) fn add(&mut self, number: u64, end: u64) {
         self.first_end = if self.is_empty() {
             end
         } else {

@@ -57,7 +57,9 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
             return;
         };
         let (roles, idle) = (consensus.roles(), ended.elapsed());
-        let has_news = roles.last_applied != applied || idle >= RESCAN;
+        let has_news = roles.last_applied != applied
+            || idle >= RESCAN
+            || archive.recollection.lock().has_news();
         if roles.leader != Some(archive.parts.me)
             || (requested == seen && (idle < rest || !has_news))
         {
@@ -98,6 +100,7 @@ impl Archiver {
         let (state, now) = (archive.state(), archive.now());
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         let mut progress = agreed.progress.clone();
+        archive.recollection.lock().note_backup(&mut progress);
         let is_requested = agreed.requested != progress.covered;
         let purge = state.blob_purges.latest();
         self.held_up.take_if(|(number, ..)| *number != purge);
@@ -116,7 +119,9 @@ impl Archiver {
         report(&archive, agreed.round, &progress).await?;
         let scan = started.elapsed();
         let is_old = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
-        let needs_backup = is_old || is_requested;
+        // A round reports why changes cannot be backed up.
+        let needs_backup =
+            is_old || is_requested || archive.recollection.lock().has_unsaved_changes;
         let has_work = !backlog.next.is_empty()
             || self.owes_full_round
             || needs_backup

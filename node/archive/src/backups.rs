@@ -1,13 +1,13 @@
 //! Backups of the cluster's state in the bucket: the format of `weir backup`, compressed with zstd.
 
+mod composer;
+mod contents;
 mod names;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
-    io::{self, Read},
+    io::{self, Read, Write},
     mem,
 };
 
@@ -16,51 +16,29 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, executor::block_on, stream};
 use sha2::{Digest, Sha256};
 use weir_core::task::spawn_blocking;
-use weir_proto::cluster::RefRow;
 use weir_server::spool::{Spool, SpoolFile};
-use weir_state::{
-    Ref, RefKey,
-    consensus::Consensus,
-    refs::rows::{ref_of_row, row as row_of_ref},
+use weir_state::{Ref, RefKey, refs::rows::ref_of_row};
+
+pub use self::{
+    composer::Composer,
+    names::{Backup, split_url},
 };
-
-pub(super) use self::names::last_of_refs;
-pub use self::names::{Backup, split_url};
-use super::bucket::{Bucket, BucketError, ObjectStream, Tag};
-use crate::backup_format::{self, Head, Writer};
-
-/// Refs that are in memory at once.
-const PAGE_REFS: usize = 1_000;
+pub(super) use self::{
+    contents::{Contents, PinsHash, decisions_hash},
+    names::{DIRECTORY, last_of_refs},
+};
+use super::bucket::{Bucket, BucketError, Object, ObjectStream};
+use crate::backup_format::{self, Positions, ReleaseTable, SavedRef, Summary};
 
 /// Most compressed bytes in memory, and the size of the parts of a larger backup.
 const PART_BYTES: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
-/// What a backup says of the archive: a hash of each archived ref, and of each pin of one.
-#[derive(Default, PartialEq, Eq)]
-pub(super) struct Contents {
-    /// Ascending.
-    hashes: Vec<u64>,
-    /// Number of the latest purge.
-    purge: u64,
-}
-
-impl Contents {
-    fn add(&mut self, key: &RefKey, found: &Ref) {
-        let pins = found
-            .pins()
-            .map(|(id, pin)| Some((&id.name, &id.owner, pin.until)));
-        for pin in pins.chain([None]) {
-            let mut hasher = DefaultHasher::new();
-            (key, found.value.digest, pin).hash(&mut hasher);
-            self.hashes.push(hasher.finish());
-        }
-    }
-
-    /// `true` if an earlier backup has something that this one lacks.
-    pub(super) fn drops(&self, earlier: &Self) -> bool {
-        let is_gone = |hash| self.hashes.binary_search(hash).is_err();
-        earlier.hashes.iter().any(is_gone)
-    }
+/// An archived ref of a backup.
+pub(super) struct ArchivedRef {
+    pub(super) key: RefKey,
+    /// It has no pin but the operators' unnamed one.
+    pub(super) found: Ref,
+    pub(super) releases: Positions,
 }
 
 /// Deletes the backups from before the Unix second `oldest` that no ref needs, and thins out the
@@ -80,23 +58,22 @@ pub(super) async fn prune(
     Ok(rejection)
 }
 
-/// Reads the newest backup. Returns the name of the object and the problem, if it is missing or
-/// damaged.
-pub(super) async fn verify_newest(bucket: &Bucket) -> anyhow::Result<Option<(String, String)>> {
-    let Some(name) = newest_first(bucket).await?.into_iter().next() else {
-        return Ok(Some((names::DIRECTORY.into(), "there is no backup".into())));
-    };
-    let read = archived_refs(bucket, &name, |_, _| false).await?;
-    Ok(read.err().map(|damage| (name, format!("{damage:#}"))))
+/// Reads a backup without keeping its refs. The errors are those of [`archived_refs`].
+pub(super) async fn summary(
+    bucket: &Bucket,
+    name: &str,
+) -> anyhow::Result<anyhow::Result<Summary>> {
+    let read = archived_refs(bucket, name, |_, _| false).await?;
+    Ok(read.map(|(summary, _)| summary))
 }
 
-/// Reads a backup, and returns its head and those of its archived refs that `select` wants. The
+/// Reads a backup, and returns its summary and those of its archived refs that `select` wants. The
 /// inner error says that the backup is damaged, the outer one that it cannot be read now.
 pub(super) async fn archived_refs(
     bucket: &Bucket,
     name: &str,
-    mut select: impl FnMut(&RefKey, &Ref) -> bool + Send + 'static,
-) -> anyhow::Result<anyhow::Result<(Head, Vec<(RefKey, Ref)>)>> {
+    mut select: impl FnMut(&ArchivedRef, &ReleaseTable) -> bool + Send + 'static,
+) -> anyhow::Result<anyhow::Result<(Summary, Vec<ArchivedRef>)>> {
     let mut download = Download {
         object: bucket.get(name, None).await?.fuse().boxed(),
         rest: Bytes::new(),
@@ -104,15 +81,20 @@ pub(super) async fn archived_refs(
     };
     let read = move || {
         let mut refs = Vec::new();
-        let visit = |row: RefRow| {
+        let visit = |SavedRef { row, releases }, table: &ReleaseTable| {
             if row.archive != 0 {
                 let (key, found) = ref_of_row(row, 0).map_err(anyhow::Error::msg)?;
-                refs.extend(select(&key, &found).then_some((key, found)));
+                let saved = ArchivedRef {
+                    key,
+                    found,
+                    releases,
+                };
+                refs.extend(select(&saved, table).then_some(saved));
             }
             Ok(())
         };
-        let head = backup_format::scan(&mut download, visit);
-        (head.map(|(head, _)| (head, refs)), download.failure)
+        let summary = backup_format::scan(&mut download, visit);
+        (summary.map(|summary| (summary, refs)), download.failure)
     };
     match spawn_blocking(read).await? {
         (_, Some(failure)) => Err(failure.into()),
@@ -122,72 +104,36 @@ pub(super) async fn archived_refs(
 
 /// The backups, newest first. Other objects in their directory are left alone.
 pub async fn list(bucket: &Bucket) -> Result<Vec<Backup>, BucketError> {
-    let objects = bucket.list(names::DIRECTORY).await?;
-    let mut backups: Vec<_> = objects
-        .iter()
-        .filter_map(|it| Backup::parse(&it.name))
-        .collect();
-    backups.sort_unstable_by(|one, other| other.cmp(one));
+    let objects = objects(bucket).await?.into_iter();
+    Ok(objects.map(|(backup, _)| backup).collect())
+}
+
+/// As [`list`], with the size and the current version of each backup.
+pub(super) async fn objects(bucket: &Bucket) -> Result<Vec<(Backup, Object)>, BucketError> {
+    let objects = bucket.list(DIRECTORY).await?.into_iter();
+    let backups = objects.filter_map(|it| Some((Backup::parse(&it.name)?, it)));
+    let mut backups: Vec<_> = backups.collect();
+    backups.sort_unstable_by(|one, other| other.0.cmp(&one.0));
     Ok(backups)
 }
 
-/// The current version of each backup, by name.
-pub(super) async fn tags(bucket: &Bucket) -> Result<BTreeMap<String, Tag>, BucketError> {
-    let objects = bucket.list(names::DIRECTORY).await?;
-    Ok(objects.into_iter().map(|it| (it.name, it.tag)).collect())
-}
-
-/// The names of [`list`].
-pub async fn newest_first(bucket: &Bucket) -> Result<Vec<String>, BucketError> {
-    Ok(list(bucket).await?.into_iter().map(|it| it.name).collect())
-}
-
-/// Makes a backup of this node's applied state, at the Unix second `taken_at`. The refs of
-/// `archived` that still have these revisions are saved as archived.
+/// Compresses a backup. Its name depends on its contents, and is signed with them.
 pub(super) async fn compose(
-    consensus: &dyn Consensus,
+    mut composer: Composer,
     spool: &Spool,
-    archived: &BTreeMap<RefKey, u64>,
-    taken_at: u64,
-) -> anyhow::Result<(Draft, Contents)> {
-    let state = consensus.state().borrow().clone();
-    let cluster = state.cluster.context("this node has no state yet")?;
-    let archive = state.archive.as_ref().map(|archive| archive.config.id);
-    let mut contents = Contents {
-        hashes: Vec::new(),
-        purge: state.blob_purges.latest(),
-    };
-    let begin = move || {
-        let encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
-        Writer::begin(encoder, &Head::of(cluster, &state, taken_at))
-    };
-    let mut writer = spawn_blocking(begin).await??;
-    let (mut draft, mut after) = (Draft::default(), None);
-    loop {
-        let mut page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await?;
-        let Some((last, _)) = page.last() else { break };
-        after = Some(last.clone());
-        for (key, found) in &mut page {
-            if archived.get(key) == Some(&found.revision) {
-                found.archive = archive;
-            }
-            if found.archive == archive {
-                contents.add(key, found);
-            }
-        }
-        let add = move || {
-            let mut rows = page.into_iter().map(|(key, found)| row_of_ref(key, found));
-            rows.try_for_each(|row| writer.add(row)).map(|()| writer)
-        };
-        writer = spawn_blocking(add).await??;
-        draft
-            .append(mem::take(writer.out().get_mut()), spool)
-            .await?;
+    name: impl FnOnce(&Contents) -> anyhow::Result<Backup>,
+) -> anyhow::Result<(Draft, Backup, Contents)> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
+    let mut draft = Draft::default();
+    while let Some((text, _)) = composer.next_part().await? {
+        encoder = spawn_blocking(move || encoder.write_all(&text).map(|()| encoder)).await??;
+        draft.append(mem::take(encoder.get_mut()), spool).await?;
     }
-    let end = spawn_blocking(move || anyhow::Ok(writer.finish()?.finish()?)).await??;
-    draft.append(end, spool).await?;
-    contents.hashes.sort_unstable();
-    Ok((draft, contents))
+    let backup = name(&composer.contents)?;
+    let (text, _) = composer.end(&backup.name)?;
+    let end = spawn_blocking(move || encoder.write_all(&text).and_then(|()| encoder.finish()));
+    draft.append(end.await??, spool).await?;
+    Ok((draft, backup, composer.contents))
 }
 
 /// A compressed backup. A small one stays in memory, so that it works on a full volume too.

@@ -5,7 +5,7 @@ use weir_core::{Digest, testing::fuzzing::Target};
 use weir_state::archive::PackId;
 
 use crate::{
-    backup_format::{Head, VERSION, Writer, scan},
+    backup_format::{Head, SavedRef, VERSION, Writer, scan},
     pack::{PackBuilder, PackFile, Table},
 };
 
@@ -15,8 +15,8 @@ pub const TARGETS: &[Target] = &[("backup", backup), ("pack", pack)];
 /// A backup, compressed or not. Its refs survive another backup, whether or not its checksum matches.
 fn backup(input: &[u8]) {
     let mut rows = Vec::new();
-    let _ = scan(input, |row| {
-        rows.push(row);
+    let _ = scan(input, |saved, table| {
+        rows.push(saved.row_with(table.at(&saved.releases)));
         Ok(())
     });
     let head = input
@@ -30,15 +30,18 @@ fn backup(input: &[u8]) {
     for row in &rows {
         writer.add(row.clone()).expect("memory has space");
     }
-    let written = writer.finish().expect("memory has space");
+    let written = writer.finish(None, "").expect("memory has space");
     let mut expected = rows.iter();
-    let scanned = scan(&written[..], |row| {
+    let scanned = scan(&written[..], |SavedRef { row, .. }, _| {
         let before = expected.next().expect("no ref is added");
         assert_eq!((&row.uri, &row.blob), (&before.uri, &before.blob));
         Ok(())
     });
-    if head.weir_backup == VERSION {
-        assert_eq!(scanned.expect("it was just written").1, rows.len() as u64);
+    if (1..=VERSION).contains(&head.weir_backup) && head.trust.is_none_or(|it| it.check().is_ok()) {
+        assert_eq!(
+            scanned.expect("it was just written").count,
+            rows.len() as u64
+        );
     }
 }
 

@@ -10,17 +10,22 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use weir_core::types::printable::printable;
+use weir_core::{task::spawn_blocking, types::printable::printable};
 use weir_state::{
-    ClusterState, Ref, RefKey,
-    archive::{ArchiveConfig, ArchiveId},
-    consensus::{Consensus, cluster_now},
+    ClusterState, RefFlags, RefKey,
+    archive::{ArchiveConfig, ArchiveId, ArchiveProgress},
+    consensus::cluster_now,
+    records::RecordKey,
 };
 
 use super::{
     Archive,
-    backups::{self, Backup, Contents},
+    audit::Readings,
+    authenticity::Authenticator,
+    backup_format::Summary,
+    backups::{self, ArchivedRef, Backup, Contents},
     bucket::{Bucket, Tag},
+    comparison::Comparison,
 };
 
 /// What this node remembers of backups, to spare downloads.
@@ -28,7 +33,30 @@ use super::{
 pub(super) struct Recollection {
     /// The backup that it wrote last.
     pub(super) written: Option<(Backup, Arc<Contents>)>,
+    /// The time of that backup, until the archiver takes it for its report.
+    pub(super) unreported: Option<u64>,
+    /// `true` if the newest backup has been altered or deleted since.
+    pub(super) is_newest_lost: bool,
+    /// `true` if the last attempt to back up changes between rounds has failed.
+    pub(super) has_unsaved_changes: bool,
+    pub(super) readings: Readings,
     unmerged: Option<Arc<Unmerged>>,
+}
+
+impl Recollection {
+    /// The backup that this node wrote last, unless it is known to be lost.
+    pub(super) fn newest(&self) -> Option<(Backup, Arc<Contents>)> {
+        self.written.clone().filter(|_| !self.is_newest_lost)
+    }
+
+    /// `true` if the archiver has something to report about backups.
+    pub(super) fn has_news(&self) -> bool {
+        self.unreported.is_some() || self.has_unsaved_changes
+    }
+
+    pub(super) fn note_backup(&mut self, progress: &mut ArchiveProgress) {
+        progress.backup_at = self.unreported.take().unwrap_or(progress.backup_at);
+    }
 }
 
 /// The archived refs of a backup that the cluster lacked when it was read.
@@ -36,9 +64,8 @@ struct Unmerged {
     backup: Backup,
     /// The version that was read. If it is overwritten, a restore no longer finds these refs.
     tag: Option<Tag>,
-    /// The retention rules of the backup.
-    rules: String,
-    refs: Vec<(RefKey, Ref)>,
+    summary: Summary,
+    refs: Vec<ArchivedRef>,
 }
 
 impl Archive {
@@ -70,6 +97,20 @@ impl Archive {
             );
         };
         if let Some(key) = self.first_missing(&unmerged).await? {
+            let (backup, seal) = (&unmerged.backup, &unmerged.summary.seal);
+            if state
+                .archive
+                .as_ref()
+                .is_some_and(|it| it.config.id == config.id)
+                && let Err(problem) = self.authenticator().await?.check(Some(backup), seal)
+            {
+                bail!(
+                    "{} claims later history than this cluster has, but {problem}. Nothing is \
+                     written or deleted in the bucket. If you trust that backup, restore it with \
+                     its --fingerprint; {discard}",
+                    backup.name
+                );
+            }
             bail!(
                 "the bucket has later history than this cluster, so nothing is written or deleted \
                  there: {} has {}, which is missing or less protected here. To merge it, run `weir \
@@ -88,22 +129,30 @@ impl Archive {
         bucket: &Bucket,
         newest_first: &[&Backup],
     ) -> anyhow::Result<Option<Arc<Unmerged>>> {
-        let tags = backups::tags(bucket).await?;
+        let objects = backups::objects(bucket).await?;
         for backup in newest_first {
-            let tag = tags.get(&backup.name).copied();
+            let tag = objects
+                .iter()
+                .find(|it| it.0 == **backup)
+                .map(|it| it.1.tag);
             let known = self.recollection.lock().unmerged.clone();
             if let Some(known) = known.filter(|it| it.backup == **backup && it.tag == tag) {
                 return Ok(Some(known));
             }
-            let (consensus, now) = (Arc::clone(&self.parts.consensus), self.now());
-            let is_new = move |key: &_, saved: &_| !is_merged(&*consensus, key, saved, now, false);
-            match backups::archived_refs(bucket, &backup.name, is_new).await? {
-                Ok((head, refs)) => {
-                    let (backup, rules) = ((*backup).clone(), head.retention);
+            let mut comparison = self.comparison(false);
+            let is_new = move |saved: &_, table: &_| !comparison.is_merged(saved, table);
+            let read = backups::archived_refs(bucket, &backup.name, is_new).await?;
+            let read = read.and_then(|(summary, refs)| {
+                Authenticator::default().check(Some(backup), &summary.seal)?;
+                Ok((summary, refs))
+            });
+            match read {
+                Ok((summary, refs)) => {
+                    let backup = (*backup).clone();
                     let unmerged = Some(Arc::new(Unmerged {
                         backup,
                         tag,
-                        rules,
+                        summary,
                         refs,
                     }));
                     self.recollection.lock().unmerged.clone_from(&unmerged);
@@ -117,25 +166,49 @@ impl Archive {
 
     async fn first_missing<'a>(
         &self,
-        unmerged: &'a Unmerged,
+        unmerged: &'a Arc<Unmerged>,
     ) -> anyhow::Result<Option<&'a RefKey>> {
-        let (state, now) = (self.state(), self.now());
-        let has_rules = state.retention.rules.text == unmerged.rules;
-        for (key, saved) in &unmerged.refs {
-            if is_merged(&*self.parts.consensus, key, saved, now, has_rules) {
-                continue;
-            }
-            // A restore leaves out what contains a purged blob.
-            let purges = &state.blob_purges;
-            let closure = match purges.is_empty() {
-                true => None,
-                false => self.closure(saved).await.ok().flatten(),
-            };
-            if !closure.is_some_and(|all| all.iter().any(|blob| purges.contains(&blob.hash))) {
-                return Ok(Some(key));
+        let has_rules = self.state().retention.rules.text == unmerged.summary.head.retention;
+        let (mut comparison, shared) = (self.comparison(has_rules), Arc::clone(unmerged));
+        let merged: Vec<bool> = spawn_blocking(move || {
+            let (refs, table) = (shared.refs.iter(), &shared.summary.releases);
+            refs.map(|saved| comparison.is_merged(saved, table))
+                .collect()
+        })
+        .await?;
+        for (saved, is_merged) in unmerged.refs.iter().zip(merged) {
+            if !is_merged && !self.is_left_out(saved).await? {
+                return Ok(Some(&saved.key));
             }
         }
         Ok(None)
+    }
+
+    /// `true` if a restore would not bring a ref back, so that waiting for one is pointless.
+    async fn is_left_out(&self, saved: &ArchivedRef) -> anyhow::Result<bool> {
+        let (consensus, key, saved) = (&self.parts.consensus, &saved.key, &saved.found);
+        let block = RecordKey::Block(key.clone(), saved.value.digest);
+        if consensus.applied_record(&block)?.is_some() {
+            return Ok(true);
+        }
+        if let Some(found) = consensus.applied_ref(key)?
+            && found.value.digest != saved.value.digest
+            && self.flags_of(key, saved).await?.contains(RefFlags::FAILED)
+            && !self.flags_of(key, &found).await?.contains(RefFlags::FAILED)
+        {
+            return Ok(true);
+        }
+        let state = self.state();
+        let purges = &state.blob_purges;
+        let closure = match purges.is_empty() {
+            true => None,
+            false => self.closure(saved).await.ok().flatten(),
+        };
+        Ok(closure.is_some_and(|all| all.iter().any(|blob| purges.contains(&blob.hash))))
+    }
+
+    fn comparison(&self, has_rules: bool) -> Comparison {
+        Comparison::new(Arc::clone(&self.parts.consensus), self.now(), has_rules)
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -152,25 +225,4 @@ fn is_own(state: &ClusterState, id: ArchiveId, backup: &Backup) -> bool {
         true => backup.id.sequence == 0 && backup.taken_at <= archive.progress.backup_at,
         false => archive.history.contains(backup.id),
     }
-}
-
-/// `true` if the cluster protects a ref of a backup at least as well as the backup did. `has_rules`
-/// says that it has the backup's retention rules.
-fn is_merged(
-    consensus: &dyn Consensus,
-    key: &RefKey,
-    saved: &Ref,
-    now: u64,
-    has_rules: bool,
-) -> bool {
-    let Ok(Some(found)) = consensus.applied_ref(key) else {
-        return false;
-    };
-    if saved.is_pinned_at(now) {
-        let mut pins = saved.pins().filter(|(_, pin)| pin.holds_at(now));
-        return found.value.digest == saved.value.digest
-            && pins.all(|(id, pin)| found.covers(id, pin));
-    }
-    // Without a pin, a restore keeps the cluster's ref even if it differs.
-    has_rules || found.archive == saved.archive
 }

@@ -5,7 +5,8 @@
 //!            packs/…        immutable: a table, then compressed blobs
 //!            backups/…      the cluster's state
 //!
-//!   leader      archiver ─► round ─► history, writer, mark, collect, backups ─► bucket
+//!   leader      archiver ─► round ─► history, writer, mark, collect, saver ─► bucket
+//!               saver ─► backups ─► bucket ─► audit ─► authenticity
 //!   any node    read-through ─► reader ─► catalog (index, tables) ─► bucket
 //! ```
 //!
@@ -23,6 +24,8 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod archiver;
+mod audit;
+pub mod authenticity;
 pub mod backup_format;
 pub mod backups;
 pub mod bucket;
@@ -30,18 +33,22 @@ mod catalog;
 mod checks;
 mod closures;
 mod collect;
+mod comparison;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod history;
 mod index;
+pub mod keys;
 mod liveness;
 mod mark;
 pub mod marker;
 mod objects;
+mod outcomes;
 mod pack;
 mod queries;
 mod reader;
 mod round;
+mod saver;
 mod scrub;
 mod selection;
 mod tables;
@@ -88,6 +95,8 @@ pub struct Archive {
     pub reader: Arc<ArchiveReader>,
     /// A blocking mutex: never held across an await.
     recollection: parking_lot::Mutex<history::Recollection>,
+    /// Held while a backup is written.
+    saving: tokio::sync::Mutex<()>,
 }
 
 impl Archive {
@@ -97,6 +106,7 @@ impl Archive {
             parts,
             reader,
             recollection: Default::default(),
+            saving: Default::default(),
         })
     }
 
@@ -106,6 +116,8 @@ impl Archive {
             Arc::clone(&self.reader).follow(task)
         });
         background::spawn("archiver", |task| archiver::run(Arc::clone(self), task));
+        background::spawn("archive-backups", |task| saver::run(Arc::clone(self), task));
+        background::spawn("archive-audit", |task| audit::run(Arc::clone(self), task));
         background::spawn("archive-scrub", |task| scrub::run(Arc::clone(self), task));
         background::spawn("archive-damage", |task| {
             scrub::report_suspected_damage(Arc::clone(self), task)
@@ -114,6 +126,10 @@ impl Archive {
 
     fn state(&self) -> Arc<ClusterState> {
         self.parts.consensus.state().borrow().clone()
+    }
+
+    fn is_leader(&self) -> bool {
+        self.parts.consensus.roles().leader == Some(self.parts.me)
     }
 
     /// The applied refs, page by page.

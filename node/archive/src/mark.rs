@@ -8,7 +8,7 @@ use weir_service::sources::SourceError;
 use weir_state::{Command, Ref, RefKey};
 
 use super::{
-    backups::{self, Backup},
+    backups::{self, ArchivedRef, Backup},
     closures::closure_of,
     liveness::{Closure, Liveness, Need},
     objects::blocking,
@@ -87,7 +87,7 @@ impl Round<'_> {
             }
         }
         for backup in backups {
-            for (_, found) in self.departed(backup).await? {
+            for ArchivedRef { found, .. } in self.departed(backup).await? {
                 if complete.insert(closure_id(&found)) {
                     (_, marks) = self.mark_ref(marks, &found, Need::Grace).await?;
                 }
@@ -126,9 +126,10 @@ impl Round<'_> {
     }
 
     /// The archived refs of a backup that are not archived now.
-    async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<(RefKey, Ref)>> {
+    async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<ArchivedRef>> {
         let consensus = Arc::clone(&self.archive.parts.consensus);
-        let has_left = move |key: &RefKey, saved: &Ref| {
+        let has_left = move |saved: &ArchivedRef, _: &_| {
+            let (key, saved) = (&saved.key, &saved.found);
             let is_same =
                 |it: Ref| it.archive == saved.archive && closure_id(&it) == closure_id(saved);
             !consensus

@@ -13,15 +13,16 @@ use tokio::time::Instant;
 use weir_core::{Digest, types::printable::printable};
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response,
-    archive::{ArchiveConfig, ArchiveProgress, ArchiveStep, BackupId, MAX_ERROR_BYTES, PackId},
+    archive::{ArchiveConfig, ArchiveProgress, ArchiveStep, MAX_ERROR_BYTES, PackId},
 };
 
 use super::{
     Archive,
-    backups::{self, Backup},
+    backups::Backup,
     bucket::Bucket,
     closures::{closure_of, in_tree_order},
     marker,
+    saver::RoundBackup,
     selection::closure_id,
     writer::{Gaps, PackWriter},
 };
@@ -31,6 +32,8 @@ const WRITE_TIME: Duration = Duration::from_secs(300);
 
 /// Refs in one proposal: with the longest keys 2 MiB.
 pub(super) const REF_BATCH_SIZE: usize = 128;
+
+pub(super) const RECONFIGURED: &str = "the archive was reconfigured meanwhile";
 
 /// See the [module](self).
 pub(super) struct Round<'a> {
@@ -70,7 +73,7 @@ pub(super) fn short_text(text: impl Display) -> String {
 
 /// Fails unless this cluster owns the bucket, and knows all its history. Returns the backups, newest
 /// first.
-async fn check_bucket(
+pub(super) async fn check_bucket(
     archive: &Archive,
     bucket: &Bucket,
     config: &ArchiveConfig,
@@ -110,7 +113,7 @@ impl<'a> Round<'a> {
             .archive
             .as_ref()
             .is_some_and(|it| it.config == *config);
-        ensure!(is_current, "the archive was reconfigured meanwhile");
+        ensure!(is_current, RECONFIGURED);
         Ok(Self {
             archive,
             config,
@@ -199,55 +202,16 @@ impl<'a> Round<'a> {
         is_forced: bool,
         progress: &mut ArchiveProgress,
     ) -> anyhow::Result<()> {
-        let (archive, parts) = (self.archive, &self.archive.parts);
-        let listed = self.check_bucket().await?;
-        self.check_current()?;
-        let (now, pinned) = (archive.now(), archive.state().retention.pinned);
-        let (draft, contents) =
-            backups::compose(&*parts.consensus, &parts.spool, refs, now).await?;
-        let written = archive.recollection.lock().written.clone();
-        let newest = written.filter(|(backup, _)| listed.first() == Some(backup));
-        let newest = newest.map(|(_, contents)| contents);
-        if is_forced || newest.as_deref() != Some(&contents) {
-            let drops = newest.map_or(!listed.is_empty(), |newest| contents.drops(&newest));
-            let backup = self.reserve(&listed, now, drops).await?;
-            draft
-                .upload(&self.writer.catalog.bucket, &backup.name)
-                .await?;
-            archive.recollection.lock().written = Some((backup, Arc::new(contents)));
-            progress.backup_at = now;
-        }
+        let (round, pinned) = (self.number, self.archive.state().retention.pinned);
+        let backup = RoundBackup {
+            round,
+            refs,
+            is_forced,
+        };
+        self.archive.save(self.config, Some(backup)).await?;
+        self.archive.recollection.lock().note_backup(progress);
         progress.pinned = pinned;
-        let refs: Vec<_> = refs.iter().map(|(key, at)| (key.clone(), *at)).collect();
-        for refs in refs.chunks(REF_BATCH_SIZE) {
-            let command = Command::ArchiveRefs {
-                refs: refs.to_vec(),
-                archive: self.config.id,
-                round: Some(self.number),
-            };
-            propose(archive, command).await?;
-        }
         Ok(())
-    }
-
-    /// Names the next backup, and records it in Raft. A former leader gets no number.
-    async fn reserve(&self, listed: &[Backup], now: u64, drops: bool) -> anyhow::Result<Backup> {
-        let state = self.archive.state();
-        if !state.has_deletion_proofs() {
-            return Backup::unnumbered(now, self.archive.parts.consensus.roles().last_applied);
-        }
-        let recorded = state.archive.iter().map(|it| it.history.last());
-        let last = listed.iter().map(|it| it.id.sequence).chain(recorded).max();
-        let backup = BackupId {
-            sequence: last.unwrap_or(0) + 1,
-            token: rand::random(),
-        };
-        let step = ArchiveStep::Reserve {
-            round: self.number,
-            backup,
-        };
-        propose(self.archive, Command::ChangeArchive { step }).await?;
-        Backup::new(backup, now, drops)
     }
 
     /// Retires packs as of a Unix second.

@@ -43,8 +43,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         let rests = idle.is_some_and(|(request, at): (u64, Instant)| {
             request == agreed.requested && at.elapsed() < IDLE
         });
-        let is_leader = archive.parts.consensus.roles().leader == Some(archive.parts.me);
-        if is_leader && is_due && !rests && state.has_deletion_proofs() {
+        if archive.is_leader() && is_due && !rests && state.has_deletion_proofs() {
             let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");

@@ -3,6 +3,7 @@
 //! Protects: every archived ref can be read from the bucket alone, whatever garbage collection,
 //! purges, damage and former leaders do.
 
+mod altered_backups;
 mod faults;
 
 use std::collections::BTreeSet;

@@ -6,7 +6,8 @@ use weir_core::Digest;
 use weir_state::{Ref, RefKey, archive::PackId};
 
 use super::{
-    Archive, backups,
+    Archive,
+    audit::Depth,
     bucket::BucketError,
     catalog::Catalog,
     closures::closure_of,
@@ -120,7 +121,12 @@ impl Archive {
             })
             .await;
         }
-        if let Some((name, problem)) = backups::verify_newest(&catalog.bucket).await? {
+        let depth = if is_thorough {
+            Depth::All
+        } else {
+            Depth::Changed
+        };
+        for (name, problem) in self.audit(depth).await? {
             report(Finding::Damaged { name, problem }).await;
         }
         let mut pages = self.pages();

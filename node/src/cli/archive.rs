@@ -89,6 +89,9 @@ enum ArchiveCommand {
 ///
 /// With the URL of the current archive, options that are not given keep their values.
 ///
+/// Prints the fingerprint of the key that signs backups. Keep it, so that a restore can check
+/// them with --fingerprint.
+///
 /// Examples:
 ///   weir archive set s3://backups/weir --region eu-west-1 --credentials instance-metadata
 ///   weir archive set s3://weir --endpoint https://minio.example:9000 --credentials /etc/weir/s3
@@ -117,6 +120,10 @@ struct Set {
     /// If the archive belongs to another cluster, read from it without writing
     #[arg(long, conflicts_with = "take_over")]
     read_only: bool,
+    /// Sign backups with a new key, for example after a node's volume has leaked. This changes the
+    /// fingerprint
+    #[arg(long, conflicts_with = "read_only")]
+    new_key: bool,
     #[command(flatten)]
     bucket: BucketArgs,
 }
@@ -129,7 +136,18 @@ impl Archive {
     async fn call(self) -> anyhow::Result<ExitCode> {
         let (admin, output) = (admin_client::connect(&self.node), self.output);
         match self.command {
-            ArchiveCommand::Set(set) => output.confirm(&set.run(admin.await?).await?),
+            ArchiveCommand::Set(set) => {
+                if set.new_key {
+                    // An older node would ignore the flag.
+                    let archive = admin_client::status(&self.node).await?.1.archive;
+                    anyhow::ensure!(
+                        archive.is_some_and(|it| it.fingerprint.is_some()),
+                        "--new-key: there is no key to replace; a key needs an archive, and `weir \
+                         finalize` after an upgrade"
+                    );
+                }
+                output.confirm(&set.run(admin.await?).await?);
+            }
             ArchiveCommand::Status => {
                 let archive = admin_client::status(&self.node).await?.1.archive;
                 let none = || "The cluster has no archive. See `weir archive set --help`.".into();
@@ -186,6 +204,7 @@ impl Set {
             take_over: self.take_over,
             read_only: self.read_only,
             discard_later_history: self.discard_later_history,
+            new_key: self.new_key,
         });
         let set = set.await.map_err(admin_client::explain)?;
         Ok(set.into_inner().message)
@@ -268,6 +287,7 @@ fn status_text(archive: &ArchiveStatus) -> String {
         ),
     ];
     let notes = [
+        ("fingerprint", archive.fingerprint.clone()),
         ("not deleted", archive.undeleted.clone()),
         (
             "purges",

@@ -8,7 +8,7 @@ use weir_admin::joining::JoinSecret;
 use weir_auth::tls::ClusterCa;
 use weir_core::{ClusterId, NodeId, clock::unix_now};
 use weir_net::outbound::{Outbound, OutboundConfig};
-use weir_state::{JoinToken, Settings};
+use weir_state::{JoinToken, Settings, archive::signing::Fingerprint};
 
 use super::{
     ConfigArgs, Output,
@@ -80,6 +80,11 @@ pub(super) struct Init {
     /// nodes still have their volumes, add --setting initial_nodes=NUMBER to wait for them.
     #[arg(long, value_name = "FILE|URL")]
     restore: Option<PathBuf>,
+
+    /// Accept the backup only if the key with this fingerprint, which `weir archive set` prints,
+    /// has signed it or vouches for it
+    #[arg(long, value_name = "HEX", requires = "restore")]
+    fingerprint: Option<Fingerprint>,
 
     /// Reuse this cluster CA instead of creating one: the ca.pem in a node's data
     /// directory. Clients that trust it keep working
@@ -230,7 +235,12 @@ impl Init {
             );
             return Ok(None);
         };
-        Restorable::open(&Source::parse(argument, &self.bucket)?).map(Some)
+        Restorable::open(&Source::parse(
+            argument,
+            &self.bucket,
+            self.fingerprint.clone(),
+        )?)
+        .map(Some)
     }
 }
 

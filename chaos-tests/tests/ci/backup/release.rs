@@ -16,7 +16,7 @@ use weir_chaos_tests::{
 use super::{LIMIT, ask_with_bucket};
 
 /// A bound for a hang, with the installation of the S3 server.
-const BUCKET_LIMIT: Duration = Duration::from_secs(900);
+pub(super) const BUCKET_LIMIT: Duration = Duration::from_secs(900);
 
 /// The URI of each ref, with the names of its pins.
 fn pins(fleet: &Fleet) -> Result<Vec<String>> {

@@ -6,7 +6,7 @@ use super::{CHANGED, Change, Failure, UNCHANGED, check_count};
 use crate::{
     ClusterState, NewPin, Pin, PinId, Ref, RefKey,
     records::transaction::Transaction,
-    releases::{MAX_CLIENT_RELEASES, MAX_RELEASES},
+    releases::{MAX_CLIENT_RELEASES, MAX_RELEASES, PinBatch},
 };
 
 /// Overwrites the pin without a name.
@@ -45,10 +45,29 @@ pub(super) fn add(
     } else {
         MAX_CLIENT_RELEASES
     };
-    if rows.release_totals()?.count > releases.max(limit) {
+    check_limit(rows, releases, limit)?;
+    Ok(announce(state, rows.revision))
+}
+
+pub(super) fn restore(
+    state: &mut ClusterState,
+    rows: &mut Transaction<'_>,
+    batch: PinBatch,
+    now: u64,
+) -> Result<Change, Failure> {
+    batch.check()?;
+    let releases = rows.release_totals()?.count;
+    rows.restore_pins(batch, now)?;
+    check_limit(rows, releases, MAX_RELEASES)?;
+    Ok(announce(state, rows.revision))
+}
+
+/// Fails if a command has raised the number of releases from `before` to more than the limit.
+fn check_limit(rows: &Transaction<'_>, before: u64, limit: u64) -> Result<(), Failure> {
+    if rows.release_totals()?.count > before.max(limit) {
         return Err(format!("the cluster has reached the limit of {limit} releases; remove old ones with `weir ref unpin`").into());
     }
-    Ok(announce(state, rows.revision))
+    Ok(())
 }
 
 pub(super) fn remove(

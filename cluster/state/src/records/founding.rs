@@ -6,7 +6,7 @@ use weir_core::{Digest, Error};
 
 use super::{Record, RecordKey, transaction::Transaction};
 use crate::{
-    Ref, RefKey,
+    Pin, PinId, Ref, RefKey,
     history::{Entry, Lane},
     push::Block,
 };
@@ -15,19 +15,36 @@ static NO_ROWS: BTreeMap<RefKey, Ref> = BTreeMap::new();
 
 /// Builds records in memory by the same rules as commands do. Release numbers and counts are
 /// derived from the refs, because a backup does not read all of its rows at one instant.
-pub struct Founding(Transaction<'static>);
+pub struct Founding(
+    Transaction<'static>,
+    /// The number of each release, by its position in the backup.
+    Vec<u64>,
+);
 
 impl Default for Founding {
     fn default() -> Self {
-        Self(Transaction::new(&NO_ROWS, 0, true))
+        Self(Transaction::new(&NO_ROWS, 0, true), Vec::new())
     }
 }
 
 impl Founding {
-    /// Turns the inline pins of a ref into releases. Call it once for each ref, and store the ref
-    /// as it is afterwards.
-    pub fn add_ref(&mut self, found: &mut Ref) -> Result<(), Error> {
-        self.0.move_pins_to_releases(found)?;
+    /// Puts a ref into the releases at some positions of the backup's table. Call it once for each
+    /// ref, always with the same table, and store the ref as it is afterwards.
+    pub fn add_ref(
+        &mut self,
+        found: &mut Ref,
+        table: &[(PinId, Pin)],
+        positions: impl Iterator<Item = u32>,
+    ) -> Result<(), Error> {
+        let Self(rows, numbers) = self;
+        for (id, pin) in table.iter().skip(numbers.len()) {
+            numbers.push(rows.find_or_create_release(id.clone(), pin.clone())?);
+        }
+        for at in positions.map(|position| position as usize) {
+            if let Some((number, (_, pin))) = numbers.get(at).zip(table.get(at)) {
+                found.releases.add(*number, pin.end());
+            }
+        }
         self.0.count_memberships(None, Some(found));
         Ok(())
     }

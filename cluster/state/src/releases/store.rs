@@ -117,7 +117,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    fn find_or_create_release(&mut self, id: PinId, pin: Pin) -> Result<u64, Error> {
+    pub(crate) fn find_or_create_release(&mut self, id: PinId, pin: Pin) -> Result<u64, Error> {
         let mut numbers = self.numbers_of(&id)?;
         for number in numbers.iter().rev().take(SEARCHED_RELEASES) {
             if self.release(number)?.is_some_and(|it| it.pin == pin) {
@@ -162,7 +162,7 @@ impl Transaction<'_> {
         })
     }
 
-    fn numbers_of(&self, id: &PinId) -> Result<ReleaseSet, Error> {
+    pub(super) fn numbers_of(&self, id: &PinId) -> Result<ReleaseSet, Error> {
         Ok(match self.record(&RecordKey::ReleaseName(id.clone()))? {
             Some(Record::ReleaseName(numbers)) => numbers,
             _ => ReleaseSet::default(),

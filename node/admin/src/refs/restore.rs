@@ -1,5 +1,8 @@
 //! Restores refs from a backup into a running cluster.
 
+mod pins;
+mod precedence;
+
 use std::pin::pin;
 
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -8,9 +11,13 @@ use tonic::Status;
 use weir_core::Digest;
 use weir_proto::cluster::{LostPin, RefRow, RestoreRefsResponse};
 use weir_state::{
-    ClusterState, Command, NewPin, PinId, Ref, RefKey, archive::ArchiveStep, refs::rows::ref_of_row,
+    ClusterState, Command, PinId, Ref, RefKey,
+    archive::{ArchiveId, ArchiveStep},
+    push::Replacement,
+    refs::rows::ref_of_row,
 };
 
+use self::precedence::Precedence;
 use crate::{
     refs::{Refs, damage::Checker},
     to_status,
@@ -25,6 +32,9 @@ const CHECKS: usize = 8;
 const NAMES_NEED_FINALIZE: &str =
     "its pins became one without a name; run `weir finalize` and restore again";
 
+const PINNED_OTHERWISE: &str =
+    "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore again";
+
 /// What became of one ref of a backup.
 #[derive(Default)]
 struct Outcome {
@@ -37,7 +47,7 @@ struct Outcome {
 
 impl Refs {
     /// Sets refs. Those that exist are newer than any backup, and stay unless it has a pin for
-    /// them: that would have kept a later push out.
+    /// them, which would have kept a later push out, or has [`Precedence`] for another reason.
     pub(crate) async fn restore_refs(
         &self,
         rows: impl Stream<Item = Result<RefRow, Status>>,
@@ -99,56 +109,35 @@ impl Refs {
         }
         let state = self.cluster.consensus.state().borrow().clone();
         let was_archived = state.is_archived(&saved);
+        let present = self.cluster.applied(&key)?;
+        let left_out = |key, why| Outcome {
+            lost_pin: is_pinned.then(|| lost_pin(key, why)),
+            ..Outcome::default()
+        };
+        let permit = checks.acquire().await;
+        let is_better = match self.precedence(&key, &mut saved, present.as_ref()).await? {
+            Precedence::LeaveOut(why) => return Ok(left_out(key, why)),
+            precedence => precedence == Precedence::Backup,
+        };
         saved.archive = None;
         let (mut trouble, mut archive) = (None, None);
-        if (is_pinned || was_archived) && !saved.value.index_only {
-            let _turn = checks.acquire().await;
-            trouble = gap_text(checker.keep(&saved).await);
-            // What the nodes have is archived again. The archive may have dropped it since the backup.
-            if let Some(agreed) = state.archive.as_ref().filter(|_| trouble.is_some()) {
-                match checker.absent_from_archive(&saved).await {
-                    Ok(Some(absent)) if absent.is_empty() => {
-                        (trouble, archive) = (None, Some(agreed.config.id))
-                    }
-                    Ok(absent) => {
-                        let blob = absent.and_then(|it| it.first().copied());
-                        let why = blob.map(|it| {
-                            format!(
-                                "neither the nodes nor the archive have all its blobs, such as {it}"
-                            )
-                        });
-                        trouble = why.or(trouble);
-                    }
-                    // Without the flag, the ref would be removed for the blobs that the nodes lack.
-                    Err(_) if was_archived => (trouble, archive) = (None, Some(agreed.config.id)),
-                    Err(_) => {}
+        if (is_pinned || was_archived || is_better) && !saved.value.index_only {
+            match locate_blobs(checker, &state, &saved, was_archived).await {
+                Ok(place) => archive = place,
+                Err(_) if self.contains_purged(&state, &saved).await => {
+                    let why = "it contains a purged blob, and was left out";
+                    return Ok(left_out(key, why.into()));
                 }
-            }
-            if trouble.is_some() && self.contains_purged(&state, &saved).await {
-                let why = "it contains a purged blob, and was left out".into();
-                return Ok(Outcome {
-                    lost_pin: is_pinned.then(|| lost_pin(key, why)),
-                    ..Outcome::default()
-                });
+                Err(why) => trouble = Some(why),
             }
         }
-        let present = self.cluster.applied(&key)?;
+        drop(permit);
         let is_restored = present.as_ref().is_none_or(|present| {
             let differs = present.value.digest != saved.value.digest;
-            differs && is_pinned && trouble.is_none() && !present.is_pinned_at(now)
+            differs && (is_pinned || is_better) && trouble.is_none() && !present.is_pinned_at(now)
         });
         if is_restored {
-            // Its pins have ended, but may have held at the time of the saved push.
-            if let Some(present) = &present {
-                let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
-                for id in ended {
-                    let refs = vec![(key.clone(), present.revision)];
-                    self.cluster.propose(id.removal(refs)).await?;
-                }
-            }
-            let (keys, value) = (vec![key.clone()], saved.value.clone());
-            self.cluster
-                .propose(Command::SetRefs { keys, value })
+            self.set_saved(&state, &key, present.as_ref(), &saved)
                 .await?;
         }
         let has_closure = |set: &Ref| {
@@ -169,18 +158,20 @@ impl Refs {
             self.trim_and_pin(&key, &set, &saved, now).await?;
         }
         let why = match self.cluster.applied(&key)? {
+            // An archived release stays replaced by a bad value.
+            _ if is_better && was_archived && !is_restored => {
+                trouble.or(Some(PINNED_OTHERWISE.into()))
+            }
             _ if !is_pinned => None,
             _ if trouble.is_some() => trouble,
-            Some(set) if set.value.digest != saved.value.digest && set.is_pinned_at(now) => Some(
-                "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore \
-                 again"
-                    .into(),
-            ),
+            Some(set) if set.value.digest != saved.value.digest && set.is_pinned_at(now) => {
+                Some(PINNED_OTHERWISE.into())
+            }
             Some(set) if set.value.digest == saved.value.digest && set.is_pinned_at(now) => {
-                let mut in_force = saved.pins().filter(|(_, pin)| pin.holds_at(now));
+                let missing = self.unrestored_pins(&set, &saved)?;
                 if loses_names {
                     Some(NAMES_NEED_FINALIZE.into())
-                } else if in_force.all(|(id, pin)| set.covers(id, pin)) {
+                } else if missing.iter().all(|(_, pin)| !pin.holds_at(now)) {
                     None
                 } else {
                     Some("it would exceed the limit of pins with those of the backup".into())
@@ -212,40 +203,70 @@ impl Refs {
         blobs.any(|blob| state.blob_purges.contains(&blob.hash))
     }
 
-    /// Gives a ref the trimmed parts and the pins of a saved one with the same content. A pin is
-    /// never shortened.
-    async fn trim_and_pin(
+    /// Replaces the `present` ref, on which no pin holds, by a saved one without its pins.
+    async fn set_saved(
         &self,
+        state: &ClusterState,
         key: &RefKey,
-        set: &Ref,
+        present: Option<&Ref>,
         saved: &Ref,
-        now: u64,
     ) -> Result<(), Status> {
-        let refs = vec![(key.clone(), set.revision)];
-        let is_unfinished = set.value == saved.value && !set.has_pins();
-        if is_unfinished && set.without != saved.without {
-            self.cluster
-                .propose(Command::TrimRefs {
-                    refs,
-                    parts: saved.without,
-                    unless_pinned_at: None,
-                })
-                .await?;
+        let expected = present.map(|it| it.revision);
+        if state.has_releases() {
+            let (key, with) = (key.clone(), Some(saved.without_pins()));
+            let command = Command::ReplaceRefs {
+                refs: vec![Replacement {
+                    key,
+                    expected,
+                    with,
+                }],
+                why: "restored from a backup".into(),
+                now: self.cluster.now(),
+            };
+            return self.cluster.propose(command).await;
         }
-        let is_same = set.value.digest == saved.value.digest;
-        let state = self.cluster.consensus.state().borrow().clone();
-        let mut commands = Vec::new();
-        for (id, pin) in saved.pins() {
-            if !set.covers(id, pin) && (is_unfinished || (is_same && pin.holds_at(now))) {
-                let (id, pin, force) = (id.clone(), pin.clone(), false);
-                let refs = vec![(key.clone(), set.clone())];
-                commands.extend(state.pinning(refs, &NewPin { id, pin, force }, now));
+        // These cluster versions cannot check the revision when the command is applied.
+        if self.cluster.applied(key)?.map(|it| it.revision) != expected {
+            return Ok(());
+        }
+        // Its pins have ended, but may have held at the time of the saved push.
+        if let Some(present) = present {
+            let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
+            for id in ended {
+                let refs = vec![(key.clone(), present.revision)];
+                self.cluster.propose(id.removal(refs)).await?;
             }
         }
-        for command in commands {
-            self.cluster.propose(command).await?;
-        }
-        Ok(())
+        let (keys, value) = (vec![key.clone()], saved.value.clone());
+        self.cluster.propose(Command::SetRefs { keys, value }).await
+    }
+}
+
+/// Looks for the blobs of a saved ref. Returns the archive if the ref has to rely on it, or fails
+/// with the reason why the ref is incomplete.
+async fn locate_blobs(
+    checker: &Checker<'_>,
+    state: &ClusterState,
+    saved: &Ref,
+    was_archived: bool,
+) -> Result<Option<ArchiveId>, String> {
+    // What the nodes have is archived again. The archive may have dropped it since the backup.
+    let Some(gap) = gap_text(checker.keep(saved).await) else {
+        return Ok(None);
+    };
+    let Some(agreed) = &state.archive else {
+        return Err(gap);
+    };
+    match checker.absent_from_archive(saved).await {
+        Ok(Some(absent)) => match absent.first() {
+            None => Ok(Some(agreed.config.id)),
+            Some(blob) => Err(format!(
+                "neither the nodes nor the archive have all its blobs, such as {blob}"
+            )),
+        },
+        // Without the flag, the ref would be removed for the blobs that the nodes are missing.
+        Err(_) if was_archived => Ok(Some(agreed.config.id)),
+        _ => Err(gap),
     }
 }
 

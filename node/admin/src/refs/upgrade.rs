@@ -5,14 +5,10 @@
 
 use std::{sync::Weak, time::Duration};
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use tokio::time::sleep;
 use tonic::Status;
-use weir_core::{Digest, background::Task, throttle::DutyCycle};
-use weir_reapi::inspect::{Build, Content, Error, Source};
-use weir_service::sources::BlobSource;
+use weir_core::{background::Task, throttle::DutyCycle};
 use weir_state::{Command, Ref, RefFlags, RefKey};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
@@ -30,16 +26,10 @@ impl Refs {
     /// The flags of a ref, for which its target is read if nobody has done that yet. They lack
     /// [`RefFlags::INSPECTED`] if the target cannot be read now.
     pub(crate) async fn flags_of(&self, key: &RefKey, found: &Ref) -> RefFlags {
-        if !found.needs_inspection(key) {
-            return found.flags;
-        }
-        let is_archived = found.archive.is_some();
-        let blobs = UnusedBlobs {
-            refs: self,
-            is_archived,
-        };
-        let build = Build::read(&blobs, key.kind, found.value.digest).await;
-        found.flags | build.map(|it| it.flags(key)).unwrap_or_default()
+        self.archive
+            .flags_of(key, found)
+            .await
+            .unwrap_or(found.flags)
     }
 
     /// Completes the flags of refs in memory.
@@ -104,46 +94,5 @@ pub(crate) async fn upgrade_in_background(weak: Weak<Refs>, task: Task) {
         }
         drop(job);
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Reads blobs from the nodes or the archive, without counting that as a use.
-struct UnusedBlobs<'a> {
-    refs: &'a Refs,
-    is_archived: bool,
-}
-
-#[async_trait]
-impl Source for UnusedBlobs<'_> {
-    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
-        let mut contents = Vec::with_capacity(blobs.len());
-        for blob in blobs {
-            let pieces: Vec<_> = self.open(*blob).await?.try_collect().await?;
-            let bytes = Bytes::from(pieces.concat());
-            // The bucket's bytes are not verified yet.
-            contents.push(
-                Some(bytes)
-                    .filter(|it| blob.is_of(it))
-                    .ok_or(Error::Missing(*blob))?,
-            );
-        }
-        Ok(contents)
-    }
-
-    async fn open(&self, blob: Digest) -> Result<Content, Error> {
-        if blob.is_empty_blob() {
-            return Ok(stream::empty().boxed());
-        }
-        match self.refs.retention.peek(blob).await {
-            Err(_) if self.is_archived => Ok(self
-                .refs
-                .archive
-                .reader
-                .read(blob)
-                .await?
-                .err_into()
-                .boxed()),
-            stored => Ok(stored?.err_into().boxed()),
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! Admin calls for the archive.
 
+mod backups;
 mod configure;
 mod operations;
 

@@ -58,6 +58,10 @@ pub struct ArchiveStatus {
     pub scrub_bytes: u64,
     /// Time at which it has last read a pack.
     pub scrubbed_at: u64,
+    /// The fingerprint of the key that signs backups; none until the cluster is finalized.
+    pub fingerprint: Option<String>,
+    /// Backups that were edited or damaged, and that no operator has acknowledged.
+    pub altered_backups: Vec<String>,
 }
 
 impl ArchiveStatus {
@@ -95,6 +99,10 @@ impl ArchiveStatus {
             undeleted: progress.undeleted.clone(),
             scrub_bytes: archive.config.scrub_bytes.unwrap_or(DEFAULT_SCRUB_BYTES),
             scrubbed_at: archive.scrubbed.map_or(0, |position| position.at),
+            fingerprint: (archive.signing.as_ref()).map(|it| it.trust.signer.to_string()),
+            altered_backups: (archive.signing.iter())
+                .flat_map(|it| it.unacknowledged().cloned())
+                .collect(),
         })
     }
 
@@ -123,6 +131,13 @@ impl ArchiveStatus {
             let refs = refs_text(self.damaged_refs);
             lines.push(format!(
                 "blobs of {refs} are lost; see `weir archive verify`"
+            ));
+        }
+        if let Some(name) = self.altered_backups.last() {
+            lines.push(format!(
+                "the bucket has {}, such as {}; see `weir archive verify`",
+                count_text(self.altered_backups.len(), "edited or damaged backup"),
+                printable(name)
             ));
         }
         if self.waiting_refs > 0 && self.waiting_seconds >= OVERDUE_SECONDS {

@@ -1,17 +1,21 @@
-//! Writes and verifies backups, a line at a time.
+//! Reads and verifies backups, a line at a time.
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader, Read, Seek, Write},
+    io::{self, BufRead, BufReader, Read, Seek},
+    mem,
 };
 
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
 use weir_proto::cluster::RefRow;
-use weir_state::refs::RefCounts;
+use weir_state::{Pin, PinId};
 
-use super::{BackupRef, Head, VERSION};
+use super::{
+    BackupRef, Head, INLINE_PINS_VERSION, ReleaseTable, SavedRecord, SavedRef, Seal, VERSION,
+    seal::Signature,
+};
 
 /// Longest line. The first, with both sets of rules and 1,024 nodes, has a few MiB at most.
 const LINE_BYTES: u64 = 16 << 20;
@@ -19,98 +23,103 @@ const LINE_BYTES: u64 = 16 << 20;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 #[derive(Serialize, Deserialize)]
-struct End {
-    refs: u64,
+pub(super) struct End {
+    pub(super) refs: u64,
     /// SHA-256 of all lines before this one.
-    sha256: String,
+    pub(super) sha256: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) signature: Option<Signature>,
 }
 
-/// Writer of a backup. It writes each line by itself, so `W` should buffer.
-pub struct Writer<W> {
-    out: W,
-    sum: Sha256,
-    counts: RefCounts,
-    /// Id of the head's archive.
-    archive: Option<u32>,
-}
-
-impl<W: Write> Writer<W> {
-    pub fn begin(out: W, head: &Head) -> anyhow::Result<Self> {
-        let mut writer = Self {
-            out,
-            sum: Sha256::new(),
-            counts: RefCounts::default(),
-            archive: head.archive.as_ref().map(|config| config.id.0),
-        };
-        writer.line(head)?;
-        Ok(writer)
-    }
-
-    pub fn add(&mut self, row: RefRow) -> anyhow::Result<()> {
-        self.counts.add(row.pushed_at, row.pin.is_some());
-        // A ref may still name an archive that was removed.
-        let archive = self.archive.filter(|id| *id == row.archive);
-        let mut saved = BackupRef::from(row);
-        saved.archive = archive;
-        self.line(&saved)
-    }
-
-    /// Totals of the refs so far.
-    pub fn counts(&self) -> RefCounts {
-        self.counts
-    }
-
-    pub(crate) fn out(&mut self) -> &mut W {
-        &mut self.out
-    }
-
-    pub fn finish(mut self) -> anyhow::Result<W> {
-        let (refs, sha256) = (self.counts.refs, hex(self.sum.clone()));
-        self.line(&End { refs, sha256 })?;
-        self.out.flush().context("cannot write the backup")?;
-        Ok(self.out)
-    }
-
-    fn line(&mut self, line: &impl Serialize) -> anyhow::Result<()> {
-        let mut text = serde_json::to_vec(line)?;
-        text.push(b'\n');
-        self.sum.update(&text);
-        self.out.write_all(&text).context("cannot write the backup")
-    }
-}
-
-/// A backup that has been verified as a whole.
-pub struct Verified {
+/// What is known of a backup once it has been read to its end.
+pub struct Summary {
     pub head: Head,
+    /// The number of refs.
     pub count: u64,
+    pub releases: ReleaseTable,
+    pub seal: Seal,
+    /// The number of lines between the first and the last.
+    lines: usize,
+}
+
+/// A backup whose checksum has been verified. Its [`Seal`] says whether it is authentic.
+pub struct Verified {
+    pub summary: Summary,
     file: File,
+}
+
+/// A line between the first and the last.
+enum Line {
+    Ref(Box<SavedRef>),
+    Record(SavedRecord),
+    Release,
 }
 
 impl Verified {
     pub fn read(mut file: File) -> anyhow::Result<Self> {
         file.rewind()?;
-        let (head, count) = verify(&file)?;
-        Ok(Self { head, count, file })
+        let summary = scan(&file, |_, _| Ok(()))?;
+        Ok(Self { summary, file })
     }
 
-    /// The refs, from the first on.
-    pub fn refs(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<RefRow>>> {
+    /// The refs, from the first on. Only one iterator of a backup can be in use at a time.
+    pub fn refs(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRef>>> {
+        let refs = self.body()?.filter_map(|line| match line {
+            Ok(Line::Ref(saved)) => Some(Ok(*saved)),
+            other => other.err().map(Err),
+        });
+        Ok(refs.take(self.summary.count.try_into()?))
+    }
+
+    /// The blocks and the history.
+    pub fn records(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRecord>>> {
+        Ok(self.body()?.filter_map(|line| match line {
+            Ok(Line::Record(record)) => Some(Ok(record)),
+            other => other.err().map(Err),
+        }))
+    }
+
+    fn body(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<Line>>> {
         (&self.file).rewind()?;
-        let lines = lines(&self.file)?.skip(1).take(self.count.try_into()?);
-        Ok(lines.map(|line| Ok(parse::<BackupRef>(&line?)?.into())))
+        let mut releases = ReleaseTable::default();
+        let lines = lines(&self.file)?.skip(1).take(self.summary.lines);
+        Ok(lines.map(move |line| parse_line(&line?, &mut releases)))
     }
 }
 
-/// Reads a whole backup. Returns its head and the number of its refs.
-fn verify(source: impl Read) -> anyhow::Result<(Head, u64)> {
-    scan(source, |_| Ok(()))
+/// Parses a line, and adds the releases that it introduces to the table.
+fn parse_line(line: &str, table: &mut ReleaseTable) -> anyhow::Result<Line> {
+    match serde_json::from_str(line) {
+        Ok(SavedRecord::Release {
+            name,
+            owner,
+            until,
+            note,
+        }) => {
+            table.push((PinId { name, owner }, Pin { until, note }))?;
+            Ok(Line::Release)
+        }
+        Ok(record) => Ok(Line::Record(record)),
+        Err(_) => {
+            let mut saved: BackupRef = parse(line)?;
+            let mut releases = mem::take(&mut saved.releases);
+            ensure!(releases.fit(table), "a ref names an unknown release");
+            let mut row = RefRow::from(saved);
+            let mut inline = table.take_pins(&mut row)?;
+            if !inline.is_empty() {
+                inline.extend(releases.iter());
+                releases = inline.into();
+            }
+            Ok(Line::Ref(Box::new(SavedRef { row, releases })))
+        }
+    }
 }
 
-/// As [`verify`], and passes each ref on. They count only if the result is no error.
+/// Reads a whole backup, and passes each ref on. They count only if the result is no error.
 pub(crate) fn scan(
     source: impl Read,
-    mut visit: impl FnMut(RefRow) -> anyhow::Result<()>,
-) -> anyhow::Result<(Head, u64)> {
+    mut visit: impl FnMut(SavedRef, &ReleaseTable) -> anyhow::Result<()>,
+) -> anyhow::Result<Summary> {
     #[derive(Deserialize)]
     struct AnyVersion {
         weir_backup: u32,
@@ -121,27 +130,49 @@ pub(crate) fn scan(
     let head = head.trim_start_matches('\u{feff}');
     let AnyVersion { weir_backup } = parse(head).context(NO_BACKUP)?;
     ensure!(
-        weir_backup == VERSION,
-        "it has version {weir_backup}, and this weir reads version {VERSION}"
+        (INLINE_PINS_VERSION..=VERSION).contains(&weir_backup),
+        "it has version {weir_backup}, and this weir reads versions up to {VERSION}"
     );
     let (mut sum, mut count) = (Sha256::new().chain_update(head).chain_update("\n"), 0);
+    let (mut releases, mut body_lines) = (ReleaseTable::default(), 0);
     let end: End = loop {
         let Some(line) = lines.next().transpose().context("it is damaged")? else {
             bail!("its end is missing");
         };
-        match parse::<BackupRef>(&line) {
-            Ok(saved) => visit(saved.into())?,
+        match parse_line(&line, &mut releases) {
+            Ok(Line::Ref(saved)) => {
+                visit(*saved, &releases)?;
+                count += 1;
+            }
+            Ok(_) => {}
             Err(error) => {
-                let damaged = |_| error.context(format!("it is damaged in line {}", count + 2));
+                let damaged =
+                    |_| error.context(format!("it is damaged in line {}", body_lines + 2));
                 break parse(&line).map_err(damaged)?;
             }
         }
         sum.update(&line);
         sum.update("\n");
-        count += 1;
+        body_lines += 1;
     };
     ensure!(end.refs == count && end.sha256 == hex(sum), "it is damaged");
-    Ok((parse(head)?, count))
+    let head: Head = parse(head)?;
+    if let Some(trust) = &head.trust {
+        trust.check().map_err(anyhow::Error::msg)?;
+    }
+    let checksum = end.sha256;
+    let seal = match end.signature {
+        Some(signature) => signature.verify(&checksum),
+        None if weir_backup == INLINE_PINS_VERSION => Seal::Unsigned { checksum },
+        None => Seal::Absent,
+    };
+    Ok(Summary {
+        head,
+        count,
+        releases,
+        seal,
+        lines: body_lines,
+    })
 }
 
 /// The lines of a text that may be compressed, without their line ends.
@@ -175,7 +206,7 @@ fn parse<T: DeserializeOwned>(line: &str) -> anyhow::Result<T> {
     Ok(serde_json::from_str(line)?)
 }
 
-fn hex(sum: Sha256) -> String {
+pub(super) fn hex(sum: Sha256) -> String {
     let sum: [u8; 32] = sum.finalize().into();
     sum.map(|byte| format!("{byte:02x}")).concat()
 }
@@ -186,6 +217,7 @@ mod tests {
     use weir_state::ClusterState;
 
     use super::*;
+    use crate::backup_format::Writer;
 
     #[test]
     fn a_cluster_without_upstreams_or_an_archive_saves_no_fields_for_them() {
@@ -196,8 +228,8 @@ mod tests {
             ..RefRow::default()
         };
         writer.add(of_removed_archive).unwrap();
-        let text = String::from_utf8(writer.finish().unwrap()).unwrap();
-        assert_eq!(verify(text.as_bytes()).unwrap().1, 1);
+        let text = String::from_utf8(writer.finish(None, "").unwrap()).unwrap();
+        assert_eq!(scan(text.as_bytes(), |_, _| Ok(())).unwrap().count, 1);
         for field in ["\"upstreams\"", "\"archive\""] {
             assert!(!text.contains(field), "{field} in {text}");
         }

@@ -1,16 +1,32 @@
 //! The backup format, of `weir backup` and of the archive's bucket.
 //!
-//! A JSON document a line: [`Head`], a [`BackupRef`] for each ref, and a last line with their
-//! number and checksum. The whole may be compressed with zstd.
+//! ```text
+//!   head       settings, rules, nodes, and the keys that the cluster trusts
+//!   release    once, before the first ref that it pins          (version 2)
+//!   ref        in version 2 with the positions of its releases
+//!   block, history, discarded                                   (version 2)
+//!   end        the number of refs, a checksum, and a signature
+//! ```
+//!
+//! Each line is a JSON document, and the whole may be compressed with zstd.
 
 mod file;
 mod records;
+mod releases;
+mod seal;
+mod writer;
 
-pub(crate) use self::file::scan;
+pub(crate) use self::{file::scan, seal::generate_key};
 pub use self::{
-    file::{Verified, Writer},
-    records::{BackupNode, BackupPurge, BackupRef, Head},
+    file::{Summary, Verified},
+    records::{BackupNode, BackupPurge, BackupRef, Head, SavedRecord},
+    releases::{Positions, ReleaseTable, SavedRef},
+    seal::Seal,
+    writer::Writer,
 };
 
 /// Raised when an older program could read a backup wrongly.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
+
+/// The version that clusters write until they are finalized to have releases.
+pub const INLINE_PINS_VERSION: u32 = 1;

@@ -3,11 +3,18 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use weir_core::ClusterId;
+use weir_core::{ClusterId, Digest};
 use weir_proto::cluster::{NamedPin, Pin, RefRow};
-use weir_state::{ClusterState, archive::ArchiveConfig, upstreams::Upstreams};
+use weir_state::{
+    ClusterState, RefKey,
+    archive::{ArchiveConfig, signing::Trust},
+    history::{Entry, Lane},
+    push::Block,
+    refs::FirstPush,
+    upstreams::Upstreams,
+};
 
-use super::VERSION;
+use super::{INLINE_PINS_VERSION, Positions, VERSION};
 
 /// Everything but the refs.
 #[derive(Serialize, Deserialize)]
@@ -36,6 +43,9 @@ pub struct Head {
     /// The blob that lists the chunks of purged blobs, as `HASH/SIZE`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub purged_chunks: String,
+    /// The backups of the archive that the cluster considered authentic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trust: Option<Trust>,
     /// The sequence number in its name, if it was read from a bucket; else 0.
     #[serde(skip)]
     pub sequence: u64,
@@ -71,10 +81,11 @@ pub struct BackupRef {
     pub expire_at: u64,
     pushed_at: u64,
     pushed_by: String,
-    /// The pin that ends last. It is all that a program without named pins restores.
+    /// The pin that ends last. It is all that a program without named pins restores. From
+    /// version 2 on, it is the operators' unnamed pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<BackupPin>,
-    /// All pins, if any has a name or an owner.
+    /// In version 1 and in exports: all pins, if any has a name or an owner.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pins: Vec<BackupNamedPin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -82,6 +93,34 @@ pub struct BackupRef {
     /// Id of [`Head::archive`], if that has the ref's blobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) archive: Option<u32>,
+    #[serde(default, skip_serializing_if = "Positions::is_empty")]
+    pub(super) releases: Positions,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    flags: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first_push: Option<FirstPush>,
+}
+
+/// A line of version 2 that is not a ref.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SavedRecord {
+    /// It takes the next position, counting from 0.
+    Release {
+        name: String,
+        owner: String,
+        until: Option<u64>,
+        note: String,
+    },
+    Block {
+        key: RefKey,
+        target: Digest,
+        block: Block,
+    },
+    /// The entries of a lane come oldest first.
+    History { lane: Lane, entry: Box<Entry> },
+    /// A lane has discarded entries up to this Unix second.
+    Discarded { lane: Lane, until: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -114,8 +153,13 @@ impl Head {
             hashes: hashes.iter().map(ToString::to_string).collect(),
             at: purge.at,
         });
+        let signing = state.archive.as_ref().and_then(|it| it.signing.as_ref());
         Self {
-            weir_backup: VERSION,
+            weir_backup: if state.has_releases() {
+                VERSION
+            } else {
+                INLINE_PINS_VERSION
+            },
             cluster: cluster.to_string(),
             taken_at,
             stale: false,
@@ -128,6 +172,7 @@ impl Head {
             archive: state.archive.as_ref().map(|it| it.config.clone()),
             purged_chunks: (state.blob_purges.purged_chunks())
                 .map_or_else(String::new, |it| it.to_string()),
+            trust: signing.map(|it| it.trust.clone()),
             sequence: 0,
         }
     }
@@ -156,6 +201,12 @@ impl From<RefRow> for BackupRef {
             pins: pins.collect(),
             without: row.without,
             archive: None,
+            releases: Positions::default(),
+            flags: (row.flags != 0).then_some(row.flags),
+            first_push: (row.first_pushed_at > 0).then_some(FirstPush {
+                by: row.first_pushed_by,
+                at: row.first_pushed_at,
+            }),
         }
     }
 }
@@ -183,6 +234,9 @@ impl From<BackupRef> for RefRow {
             pins: pins.collect(),
             without: row.without,
             archive: row.archive.unwrap_or_default(),
+            flags: row.flags.unwrap_or_default(),
+            first_pushed_at: row.first_push.as_ref().map_or(0, |first| first.at),
+            first_pushed_by: row.first_push.map(|first| first.by).unwrap_or_default(),
             ..Self::default()
         }
     }

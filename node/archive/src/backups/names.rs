@@ -6,9 +6,9 @@ use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
     macros::format_description,
 };
-use weir_state::archive::BackupId;
+use weir_state::archive::{BackupId, signing::MAX_BACKUP_NAME_BYTES};
 
-pub(super) const DIRECTORY: &str = "backups";
+pub(crate) const DIRECTORY: &str = "backups";
 
 const SUFFIX: &str = ".json.zst";
 
@@ -29,7 +29,7 @@ const DAY: u64 = 24 * HOUR;
 pub struct Backup {
     pub id: BackupId,
     /// Below the prefix.
-    pub(crate) name: String,
+    pub name: String,
     /// Unix second.
     pub(crate) taken_at: u64,
     /// `true` if the backup before it may have an archived ref, or a pin of one, that it lacks.
@@ -67,6 +67,9 @@ impl Backup {
 
     /// None if the name is not that of a backup.
     pub fn parse(name: &str) -> Option<Self> {
+        if name.len() > MAX_BACKUP_NAME_BYTES {
+            return None;
+        }
         let file = name.strip_prefix(DIRECTORY)?.strip_prefix('/')?;
         let parts: Vec<_> = file.strip_suffix(SUFFIX)?.split('-').collect();
         let second = |text| {

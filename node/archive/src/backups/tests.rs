@@ -1,16 +1,17 @@
 //! Backups in a bucket in memory.
 
-use std::{io::Write, sync::Arc};
+use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 use object_store::memory::InMemory;
 use weir_core::NodeId;
 use weir_state::{
     ClusterVersion, Command, RefKind, RefValue, Settings,
     archive::{ArchiveId, BackupId},
+    consensus::Consensus,
     testing::{MemoryConsensus, archive_config, member, set_archive},
 };
 
-use super::*;
+use super::{composer::PAGE_REFS, *};
 use crate::backup_format::Verified;
 
 const ARCHIVE: ArchiveId = ArchiveId(7);
@@ -20,7 +21,7 @@ fn key(number: usize) -> RefKey {
 }
 
 /// A cluster with an archive and this many refs.
-async fn cluster(refs: usize) -> MemoryConsensus {
+async fn cluster(refs: usize) -> Arc<MemoryConsensus> {
     let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
     let consensus = consensus.unwrap();
     assert_eq!(consensus.state().borrow().version, ClusterVersion::NEWEST);
@@ -39,27 +40,27 @@ async fn cluster(refs: usize) -> MemoryConsensus {
         let set = Command::SetRefs { keys, value };
         consensus.propose(set).await.unwrap();
     }
-    consensus
+    Arc::new(consensus)
 }
 
 /// Returns the name of the backup.
 async fn write(
     bucket: &Bucket,
-    consensus: &MemoryConsensus,
+    consensus: &Arc<MemoryConsensus>,
     archived: &BTreeMap<RefKey, u64>,
     sequence: u64,
     taken_at: u64,
 ) -> String {
-    let (draft, _) = compose(consensus, &Spool::default(), archived, taken_at)
-        .await
-        .unwrap();
-    let backup = Backup::new(BackupId { sequence, token: 1 }, taken_at, false).unwrap();
+    let mut composer = Composer::begin(consensus.clone(), taken_at, false).unwrap();
+    composer.archived = Some(archived.clone());
+    let name = |_: &Contents| Backup::new(BackupId { sequence, token: 1 }, taken_at, false);
+    let (draft, backup, _) = compose(composer, &Spool::default(), name).await.unwrap();
     draft.upload(bucket, &backup.name).await.unwrap();
     backup.name
 }
 
 async fn newest(bucket: &Bucket) -> (String, Vec<u8>) {
-    let name = newest_first(bucket).await.unwrap().remove(0);
+    let name = list(bucket).await.unwrap().remove(0).name;
     let bytes = bucket.get(&name, None).await.unwrap();
     (name, bytes.map_ok(Vec::from).try_concat().await.unwrap())
 }
@@ -77,9 +78,9 @@ async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&zstd::decode_all(&*bytes).unwrap()).unwrap();
         let backup = Verified::read(file).unwrap();
-        assert_eq!(backup.count, refs as u64);
-        assert_eq!(backup.head.archive.as_ref().unwrap().id, ARCHIVE);
-        let rows = backup.refs().unwrap().map(Result::unwrap);
+        assert_eq!(backup.summary.count, refs as u64);
+        assert_eq!(backup.summary.head.archive.as_ref().unwrap().id, ARCHIVE);
+        let rows = backup.refs().unwrap().map(|saved| saved.unwrap().row);
         let archived = rows.filter(|row| row.archive == ARCHIVE.0);
         assert_eq!(Vec::from_iter(archived.map(|row| row.uri)), [key(1).uri]);
     }
@@ -88,8 +89,6 @@ async fn a_backup_has_all_refs_and_only_unchanged_ones_become_archived() {
 #[tokio::test]
 async fn the_newest_backup_is_verified_and_survives_pruning() {
     let (bucket, consensus) = (Bucket::of(Arc::new(InMemory::new())), cluster(3).await);
-    let problem = async || verify_newest(&bucket).await.unwrap();
-    assert_eq!(problem().await.unwrap().1, "there is no backup");
     let mut last = String::new();
     for (sequence, taken_at) in [(1, 100), (2, 150), (3, 99)] {
         last = write(&bucket, &consensus, &BTreeMap::new(), sequence, taken_at).await;
@@ -99,11 +98,11 @@ async fn the_newest_backup_is_verified_and_survives_pruning() {
         .await
         .unwrap();
     assert_eq!(bucket.list("backups").await.unwrap().len(), 2);
-    assert_eq!(problem().await, None);
+    assert!(summary(&bucket, &last).await.unwrap().is_ok());
 
     let (name, mut bytes) = newest(&bucket).await;
     assert_eq!(name, last);
     bytes.truncate(bytes.len() / 2);
     bucket.put(&name, vec![bytes.into()]).await.unwrap();
-    assert_eq!(problem().await.unwrap().0, name);
+    assert!(summary(&bucket, &name).await.unwrap().is_err());
 }

@@ -5,7 +5,7 @@ use weir_state::ClusterVersion;
 use super::*;
 
 impl Node {
-    async fn object(&self, name: &str) -> Vec<u8> {
+    pub(super) async fn object(&self, name: &str) -> Vec<u8> {
         let bytes = self.bucket.get(name, None).await.unwrap();
         bytes.map_ok(Vec::from).try_concat().await.unwrap()
     }

@@ -14,7 +14,7 @@ use crate::cli::{
     terminal::ProgressLine,
 };
 
-/// Check the packs in the bucket, and that every archived ref has all its blobs there
+/// Check the packs and backups in the bucket, and that every archived ref has all its blobs there
 ///
 /// Downloads the whole archive to one node, unless --quick is given. Exits with 1 if it
 /// finds a problem.
@@ -28,7 +28,8 @@ pub(super) struct Verify {
     /// Read only the table of each pack, not its blobs
     #[arg(long)]
     quick: bool,
-    /// Replace damaged packs, as far as their blobs still exist
+    /// Replace damaged packs, as far as their blobs still exist. Write a new backup, and stop
+    /// reporting the edited or damaged ones
     #[arg(long)]
     repair: bool,
 }

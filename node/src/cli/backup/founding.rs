@@ -1,22 +1,23 @@
 //! `weir init --restore`: a backup as the state with which a new cluster begins.
 
-use std::{collections::BTreeMap, io};
+use std::{cell::RefCell, collections::BTreeMap, io, iter};
 
 use anyhow::{Context, anyhow};
 use serde::Serialize;
-use weir_archive::backup_format::Verified;
+use weir_archive::backup_format::{Positions, SavedRecord, Verified};
 use weir_auth::{access::Access, tls::ClusterCa};
 use weir_cluster::raft::recovery;
 use weir_core::{BlobHash, ClusterId, Digest, NodeId, types::units::display::time_text};
 use weir_state::{
     BlobPurges, ClusterState, ClusterVersion, ContentHash, Document, Ref, RefKey, Retention,
     Settings,
-    archive::{Archive, CredentialSource, History},
+    archive::{Archive, CredentialSource, History, signing::Signing},
+    records::{self, Row, RowKey},
     refs::{RefCounts, rows::ref_of_row},
     settings::MAX_INITIAL_NODES,
 };
 
-use super::{ONLY_AT_FIRST, Source, unknown_history};
+use super::{ONLY_AT_FIRST, Source, source::Opened, unknown_history};
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
@@ -29,6 +30,7 @@ const REVISION: u64 = 1;
 pub(in crate::cli) struct Restorable {
     backup: Verified,
     is_from_bucket: bool,
+    is_authentic: bool,
     /// `true` without access rules.
     is_open: bool,
     counts: RefCounts,
@@ -36,8 +38,11 @@ pub(in crate::cli) struct Restorable {
     unarchived_pins: u64,
     purges: BlobPurges,
     /// Refs that the file has out of order. A snapshot needs them sorted.
-    misplaced: BTreeMap<RefKey, Option<Ref>>,
+    misplaced: BTreeMap<RefKey, Option<Saved>>,
 }
+
+/// A ref, and the positions of its releases in the backup.
+type Saved = (Ref, Positions);
 
 /// The limits of a restore into a new cluster.
 #[derive(Serialize)]
@@ -46,6 +51,8 @@ pub(in crate::cli) struct Caveats {
     purges: usize,
     unknown_history: String,
     unarchived_pins: u64,
+    /// `true` if the backup was checked against a fingerprint.
+    authenticated: bool,
     #[serde(skip)]
     pub(in crate::cli) is_open: bool,
 }
@@ -53,6 +60,9 @@ pub(in crate::cli) struct Caveats {
 impl Caveats {
     pub(in crate::cli) fn lines(&self, keeps_blobs: bool) -> Vec<String> {
         let mut lines = Vec::new();
+        if self.authenticated {
+            lines.push("The backup matches the fingerprint.".into());
+        }
         if self.purges > 0 {
             lines.push(format!(
                 "Its {} purges of blobs stay in force.",
@@ -85,34 +95,39 @@ impl Caveats {
 
 impl Restorable {
     pub(in crate::cli) fn open(source: &Source) -> anyhow::Result<Self> {
-        let backup = source.open()?;
-        let access = Access::parse(&backup.head.access);
+        let Opened {
+            backup,
+            is_authentic,
+        } = source.open()?;
+        let access = Access::parse(&backup.summary.head.access);
         let is_open = access.context("the access rules of the backup")?.is_open();
         let mut purges = BlobPurges::default();
-        for purge in &backup.head.purges {
+        for purge in &backup.summary.head.purges {
             let hashes = purge.hashes.iter();
             let hashes = hashes.map(|text| BlobHash::parse(text).map(|it| ContentHash(it.hash)));
             let added = purges.add(&hashes.collect::<Result<_, _>>()?, purge.at);
             added.map_err(|why| anyhow!("a purge of the backup: {why}"))?;
         }
-        if let Some((hash, size)) = backup.head.purged_chunks.split_once('/') {
+        if let Some((hash, size)) = backup.summary.head.purged_chunks.split_once('/') {
             let list = Digest::parse(hash, size.parse()?);
             purges.set_purged_chunks(Some(list.context("the purged chunks of the backup")?));
         }
         let (mut counts, mut misplaced) = (RefCounts::default(), BTreeMap::new());
         let mut unarchived_pins = 0;
         for found in refs(&backup)? {
-            let (key, row, is_in_order) = found?;
+            let (key, (row, releases), is_in_order) = found?;
+            let is_pinned = row.has_pins() || !releases.is_empty();
             let needs_nodes = row.archive.is_none() && !row.value.index_only;
-            unarchived_pins += u64::from(row.has_pins() && needs_nodes);
-            counts.add(row.value.pushed_at, row.has_pins());
+            unarchived_pins += u64::from(is_pinned && needs_nodes);
+            counts.add(row.value.pushed_at, is_pinned);
             if !is_in_order {
-                misplaced.insert(key, Some(row));
+                misplaced.insert(key, Some((row, releases)));
             }
         }
         Ok(Self {
             backup,
-            is_from_bucket: matches!(source, Source::Bucket { .. }),
+            is_from_bucket: source.is_bucket(),
+            is_authentic,
             is_open,
             counts,
             unarchived_pins,
@@ -127,7 +142,7 @@ impl Restorable {
     /// A restore from the bucket onto an empty volume assumes that the others are lost too, and
     /// serves at once.
     pub(in crate::cli) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
-        let (head, mut settings) = (&self.backup.head, Settings::default());
+        let (head, mut settings) = (&self.backup.summary.head, Settings::default());
         for (name, value) in head.settings.iter().filter(|it| it.0 != ONLY_AT_FIRST) {
             let set = settings.set(name, value);
             set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;
@@ -145,7 +160,7 @@ impl Restorable {
 
     /// What is restored, for people.
     pub(in crate::cli) fn summary(&self) -> String {
-        let (RefCounts { refs, pinned, .. }, head) = (self.counts, &self.backup.head);
+        let (RefCounts { refs, pinned, .. }, head) = (self.counts, &self.backup.summary.head);
         let rules = match head.access.trim() {
             "" => "no access rules",
             _ => "its access rules",
@@ -159,18 +174,19 @@ impl Restorable {
 
     /// What the new cluster keeps of the old one's protections, and what nobody can vouch for.
     pub(in crate::cli) fn caveats(&self) -> Caveats {
-        let head = &self.backup.head;
+        let head = &self.backup.summary.head;
         Caveats {
             purges: head.purges.len(),
             unknown_history: unknown_history(head),
             unarchived_pins: self.unarchived_pins,
+            authenticated: self.is_authentic,
             is_open: self.is_open,
         }
     }
 
     /// What the operator has to know about the archive, if the backup has one.
     pub(in crate::cli) fn archive_hints(&self) -> Vec<String> {
-        let Some(archive) = &self.backup.head.archive else {
+        let Some(archive) = &self.backup.summary.head.archive else {
             return Vec::new();
         };
         let credentials = match &archive.bucket.credentials {
@@ -200,12 +216,14 @@ impl Restorable {
         node: NodeId,
         ca: &ClusterCa,
     ) -> anyhow::Result<ClusterId> {
-        let (head, cluster) = (&self.backup.head, ClusterId::mint(&mut rand::rng()));
+        let (head, cluster) = (&self.backup.summary.head, ClusterId::mint(&mut rand::rng()));
         let document = |text: &str| Document {
             text: text.to_owned(),
             revision: if text.is_empty() { 0 } else { REVISION },
         };
+        let (records, blocks) = blocks_and_history(&self.backup)?;
         let state = ClusterState {
+            blocks,
             cluster: Some(cluster),
             version: ClusterVersion::NEWEST,
             settings: founding.settings.clone(),
@@ -223,6 +241,7 @@ impl Restorable {
                     0 => History::default(),
                     sequence => History::up_to(sequence),
                 },
+                signing: head.trust.clone().map(Signing::without_key),
                 ..Archive::new(config)
             }),
             ..ClusterState::default()
@@ -233,25 +252,61 @@ impl Restorable {
             Ok((key, row, is_in_order)) => is_in_order.then_some(Ok((key, row))),
             Err(error) => Some(Err(io::Error::other(error))),
         });
-        let all = recovery::with_changes(sorted, self.misplaced);
-        let fill = |disk| recovery::seed(disk, node, REVISION, state, all);
+        let (records, table) = (RefCell::new(records), &self.backup.summary.releases);
+        let refs = recovery::with_changes(sorted, self.misplaced).map(|saved| {
+            let (key, (mut row, releases)) = saved?;
+            records
+                .borrow_mut()
+                .add_ref(&mut row, table.pins(), releases.iter())
+                .map_err(io::Error::other)?;
+            Ok((RowKey::Ref(key), Row::Ref(row)))
+        });
+        // The releases are complete only after the last ref.
+        let records = iter::once_with(|| records.take().finish()).flat_map(|finished| {
+            let (records, error) = match finished {
+                Ok(records) => (records, None),
+                Err(error) => (Vec::new(), Some(Err(io::Error::other(error)))),
+            };
+            let rows = records.into_iter();
+            rows.map(|(key, record)| Ok((RowKey::Record(key), Row::Record(record))))
+                .chain(error)
+        });
+        let fill = |disk| recovery::seed_rows(disk, node, REVISION, state, refs.chain(records));
         DataDir::create_filled(&config.node.data, &identity, ca, fill)?;
         Ok(cluster)
     }
 }
 
+/// Reads the records that do not depend on refs. Also returns the number of blocks.
+fn blocks_and_history(backup: &Verified) -> anyhow::Result<(records::Founding, u64)> {
+    let (mut records, mut blocks) = (records::Founding::default(), 0);
+    for record in backup.records()? {
+        match record? {
+            SavedRecord::Block { key, target, block } => {
+                records.add_block(key, target, block);
+                blocks += 1;
+            }
+            SavedRecord::History { lane, entry } => records.add_entry(lane, *entry)?,
+            SavedRecord::Discarded { lane, until } => records.set_discarded_until(lane, until)?,
+            SavedRecord::Release { .. } => {}
+        }
+    }
+    Ok((records, blocks))
+}
+
 /// The refs of a backup, each with `true` if its key is greater than all before it.
 fn refs(
     backup: &Verified,
-) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(RefKey, Ref, bool)>>> {
+) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(RefKey, Saved, bool)>>> {
     let mut greatest: Option<RefKey> = None;
-    Ok(backup.refs()?.map(move |row| {
-        let read = ref_of_row(row?, REVISION);
+    Ok(backup.refs()?.map(move |saved| {
+        let saved = saved?;
+        let read = ref_of_row(saved.row, REVISION);
         let (key, row) = read.map_err(|why| anyhow!("a ref of the backup: {why}"))?;
         let is_in_order = greatest.as_ref().is_none_or(|greatest| *greatest < key);
         if is_in_order {
             greatest = Some(key.clone());
         }
-        Ok((key, row, is_in_order))
+        Ok((key, (row, saved.releases), is_in_order))
     }))
 }

@@ -1,12 +1,15 @@
 //! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
 
 mod founding;
+mod previous_release;
+mod records;
 mod release;
 mod report;
 mod restore;
 mod source;
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
@@ -17,26 +20,23 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use tonic::Code;
-use weir_admin::sources::upstreams;
-use weir_archive::backup_format::{BackupNode, BackupPurge, Head, VERSION, Writer};
+use weir_archive::backup_format::{BackupPurge, Head, Writer};
 use weir_core::{
     clock::unix_now,
     types::units::display::{duration_text, time_text},
 };
 use weir_proto::cluster::{
-    DiagnosticsRequest, GetAccessRequest, ListPurgesRequest, ListUpstreamsRequest, RefFilter,
-    RefRow,
+    GetAccessRequest, ListPurgesRequest, WriteBackupRequest, backups_client::BackupsClient,
 };
 use weir_state::{
-    refs::{RefCounts, rows::row as row_of_ref},
-    upstreams::Upstreams,
+    Pin, PinId,
+    records::{Record, RecordKey, Row, RowKey},
+    refs::RefCounts,
 };
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
 use super::{
-    NodeArgs, admin_client,
-    archive::current_config,
-    block_on, say,
+    NodeArgs, admin_client, block_on, say,
     terminal::{ProgressLine, note, say_json},
 };
 use crate::data_dir::{DataDir, Salvaged};
@@ -54,7 +54,8 @@ const STEP: u64 = 1_000;
 /// Save refs, settings, rules and node labels to a file
 ///
 /// Blobs are not included. Builds can continue, but refs pushed during the backup may
-/// be missing from it. The file contains token hashes, but no secrets.
+/// be missing from it. The file contains token hashes, but no secrets. It also has
+/// the pins, the history and the blocks, and is signed if the cluster owns an archive.
 ///
 /// Without a quorum, it saves the node's local state and reports how stale that may be.
 ///
@@ -154,91 +155,40 @@ impl Backup {
             !status.nodes.is_empty(),
             "this node has not received the cluster's state yet; use another node"
         );
-        let rules = admin.diagnostics(DiagnosticsRequest {}).await;
-        let rules = rules.map_err(admin_client::explain)?.into_inner();
-        let (purges, purged_chunks) = purges(&mut admin).await?;
-        let upstreams = list_upstreams(&mut admin).await?;
-        let archive = current_config(&mut admin).await?;
-        let filter = RefFilter {
-            stale: is_stale,
-            ..RefFilter::default()
+        let mut backups = BackupsClient::new(self.node.connect().await?);
+        let parts = match backups
+            .write_backup(WriteBackupRequest { stale: is_stale })
+            .await
+        {
+            Err(error) if error.code() == Code::Unimplemented => {
+                let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
+                return Ok(Saved { counts, is_stale });
+            }
+            parts => parts.map_err(admin_client::explain),
         };
-        let rows = admin.list_refs(filter).await.map_err(admin_client::explain);
-        let mut rows = rows
+        let mut parts = parts
             .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?
             .into_inner();
-        let settings = status.settings.into_iter();
-        let nodes = status.nodes.into_iter().map(|node| BackupNode {
-            name: node.name,
-            id: node.id,
-            zone: node.zone,
-            host: node.host,
-            weight: node.weight,
-        });
-        let head = Head {
-            weir_backup: VERSION,
-            cluster: status.cluster,
-            taken_at: unix_now(),
-            stale: is_stale,
-            settings: settings.map(|one| (one.name, one.value)).collect(),
-            access: rules.access_rules,
-            retention: rules.retention_rules,
-            purges,
-            purged_chunks,
-            sequence: 0,
-            nodes: nodes.collect(),
-            upstreams,
-            archive,
-        };
-        let mut saving = Saving::begin(out, &head)?;
-        while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
-            saving.add(row)?;
+        let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
+        while let Some(part) = parts.message().await.map_err(admin_client::explain)? {
+            out.write_all(&part.data)
+                .context("cannot write the backup")?;
+            counts = RefCounts {
+                refs: part.refs,
+                pinned: part.pinned_refs,
+                newest_push: part.newest_push,
+            };
+            show_progress(&mut progress, counts);
         }
-        saving.finish()
-    }
-}
-
-/// A backup that is being written, with its progress.
-struct Saving<'a> {
-    writer: Writer<BufWriter<&'a mut dyn Write>>,
-    progress: ProgressLine,
-    is_stale: bool,
-}
-
-impl<'a> Saving<'a> {
-    fn begin(out: &'a mut dyn Write, head: &Head) -> anyhow::Result<Self> {
-        Ok(Self {
-            writer: Writer::begin(BufWriter::new(out), head)?,
-            progress: ProgressLine::default(),
-            is_stale: head.stale,
-        })
-    }
-
-    fn add(&mut self, row: RefRow) -> anyhow::Result<()> {
-        self.writer.add(row)?;
-        let refs = self.writer.counts().refs;
-        if refs.is_multiple_of(STEP) {
-            self.progress.show(&format!("{refs} refs"));
-        }
-        Ok(())
-    }
-
-    fn finish(self) -> anyhow::Result<Saved> {
-        let (counts, is_stale) = (self.writer.counts(), self.is_stale);
-        self.writer.finish()?;
+        out.flush().context("cannot write the backup")?;
         Ok(Saved { counts, is_stale })
     }
 }
 
-/// The upstreams; none if the node's version has none.
-async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upstreams> {
-    let request = ListUpstreamsRequest { check: false };
-    let rows = match admin.list_upstreams(request).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        listed => listed.map_err(admin_client::explain)?.into_inner().rows,
-    };
-    let messages = rows.into_iter().filter_map(|row| row.upstream);
-    Ok(messages.map(upstreams::from_message).collect())
+fn show_progress(progress: &mut ProgressLine, RefCounts { refs, .. }: RefCounts) {
+    if refs > 0 && refs.is_multiple_of(STEP) {
+        progress.show(&format!("{refs} refs"));
+    }
 }
 
 /// The purges that are in force, and the list of their chunks; none if the node's version has no
@@ -257,6 +207,7 @@ async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<(Vec<BackupP
 
 fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
     let data = DataDir::open_read_only(dir)?;
+    let releases = releases_in(&data)?;
     let Salvaged {
         salvage,
         scratch: _scratch,
@@ -268,12 +219,45 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
         stale: true,
         ..Head::of(data.identity().cluster, &salvage.state, unix_now())
     };
-    let mut saving = Saving::begin(out, &head)?;
-    for found in salvage.into_refs()? {
-        let (key, row) = found?;
-        saving.add(row_of_ref(key, row))?;
+    let key = salvage
+        .state
+        .archive
+        .as_ref()
+        .and_then(|it| it.signing_key().cloned());
+    let mut writer = Writer::begin(BufWriter::new(out), &head)?;
+    let mut progress = ProgressLine::default();
+    for row in salvage.into_rows()? {
+        match row? {
+            (RowKey::Ref(key), Row::Ref(found)) => {
+                let numbers = found.releases.numbers().clone();
+                writer.add_stored((key, found), &numbers, |number| {
+                    releases.get(&number).cloned()
+                })?;
+                show_progress(&mut progress, writer.counts());
+            }
+            (RowKey::Record(key), Row::Record(record)) => writer.add_record(key, record)?,
+            _ => anyhow::bail!("a row of the node's state does not match its key"),
+        }
     }
-    saving.finish()
+    let counts = writer.counts();
+    writer.finish(key.as_ref(), "")?;
+    Ok(Saved {
+        counts,
+        is_stale: true,
+    })
+}
+
+/// Reads the releases of a stopped node. They are stored after the refs, but saved before them.
+fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
+    let (salvaged, mut releases) = (data.salvage()?, BTreeMap::new());
+    for row in salvaged.salvage.into_rows()? {
+        if let (RowKey::Record(RecordKey::Release(number)), Row::Record(Record::Release(release))) =
+            row?
+        {
+            releases.insert(number, (release.id, release.pin));
+        }
+    }
+    Ok(releases)
 }
 
 /// The warning for a cluster that has nothing but this backup of its predecessor.

@@ -4,73 +4,188 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use weir_admin::pin_label;
-use weir_archive::backup_format::Head;
-use weir_core::types::printable::printable;
-use weir_proto::cluster::{NamedPin, Pin, RefRow};
-use weir_state::refs::rows::pins_of_row;
+use weir_archive::backup_format::{SavedRecord, SavedRef, Verified};
+use weir_core::{Digest, types::printable::printable};
+use weir_proto::cluster::RefRow;
+use weir_state::{RefFlags, RefKey, refs::rows::ref_of_row};
 
-use super::Source;
+use super::{
+    Source,
+    records::{Records, saved_value},
+    report::Report,
+    source::Opened,
+};
+use crate::cli::terminal::note;
 
 /// Most pin names in the error for an unknown one.
 const LISTED_NAMES: usize = 200;
 
+/// Most values of one ref that are considered, from the newest on.
+const MAX_VALUES: usize = 128;
+
+/// The values that the refs of a release have had.
+#[derive(Default)]
 pub(super) struct Release {
-    /// Of the newest intact backup.
-    pub(super) head: Head,
-    /// Each with no pins but those of the release.
-    pub(super) rows: Vec<RefRow>,
+    /// Newest first. The first value of each ref belongs to the release.
+    values: BTreeMap<RefKey, Vec<Candidate>>,
+}
+
+struct Candidate {
+    /// It has no pins but those of the release.
+    row: RefRow,
+    target: Digest,
+    /// `false` for an archived value that was replaced before the release was pinned.
+    is_member: bool,
+    is_blocked: bool,
 }
 
 impl Release {
-    /// Searches all backups of the source. Of each ref it takes the newest row that belongs to the
-    /// release: a later one may have lost the pin, and then its content.
-    pub(super) fn find(source: &Source, name: &str) -> anyhow::Result<Self> {
-        let (mut rows, mut names) = (BTreeMap::new(), BTreeSet::new());
-        let newest = source.open_all(&mut |backup| {
-            for row in backup.refs()? {
-                let row = row?;
-                let mut pins = pins_of_row(&row);
-                names.extend(pins.iter().map(|pin| label(pin).to_owned()));
-                pins.retain(|pin| label(pin) == name);
-                if !pins.is_empty() || (row.archive != 0 && row.uri == name) {
-                    let key = [&row.kind, &row.instance, &row.uri].map(String::clone);
-                    let key = (key, row.qualifiers.clone());
-                    rows.entry(key).or_insert_with(|| with_pins(row, pins));
-                }
-            }
-            Ok(())
-        })?;
-        if rows.is_empty() {
+    /// Searches all backups of the source, since a later one may have lost the pin, and then the
+    /// content. Also returns the newest intact backup.
+    pub(super) fn find(source: &Source, name: &str) -> anyhow::Result<(Self, Opened)> {
+        let (mut release, mut names) = (Self::default(), BTreeSet::new());
+        let newest = source.open_all(&mut |backup| release.search(backup, name, &mut names))?;
+        if release.values.is_empty() {
             names.remove("");
             bail!(
                 "no backup has a pin named {name:?}, or an archived ref with that URI. {}",
                 names_text(&names)
             );
         }
-        Ok(Self {
-            head: newest.head,
-            rows: rows.into_values().collect(),
-        })
+        Ok((release, newest))
     }
 
-    /// The number of refs whose pin has expired by this Unix second.
-    pub(super) fn ended_pins(&self, now: u64) -> u64 {
-        let pins = self.rows.iter().filter_map(|row| row.pin.as_ref());
-        pins.filter(|pin| (1..=now).contains(&pin.until)).count() as u64
+    pub(super) fn is_archived(&self) -> bool {
+        self.values.values().flatten().any(|it| it.row.archive != 0)
+    }
+
+    /// Excludes the values that a backup blocks.
+    pub(super) fn exclude_blocks_of(&mut self, backup: &Verified) -> anyhow::Result<()> {
+        for record in backup.records()? {
+            // Blocks precede the history.
+            let SavedRecord::Block { key, target, .. } = record? else {
+                break;
+            };
+            for value in self.values.get_mut(&key).into_iter().flatten() {
+                value.is_blocked |= value.target == target;
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses one value for each ref, and reports the refs that have no good one.
+    pub(super) async fn choose(
+        mut self,
+        records: &mut Records,
+        report: &mut Report,
+    ) -> anyhow::Result<Vec<RefRow>> {
+        let values: Vec<_> = self
+            .values
+            .values()
+            .flatten()
+            .map(|it| saved_value(&it.row))
+            .collect();
+        let inspected = records.inspect(&values).await?;
+        for (value, found) in self.values.values_mut().flatten().zip(inspected) {
+            value.row.flags = found.flags;
+            value.is_blocked |= found.blocked;
+        }
+        let mut rows = Vec::new();
+        for (key, values) in self.values {
+            let Some(chosen) = best(&values) else {
+                report.add_blocked(key);
+                continue;
+            };
+            let uri = printable(&key.uri);
+            if chosen.has(RefFlags::FAILED) {
+                note(&format!(
+                    "warning: {uri}: the backups have only a failed build"
+                ));
+            } else if chosen.target != values[0].target {
+                note(&format!(
+                    "{uri}: using an older value, since the newest is a failed build or blocked"
+                ));
+            }
+            rows.push(chosen.row.clone());
+        }
+        Ok(rows)
+    }
+
+    /// Adds the values in a backup that is older than all before it, and collects its pin names.
+    fn search(
+        &mut self,
+        backup: &Verified,
+        name: &str,
+        names: &mut BTreeSet<String>,
+    ) -> anyhow::Result<()> {
+        let mut named = Vec::new();
+        for (position, release) in (0..).zip(backup.summary.releases.pins()) {
+            let label = pin_label(&release.0.name, &release.1.note);
+            names.insert(label.to_owned());
+            named.extend((label == name).then_some((position, release)));
+        }
+        for saved in backup.refs()? {
+            let mut saved: SavedRef = saved?;
+            names.extend(
+                saved
+                    .row
+                    .pin
+                    .take_if(|pin| pin.note != name)
+                    .map(|pin| pin.note),
+            );
+            let is_in = |at: u32| saved.releases.within(at..at + 1).next().is_some();
+            let row = saved.row_with(named.iter().filter(|it| is_in(it.0)).map(|it| it.1));
+            if row.pin.is_some() || row.archive != 0 {
+                self.add(row, name)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, mut row: RefRow, name: &str) -> anyhow::Result<()> {
+        let (key, found) = ref_of_row(row.clone(), 0).map_err(anyhow::Error::msg)?;
+        let (target, is_member) = (found.value.digest, row.pin.is_some() || row.uri == name);
+        if !is_member {
+            let Some(newest) = self.values.get(&key).and_then(|it| it.first()) else {
+                return Ok(());
+            };
+            (row.pin, row.pins) = (newest.row.pin.clone(), newest.row.pins.clone());
+        }
+        let values = self.values.entry(key).or_default();
+        let is_known = |it: &Candidate| it.target == target && (it.is_member || !is_member);
+        if values.len() < MAX_VALUES && !values.iter().any(is_known) {
+            values.push(Candidate {
+                row,
+                target,
+                is_member,
+                is_blocked: false,
+            });
+        }
+        Ok(())
     }
 }
 
-fn label(pin: &NamedPin) -> &str {
-    pin_label(&pin.name, &pin.note)
+impl Candidate {
+    fn has(&self, flag: RefFlags) -> bool {
+        RefFlags::from_bits_truncate(self.row.flags).contains(flag)
+    }
 }
 
-fn with_pins(row: RefRow, pins: Vec<NamedPin>) -> RefRow {
-    let longest = pins.iter().max_by_key(|pin| (pin.until == 0, pin.until));
-    let pin = longest.map(|pin| Pin {
-        until: pin.until,
-        note: pin.note.clone(),
-    });
-    RefRow { pin, pins, ..row }
+/// The newest value of the release that is not blocked or, if that is a failure, an older success.
+fn best(newest_first: &[Candidate]) -> Option<&Candidate> {
+    let allowed = || newest_first.iter().filter(|it| !it.is_blocked);
+    let newest = allowed().find(|it| it.is_member)?;
+    if !newest.has(RefFlags::FAILED) {
+        return Some(newest);
+    }
+    let successes =
+        || allowed().filter(|it| it.has(RefFlags::INSPECTED) && !it.has(RefFlags::FAILED));
+    // An earlier value of a weak key was built from other dependencies.
+    let replaced = || successes().find(|it| !it.has(RefFlags::WEAK));
+    successes()
+        .find(|it| it.is_member)
+        .or_else(replaced)
+        .or(Some(newest))
 }
 
 fn names_text(names: &BTreeSet<String>) -> String {

@@ -6,6 +6,7 @@ use serde::Serialize;
 use weir_auth::access::AccessChanges;
 use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
+use weir_state::RefKey;
 
 use crate::cli::{
     say,
@@ -28,6 +29,12 @@ pub(super) struct Report {
     #[serde(flatten)]
     pub(super) access: AccessChanges,
     pub(super) node_warnings: Vec<String>,
+    /// Blocks of the backup that the cluster did not have.
+    pub(super) restored_blocks: u64,
+    /// Unpinned refs that were left out, because their values are blocked.
+    pub(super) blocked_refs: u64,
+    /// `true` if the backup was checked against a fingerprint, or against the cluster's keys.
+    pub(super) authenticated: bool,
 }
 
 #[derive(Serialize)]
@@ -47,6 +54,12 @@ impl Report {
             why: lost.why,
         });
         self.lost_pins.extend(lost);
+    }
+
+    /// Records a ref of a release that has only blocked values.
+    pub(super) fn add_blocked(&mut self, RefKey { instance, uri, .. }: RefKey) {
+        let why = "its value was reverted and is blocked, and the backups have no other".into();
+        self.lost_pins.push(LostPin { instance, uri, why });
     }
 
     /// Returns the exit code of the command.
@@ -82,6 +95,18 @@ impl Report {
                 "\nThe blobs of {} unpinned refs were not checked. A backup has none: a ref \
                  without its blobs is a miss until a build pushes it again.",
                 self.unchecked_refs
+            );
+        }
+        if self.restored_blocks > 0 {
+            text += &format!(
+                "\n{} reverted values are blocked again: see `weir revert --help`",
+                self.restored_blocks
+            );
+        }
+        if self.blocked_refs > 0 {
+            text += &format!(
+                "\n{} refs were left out, because their values are blocked",
+                self.blocked_refs
             );
         }
         if self.ended_pins > 0 {

@@ -6,18 +6,25 @@ use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures::stream;
 use weir_admin::sources::{archive, upstreams};
-use weir_archive::backup_format::{BackupNode, Head, Verified};
+use weir_archive::backup_format::{BackupNode, Head, SavedRef};
 use weir_auth::access::AccessChanges;
 use weir_proto::cluster::{
     AddUpstreamRequest, GetAccessRequest, GetRetentionRequest, Pin, RefRow, RelabelRequest, Rules,
-    SetArchiveRequest, SettleRequest,
+    SavedValue, SetArchiveRequest, SettleRequest,
 };
-use weir_state::{archive::ArchiveConfig, membership::labels::check_label, ring::WEIGHT_LIMIT};
+use weir_state::{
+    RefFlags,
+    archive::{ArchiveConfig, signing::Fingerprint},
+    membership::labels::check_label,
+    ring::WEIGHT_LIMIT,
+};
 
 use super::{
     ONLY_AT_FIRST, Source, purges,
+    records::{Records, saved_value},
     release::Release,
     report::{Report, warn_of_access_changes},
+    source::Opened,
     unknown_history,
 };
 use crate::cli::{
@@ -41,6 +48,9 @@ const PINNED_WEIGHT: usize = 25;
 /// Existing refs remain, unless the backup has a pin for them. Pinned refs that cannot
 /// be restored or pulled are listed, and the exit code is then 1.
 ///
+/// A successful build replaces an unpinned failure, but never the reverse. The blocks of
+/// `weir revert` are restored, and blocked values are left out.
+///
 /// Names the tokens that it revokes, the revocations that it undoes, and the purges
 /// of the backup that are not in force.
 ///
@@ -62,10 +72,16 @@ pub(in crate::cli) struct Restore {
     json: bool,
     /// Restore only the refs with a pin of this name, or the archived ref with this URI
     ///
-    /// Searches every backup in an archive. The refs get that pin alone. Settings, rules
-    /// and upstreams stay as they are.
+    /// Searches every backup in an archive, and prefers a successful build to a newer failure.
+    /// The refs get that pin alone. Settings, rules and upstreams stay as they are.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     release: Option<String>,
+    /// Accept only backups that the key with this fingerprint has signed or vouches for
+    ///
+    /// `weir archive set` prints it. Without it, backups in the cluster's own archive are
+    /// checked against the cluster's keys.
+    #[arg(long, value_name = "HEX")]
+    fingerprint: Option<Fingerprint>,
     /// File written by `weir backup`, - for standard input, or an archive as s3://BUCKET/PREFIX
     #[arg(value_name = "FILE|URL")]
     file: PathBuf,
@@ -75,18 +91,44 @@ pub(in crate::cli) struct Restore {
 
 impl Restore {
     pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
-        let source = Source::parse(&self.file, &self.bucket)?;
+        let mut source = Source::parse(&self.file, &self.bucket, self.fingerprint.clone())?;
+        if self.fingerprint.is_none() && source.is_bucket() {
+            block_on(self.use_keys_of_cluster(&mut source))??;
+        }
         let report = match &self.release {
             None => block_on(self.restore(&source.open()?))??,
-            Some(name) => block_on(self.restore_release(Release::find(&source, name)?))??,
+            Some(name) => {
+                let (release, newest) = Release::find(&source, name)?;
+                block_on(self.restore_release(release, &newest))??
+            }
         };
         Ok(report.print(self.json))
     }
 
-    async fn restore(&self, backup: &Verified) -> anyhow::Result<Report> {
-        let head = &backup.head;
+    /// Has the backups checked as the cluster checks them, if the source is its archive.
+    async fn use_keys_of_cluster(&self, source: &mut Source<'_>) -> anyhow::Result<()> {
         let mut admin = admin_client::connect(&self.node).await?;
-        let mut report = self.begin_report(&mut admin, head).await?;
+        if let Some(archive) = current_config(&mut admin).await?
+            && source.is_archive(&archive).await
+        {
+            source.authenticator = Records::connect(&self.node, true).await?.authenticator;
+        }
+        Ok(())
+    }
+
+    async fn connect_records(&self) -> anyhow::Result<Records> {
+        let records = Records::connect(&self.node, false).await?;
+        if !records.can_inspect() {
+            note("warning: this node's release cannot tell failed builds from successful ones");
+        }
+        Ok(records)
+    }
+
+    async fn restore(&self, opened: &Opened) -> anyhow::Result<Report> {
+        let (backup, head) = (&opened.backup, &opened.backup.summary.head);
+        let mut admin = admin_client::connect(&self.node).await?;
+        let mut report = self.begin_report(&mut admin, opened).await?;
+        let mut records = self.connect_records().await?;
         // The access rules come first, unless they might lock the caller out: one on loopback
         // without a token may always administer the node.
         let target = self.node.target()?;
@@ -107,9 +149,20 @@ impl Restore {
         // Before the refs, whose blobs may be in the archive alone.
         restore_upstreams(&mut admin, head).await;
         restore_archive(&mut admin, head).await;
-        let (rows, count) = (backup.refs()?, backup.count);
-        self.restore_refs(&mut admin, rows, count, &mut report)
+        report.restored_blocks = records.restore_blocks(backup).await?;
+        let (table, has_releases) = (&backup.summary.releases, records.has_releases);
+        // The longest release protects a ref until the others follow in batches.
+        let to_row = |saved: SavedRef| match (table.at(&saved.releases), has_releases) {
+            (releases, true) => saved.row_with(releases.max_by_key(|(_, pin)| pin.end())),
+            (releases, false) => saved.row_with(releases),
+        };
+        let (rows, count) = (
+            backup.refs()?.map(|it| it.map(to_row)),
+            backup.summary.count,
+        );
+        self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
             .await?;
+        records.restore_releases(backup).await?;
         if !head.retention.is_empty() {
             let now = admin.get_retention(GetRetentionRequest {}).await;
             let revision = now.map_err(admin_client::explain)?.into_inner().revision;
@@ -123,22 +176,35 @@ impl Restore {
         Ok(report)
     }
 
-    async fn restore_release(&self, release: Release) -> anyhow::Result<Report> {
+    async fn restore_release(
+        &self,
+        mut release: Release,
+        newest: &Opened,
+    ) -> anyhow::Result<Report> {
         let mut admin = admin_client::connect(&self.node).await?;
-        let mut report = self.begin_report(&mut admin, &release.head).await?;
-        report.ended_pins = release.ended_pins(admin_client::cluster_time(&self.node).await?);
-        if release.rows.iter().any(|row| row.archive != 0) {
-            restore_archive(&mut admin, &release.head).await;
+        let mut report = self.begin_report(&mut admin, newest).await?;
+        let mut records = self.connect_records().await?;
+        if release.is_archived() {
+            restore_archive(&mut admin, &newest.backup.summary.head).await;
         }
-        let (count, rows) = (release.rows.len() as u64, release.rows.into_iter().map(Ok));
-        self.restore_refs(&mut admin, rows, count, &mut report)
+        // The cluster that wrote the backup knows better which blocks have been lifted.
+        if report.unknown_history.is_some() {
+            release.exclude_blocks_of(&newest.backup)?;
+        }
+        let rows = release.choose(&mut records, &mut report).await?;
+        let now = admin_client::cluster_time(&self.node).await?;
+        let pins = rows.iter().filter_map(|row| row.pin.as_ref());
+        report.ended_pins = pins.filter(|pin| (1..=now).contains(&pin.until)).count() as u64;
+        let (count, rows) = (rows.len() as u64, rows.into_iter().map(Ok));
+        self.restore_refs(&mut admin, &mut records, rows, count, &mut report)
             .await?;
         Ok(report)
     }
 
     /// Compares the purges of the backup and the cluster. None is reapplied: it may have been
     /// lifted since, and it would remove refs that are newer.
-    async fn begin_report(&self, admin: &mut Client, head: &Head) -> anyhow::Result<Report> {
+    async fn begin_report(&self, admin: &mut Client, opened: &Opened) -> anyhow::Result<Report> {
+        let head = &opened.backup.summary.head;
         let (_, status) = admin_client::status(&self.node).await?;
         let (in_force, _) = purges(admin).await?;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
@@ -146,6 +212,7 @@ impl Restore {
         Ok(Report {
             missing_purges: missing.cloned().collect(),
             unknown_history: (status.cluster != head.cluster).then(|| unknown_history(head)),
+            authenticated: opened.is_authentic,
             ..Report::default()
         })
     }
@@ -154,6 +221,7 @@ impl Restore {
     async fn restore_refs(
         &self,
         admin: &mut Client,
+        records: &mut Records,
         mut rows: impl Iterator<Item = anyhow::Result<RefRow>>,
         count: u64,
         report: &mut Report,
@@ -171,13 +239,14 @@ impl Restore {
                 && let Some(row) = rows.next().transpose()?
             {
                 weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();
-                report.unchecked_refs += u64::from(!is_checked(&row));
                 call.push(row);
             }
             if call.is_empty() {
                 progress.end();
                 return Ok(());
             }
+            report.blocked_refs += remove_blocked(records, &mut call).await?;
+            report.unchecked_refs += call.iter().filter(|row| !is_checked(row)).count() as u64;
             let done = admin.restore_refs(stream::iter(call)).await;
             report.add(done.map_err(admin_client::explain)?.into_inner());
             let so_far = report.restored + report.kept;
@@ -231,6 +300,19 @@ impl Restore {
     }
 }
 
+/// Removes the unpinned rows whose values are blocked, and returns their number. The node would leave
+/// them out too, but its response counts them as refs that exist.
+async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow::Result<u64> {
+    let without_reading = |row| SavedValue {
+        flags: RefFlags::INSPECTED.bits(),
+        ..saved_value(row)
+    };
+    let values: Vec<_> = rows.iter().map(without_reading).collect();
+    let mut inspected = records.inspect(&values).await?.into_iter();
+    rows.retain(|row| !inspected.next().is_some_and(|it| it.blocked) || row.pin.is_some());
+    Ok((values.len() - rows.len()) as u64)
+}
+
 /// Failures are warnings, since refs are useful without upstreams.
 async fn restore_upstreams(admin: &mut Client, head: &Head) {
     for (name, upstream) in &head.upstreams {
@@ -273,6 +355,7 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
         take_over: false,
         read_only: true,
         discard_later_history: false,
+        new_key: false,
     });
     let set = set.await.map_err(admin_client::explain)?;
     note(&set.into_inner().message);

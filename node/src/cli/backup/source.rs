@@ -6,14 +6,17 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use futures::TryStreamExt;
 use weir_archive::{
+    authenticity::{Accepted, Authenticator, NotAuthentic},
     backup_format::Verified,
-    backups,
+    backups::{self, Backup},
     bucket::{Bucket, BucketError, Location},
+    marker::Marker,
 };
-use weir_state::archive::BucketConfig;
+use weir_core::types::printable::printable;
+use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 
 use super::STANDARD;
 use crate::cli::{
@@ -26,7 +29,19 @@ const NO_TEMPORARY_FILE: &str = "cannot copy it to a temporary file (TMPDIR)";
 
 type Visitor<'a> = &'a mut dyn FnMut(&Verified) -> anyhow::Result<()>;
 
-pub(in crate::cli) enum Source<'a> {
+pub(in crate::cli) struct Source<'a> {
+    place: Place<'a>,
+    pub(super) authenticator: Authenticator,
+}
+
+/// A backup that has not been rejected.
+pub(super) struct Opened {
+    pub(super) backup: Verified,
+    /// `false` if there was nothing to check it against, or another backup that was searched.
+    pub(super) is_authentic: bool,
+}
+
+enum Place<'a> {
     /// `-` is standard input.
     File(&'a Path),
     Bucket {
@@ -37,53 +52,88 @@ pub(in crate::cli) enum Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub(in crate::cli) fn parse(argument: &'a Path, options: &BucketArgs) -> anyhow::Result<Self> {
-        let Some(url) = argument.to_str().filter(|text| Location::is_meant(text)) else {
-            ensure!(
-                options.is_empty(),
-                "the options of a bucket need s3://BUCKET/PREFIX as the backup"
-            );
-            return Ok(Self::File(argument));
+    pub(in crate::cli) fn parse(
+        argument: &'a Path,
+        options: &BucketArgs,
+        fingerprint: Option<Fingerprint>,
+    ) -> anyhow::Result<Self> {
+        let place = match argument.to_str().filter(|text| Location::is_meant(text)) {
+            None if options.is_empty() => Place::File(argument),
+            None => bail!("the options of a bucket need s3://BUCKET/PREFIX as the backup"),
+            Some(url) => {
+                let (url, object) = backups::split_url(url.trim());
+                Place::Bucket {
+                    config: options.config(url, None)?,
+                    object: object.map(str::to_owned),
+                }
+            }
         };
-        let (url, object) = backups::split_url(url.trim());
-        Ok(Self::Bucket {
-            config: options.config(url, None)?,
-            object: object.map(str::to_owned),
+        let authenticator = fingerprint
+            .map(Authenticator::of_fingerprint)
+            .unwrap_or_default();
+        Ok(Self {
+            place,
+            authenticator,
         })
     }
 
+    pub(super) fn is_bucket(&self) -> bool {
+        matches!(self.place, Place::Bucket { .. })
+    }
+
+    /// `true` if the source is this archive, or a copy of it.
+    pub(super) async fn is_archive(&self, archive: &ArchiveConfig) -> bool {
+        let Place::Bucket { config, .. } = &self.place else {
+            return false;
+        };
+        let marker = async { Marker::read(&Bucket::open(config).await?).await };
+        config.url == archive.bucket.url
+            || marker
+                .await
+                .ok()
+                .flatten()
+                .is_some_and(|it| it.id == archive.id)
+    }
+
     /// The newest intact backup.
-    pub(super) fn open(&self) -> anyhow::Result<Verified> {
+    pub(super) fn open(&self) -> anyhow::Result<Opened> {
         self.read(None)
     }
 
     /// Like [`Self::open`], but also shows every intact backup to `visit`, the newest first.
-    pub(super) fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Verified> {
+    pub(super) fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
         self.read(Some(visit))
     }
 
-    fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Verified> {
-        match self {
-            Self::File(path) => {
+    fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
+        match &self.place {
+            Place::File(path) => {
                 let name = match *path == Path::new(STANDARD) {
                     true => "standard input".to_owned(),
                     false => path.display().to_string(),
                 };
-                let backup = seekable(path).and_then(Verified::read).context(name)?;
-                visit.map_or(Ok(()), |visit| visit(&backup))?;
-                Ok(backup)
+                seekable(path)
+                    .and_then(|file| open_file(file, &self.authenticator, visit))
+                    .context(name)
             }
-            Self::Bucket { config, object } => {
+            Place::Bucket { config, object } => {
                 let found = block_on(async {
-                    let bucket = Bucket::open(config).await?;
-                    newest_intact(&bucket, object.as_deref(), visit).await
+                    let (bucket, authenticator) =
+                        (Bucket::open(config).await?, self.authenticator.clone());
+                    newest_intact(&bucket, authenticator, object.as_deref(), visit).await
                 })?;
-                let mut backup = found.with_context(|| config.url.clone())?;
+                let mut opened = found.with_context(|| config.url.clone())?;
+                if !opened.is_authentic {
+                    note(
+                        "Without --fingerprint, Weir cannot tell whether somebody with access to \
+                         the bucket has forged this backup.",
+                    );
+                }
                 // The bucket may be a copy, and the old credentials may be gone with the cluster.
-                if let Some(archive) = &mut backup.head.archive {
+                if let Some(archive) = &mut opened.backup.summary.head.archive {
                     archive.bucket = config.clone();
                 }
-                Ok(backup)
+                Ok(opened)
             }
         }
     }
@@ -91,45 +141,134 @@ impl<'a> Source<'a> {
 
 /// Skips damaged backups, but none that it cannot download: an older one would lose changes.
 /// With a visitor it goes on to the oldest.
+///
+/// If a newer backup is not authentic, the operator has to name the older one. The fingerprint may
+/// be from before a take-over, and falling back would silently undo everything since.
 async fn newest_intact(
     bucket: &Bucket,
+    mut authenticator: Authenticator,
     only: Option<&str>,
     mut visit: Option<Visitor<'_>>,
-) -> anyhow::Result<Verified> {
-    let names = match only {
-        Some(name) => vec![name.to_owned()],
-        None => backups::newest_first(bucket).await?,
+) -> anyhow::Result<Opened> {
+    let objects = match only {
+        Some(name) => match Backup::parse(name) {
+            Some(object) => vec![object],
+            None => return open_copy(bucket, &authenticator, name, visit).await,
+        },
+        None => backups::list(bucket).await?,
     };
     ensure!(
-        !names.is_empty(),
+        !objects.is_empty(),
         "there is no backup; use the URL that `weir archive set` was given"
     );
-    let (mut newest, mut progress) = (None, ProgressLine::default());
-    for (number, name) in (1..).zip(&names) {
-        let mut object = match bucket.get(name, None).await {
+    let (mut newest, mut rejection, mut progress) = (None, None, ProgressLine::default());
+    for (number, object) in (1..).zip(&objects) {
+        let name = &object.name;
+        let file = match download(bucket, name).await? {
             // A running cluster thins out its older backups.
-            Err(BucketError::NotFound(_)) if newest.is_some() => continue,
-            object => object?,
+            None if newest.is_some() => continue,
+            file => file.ok_or_else(|| BucketError::NotFound(name.clone()))?,
         };
-        let mut file = tempfile::tempfile().context(NO_TEMPORARY_FILE)?;
-        while let Some(bytes) = object.try_next().await? {
-            file.write_all(&bytes).context(NO_TEMPORARY_FILE)?;
+        let mut backup = match Verified::read(file) {
+            Ok(backup) => backup,
+            Err(error) => {
+                note(&format!(
+                    "warning: skipping {name}: {}",
+                    printable(&format!("{error:#}"))
+                ));
+                continue;
+            }
+        };
+        let (seal, head) = (&backup.summary.seal, &mut backup.summary.head);
+        head.sequence = object.id.sequence;
+        authenticator.learn_from(object, seal, head.trust.as_ref());
+        if let Err(NotAuthentic::OtherKey(_) | NotAuthentic::Unsigned) =
+            authenticator.check(Some(object), seal)
+            && only.is_some()
+        {
+            learn_from_newest(bucket, &mut authenticator).await?;
         }
-        match (Verified::read(file), &mut visit) {
-            (Err(error), _) => note(&format!("warning: skipping {name}: {error:#}")),
-            (Ok(mut backup), None) => {
-                backup.head.sequence = backups::Backup::parse(name).map_or(0, |it| it.id.sequence);
-                note(&format!("Using {name}"));
-                return Ok(backup);
+        let is_authentic = match authenticator.check(Some(object), seal) {
+            Ok(accepted) => accepted == Accepted::Authentic,
+            Err(problem) => {
+                note(&format!("warning: skipping {name}: {problem}"));
+                rejection.get_or_insert(format!("{name} is not authentic: {problem}"));
+                continue;
             }
-            (Ok(backup), Some(visit)) => {
-                visit(&backup)?;
-                newest.get_or_insert(backup);
-                progress.show(&format!("{number} of {} backups", names.len()));
+        };
+        let opened = Opened {
+            backup,
+            is_authentic,
+        };
+        let Some(visit) = &mut visit else {
+            if let Some(rejection) = rejection {
+                bail!(
+                    "{rejection}. To use the newest acceptable backup, append /{name} to the URL"
+                );
             }
+            note(&format!("Using {name}"));
+            return Ok(opened);
+        };
+        visit(&opened.backup)?;
+        newest.get_or_insert(opened).is_authentic &= is_authentic;
+        progress.show(&format!("{number} of {} backups", objects.len()));
+    }
+    newest.context(rejection.unwrap_or_else(|| "there is no intact backup".into()))
+}
+
+/// Opens an object to which an operator has given a name of their own. It is checked like a file.
+async fn open_copy(
+    bucket: &Bucket,
+    authenticator: &Authenticator,
+    name: &str,
+    visit: Option<Visitor<'_>>,
+) -> anyhow::Result<Opened> {
+    let file = download(bucket, name).await?;
+    let file = file.ok_or_else(|| BucketError::NotFound(name.into()))?;
+    open_file(file, authenticator, visit).context(name.to_owned())
+}
+
+fn open_file(
+    file: File,
+    authenticator: &Authenticator,
+    visit: Option<Visitor<'_>>,
+) -> anyhow::Result<Opened> {
+    let backup = Verified::read(file)?;
+    let is_authentic = authenticator.check(None, &backup.summary.seal)? == Accepted::Authentic;
+    visit.map_or(Ok(()), |visit| visit(&backup))?;
+    Ok(Opened {
+        backup,
+        is_authentic,
+    })
+}
+
+/// Finds out which earlier backups the expected key vouches for.
+async fn learn_from_newest(
+    bucket: &Bucket,
+    authenticator: &mut Authenticator,
+) -> anyhow::Result<()> {
+    for object in backups::list(bucket).await? {
+        if let Some(Ok(Verified { summary, .. })) =
+            download(bucket, &object.name).await?.map(Verified::read)
+            && authenticator.learn_from(&object, &summary.seal, summary.head.trust.as_ref())
+        {
+            break;
         }
     }
-    newest.context("there is no intact backup")
+    Ok(())
+}
+
+/// Copies an object to a temporary file, if it exists.
+async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
+    let mut object = match bucket.get(name, None).await {
+        Err(BucketError::NotFound(_)) => return Ok(None),
+        object => object?,
+    };
+    let mut file = tempfile::tempfile().context(NO_TEMPORARY_FILE)?;
+    while let Some(bytes) = object.try_next().await? {
+        file.write_all(&bytes).context(NO_TEMPORARY_FILE)?;
+    }
+    Ok(Some(file))
 }
 
 /// Opens a file, or copies a pipe to a temporary one: it is read more than once.
@@ -167,7 +306,10 @@ mod tests {
         let name = |second| format!("backups/19700101T00000{second}Z-1.json.zst");
         for second in 1..=3 {
             let head = Head::of(ClusterId(1), &ClusterState::default(), second);
-            let text = Writer::begin(Vec::new(), &head).unwrap().finish().unwrap();
+            let text = Writer::begin(Vec::new(), &head)
+                .unwrap()
+                .finish(None, "")
+                .unwrap();
             let mut bytes = zstd::encode_all(&*text, 0).unwrap();
             if second == 3 {
                 bytes.truncate(bytes.len() / 2);
@@ -175,8 +317,18 @@ mod tests {
             bucket.put(&name(second), vec![bytes.into()]).await.unwrap();
         }
         for (named, expected) in [(None, Some(2)), (Some(1), Some(1)), (Some(3), None)] {
-            let found = newest_intact(&bucket, named.map(name).as_deref(), None).await;
-            assert_eq!(found.ok().map(|it| it.head.taken_at), expected, "{named:?}");
+            let found = newest_intact(
+                &bucket,
+                Authenticator::default(),
+                named.map(name).as_deref(),
+                None,
+            )
+            .await;
+            assert_eq!(
+                found.ok().map(|it| it.backup.summary.head.taken_at),
+                expected,
+                "{named:?}"
+            );
         }
     }
 }

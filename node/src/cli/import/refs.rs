@@ -32,8 +32,8 @@ use crate::cli::{admin_client, blob_directory::Closure, terminal::ProgressLine};
 /// Refs that are under way at once.
 const MAX_CONCURRENT_REFS: usize = 8;
 
-const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, or an \
-                       access rule skips pushes";
+const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, the value \
+                       is blocked, or an access rule skips pushes";
 
 /// What became of a ref.
 enum Outcome {
@@ -150,7 +150,10 @@ impl Uploader {
             Ok(Some(digest)) if digest == to_wire(found.saved.target) => {
                 return Ok(Outcome::Set { lacks_optional });
             }
-            Ok(Some(_)) => anyhow!("the cluster keeps other content for it, which may be pinned"),
+            Ok(Some(_)) => anyhow!(
+                "the cluster keeps other content for it, which may be pinned or immutable; or \
+                 this is a failed build, or a blocked value"
+            ),
             Ok(None) => anyhow!(DROPPED),
             Err(status) => match status.code() {
                 Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => {

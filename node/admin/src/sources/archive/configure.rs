@@ -6,12 +6,13 @@ use tonic::Status;
 use weir_archive::{
     backups,
     bucket::Bucket,
+    keys::Inherit,
     marker::{self, Marker},
 };
 use weir_proto::cluster::SetArchiveRequest;
 use weir_state::{
-    ClusterVersion, Command,
-    archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource},
+    ClusterState, ClusterVersion, Command,
+    archive::{ArchiveConfig, ArchiveId, ArchiveStep, CredentialSource, signing::Fingerprint},
 };
 
 use super::{failure, from_message};
@@ -41,6 +42,11 @@ impl Sources {
         {
             return Err(Status::failed_precondition(
                 "--discard-later-history and --scrub need `weir finalize` after the upgrade",
+            ));
+        }
+        if request.new_key && !state.has_releases() {
+            return Err(Status::failed_precondition(
+                "--new-key needs `weir finalize` after the upgrade",
             ));
         }
         let bucket = Bucket::open(&config.bucket).await.map_err(failure)?;
@@ -76,9 +82,9 @@ impl Sources {
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
         let mut discarded = None;
-        let message = match foreign {
+        let mut message = match foreign {
             Some(marker) if !request.take_over && (request.read_only || is_known) => {
-                if request.discard_later_history {
+                if request.discard_later_history || request.new_key {
                     return Err(not_owned(&bucket, marker, &url).await);
                 }
                 format!(
@@ -104,12 +110,25 @@ impl Sources {
                 )
             }
         };
-        let configure = ArchiveStep::Configure {
+        let step = ArchiveStep::Configure {
             config: Box::new(config),
         };
+        self.cluster
+            .propose(Command::ChangeArchive { step })
+            .await?;
+        if state.has_releases() && (foreign.is_none() || request.take_over) {
+            let inherit = match foreign.is_some() && !request.discard_later_history {
+                true => Inherit::LaterHistory,
+                false => Inherit::Nothing,
+            };
+            let key = self
+                .archive
+                .establish_key(&bucket, inherit, request.new_key);
+            message += &fingerprint_text(&state, &key.await.map_err(failure)?);
+        }
         let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
         let request = discarded.map(|_| ArchiveStep::Request);
-        for step in [configure].into_iter().chain(settle).chain(request) {
+        for step in settle.into_iter().chain(request) {
             self.cluster
                 .propose(Command::ChangeArchive { step })
                 .await?;
@@ -146,6 +165,18 @@ impl Sources {
         }
         Ok(false)
     }
+}
+
+/// Tells the operator which fingerprint to keep. `before` is the state from before the command.
+fn fingerprint_text(before: &ClusterState, fingerprint: &Fingerprint) -> String {
+    let advice = match before.archive.as_ref().and_then(|it| it.signing.as_ref()) {
+        Some(known) if known.trust.signer == *fingerprint => "It has not changed",
+        Some(_) => "It is new: keep it in place of the previous one",
+        None => {
+            "Keep it outside the cluster and the bucket, and pass it to restores as --fingerprint"
+        }
+    };
+    format!(". Backups are signed, and the fingerprint is {fingerprint}. {advice}")
 }
 
 async fn not_owned(bucket: &Bucket, marker: &Marker, url: &str) -> Status {

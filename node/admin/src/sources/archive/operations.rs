@@ -152,6 +152,8 @@ impl Sources {
                     let _ = sender.send(Ok(findings)).await;
                     admin.retire_damaged(repairs).await?;
                     admin.full_round().await?;
+                    let acknowledged = admin.archive.acknowledge_rejected_backups().await;
+                    acknowledged.map_err(failure)?;
                 }
                 Ok(take_findings(&found))
             },

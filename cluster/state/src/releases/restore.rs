@@ -1,0 +1,110 @@
+//! Adds many pins to many refs in one command, for a restore from a backup.
+//!
+//! One command for each release would repeat the keys of the shared refs thousands of times, and one
+//! for each ref would repeat the releases. A [`PinBatch`] names each of them once.
+
+use serde::{Deserialize, Serialize};
+use weir_core::Error;
+
+use super::ReleaseSet;
+use crate::{NewPin, Pin, PinId, RefKey, history::Description, records::transaction::Transaction};
+
+/// The most pins and refs in a batch. Every node waits while their product is applied.
+pub const MAX_BATCH_PINS: usize = 256;
+pub const MAX_BATCH_REFS: usize = 128;
+
+/// Named or owned pins, and the refs that get them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PinBatch {
+    pub pins: Vec<(PinId, Pin)>,
+    /// Each ref with the revision that it has to have, and the indexes of its pins.
+    pub refs: Vec<(RefKey, u64, Vec<u32>)>,
+}
+
+impl PinBatch {
+    /// Fails with the reason if the batch is malformed or too large.
+    pub fn check(&self) -> Result<(), String> {
+        let count = self.pins.len();
+        if count > MAX_BATCH_PINS || self.refs.len() > MAX_BATCH_REFS {
+            return Err(format!(
+                "expected at most {MAX_BATCH_PINS} pins and {MAX_BATCH_REFS} refs at once"
+            ));
+        }
+        for (.., indexes) in &self.refs {
+            if indexes.len() > count || indexes.iter().any(|index| *index as usize >= count) {
+                return Err("a ref names a pin that is not listed".into());
+            }
+        }
+        if self.pins.iter().any(|(id, _)| id.is_default()) {
+            return Err("a release needs a name or an owner".into());
+        }
+        self.new_pins().try_for_each(|new| new.check())
+    }
+
+    /// The pins, as `weir ref pin` would add them without `--force`.
+    pub fn new_pins(&self) -> impl Iterator<Item = NewPin> {
+        let (pins, force) = (self.pins.iter().cloned(), false);
+        pins.map(move |(id, pin)| NewPin { id, pin, force })
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
+        let pins = self.pins.iter();
+        let pins = pins.map(|(id, pin)| id.name.len() + id.owner.len() + pin.note.len());
+        let refs = self.refs.iter();
+        let refs = refs.map(|(key, _, indexes)| key.text_bytes() + 2 * indexes.len());
+        pins.chain(refs).sum()
+    }
+
+    /// The history gets a summary, since an entry for each pin would displace all older ones.
+    pub(crate) fn description(&self) -> Description {
+        Description {
+            subject: "pins restored from a backup".into(),
+            old: String::new(),
+            new: format!("{} releases on {} refs", self.pins.len(), self.refs.len()),
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// Applies a batch that has passed its check. No pin is shortened, and those that have ended at
+    /// the Unix second `now` are left out.
+    pub(crate) fn restore_pins(&mut self, batch: PinBatch, now: u64) -> Result<(), Error> {
+        let mut numbers = Vec::new();
+        for (id, pin) in &batch.pins {
+            numbers.push(self.find_or_create_release(id.clone(), pin.clone())?);
+        }
+        let mut rows = Vec::new();
+        for (key, revision, indexes) in &batch.refs {
+            if let Some(old) = self.get_at(key, *revision)? {
+                // This migrates inline pins, whose numbers the next step has to see.
+                self.write(key.clone(), Some(&old), Some(old.clone()))?;
+                rows.push((key, indexes));
+            }
+        }
+        let mut pins: Vec<(NewPin, u64, ReleaseSet)> = Vec::new();
+        for (new, number) in batch.new_pins().zip(numbers) {
+            let mut namesakes = self.numbers_of(&new.id)?;
+            namesakes.remove(number);
+            pins.push((new, number, namesakes));
+        }
+        for (key, indexes) in rows {
+            let Some(old) = self.get(key)? else { continue };
+            let mut row = old.clone();
+            let own = indexes.iter().filter_map(|index| pins.get(*index as usize));
+            for (new, number, namesakes) in own.filter(|(new, ..)| new.pin.holds_at(now)) {
+                if namesakes.is_empty() {
+                    row.releases.add(*number, new.pin.end());
+                    continue;
+                }
+                self.inline_pin(&mut row, &new.id)?;
+                if !row.covers(&new.id, &new.pin) {
+                    row.add_pin(new, now);
+                }
+            }
+            row.pinned = self.revision;
+            self.write(key.clone(), Some(&old), Some(row))?;
+        }
+        self.update_release_counts()
+    }
+}

@@ -1,0 +1,69 @@
+//! Gives a restored ref the pins that it had in the backup.
+
+use tonic::Status;
+use weir_state::{
+    Command, NewPin, Pin, PinId, Ref, RefKey,
+    releases::{MAX_BATCH_PINS, PinBatch, ReleaseReader},
+};
+
+use crate::{refs::Refs, to_status};
+
+impl Refs {
+    /// Gives a ref the trimmed parts and the pins of a saved one with the same content. A pin is
+    /// never shortened.
+    pub(super) async fn trim_and_pin(
+        &self,
+        key: &RefKey,
+        set: &Ref,
+        saved: &Ref,
+        now: u64,
+    ) -> Result<(), Status> {
+        let mut commands = Vec::new();
+        let is_unfinished = set.value == saved.value && !set.has_pins();
+        if is_unfinished && set.without != saved.without {
+            commands.push(Command::TrimRefs {
+                refs: vec![(key.clone(), set.revision)],
+                parts: saved.without,
+                unless_pinned_at: None,
+            });
+        }
+        let is_same = set.value.digest == saved.value.digest;
+        let mut pins = self.unrestored_pins(set, saved)?;
+        pins.retain(|(_, pin)| is_unfinished || (is_same && pin.holds_at(now)));
+        let state = self.cluster.consensus.state().borrow().clone();
+        // The unnamed pin, which is not a release, can only be the first.
+        let singles = if state.has_releases() { 1 } else { pins.len() };
+        let releases = pins.split_off(singles.min(pins.len()));
+        for (id, pin) in pins {
+            let (refs, force) = (vec![(key.clone(), set.clone())], false);
+            commands.extend(state.pinning(refs, &NewPin { id, pin, force }, now));
+        }
+        for pins in releases.chunks(MAX_BATCH_PINS) {
+            let batch = PinBatch {
+                pins: pins.to_vec(),
+                refs: vec![(key.clone(), set.revision, (0..).take(pins.len()).collect())],
+            };
+            commands.push(Command::RestorePins { batch, now });
+        }
+        for command in commands {
+            self.cluster.propose(command).await?;
+        }
+        Ok(())
+    }
+
+    /// The pins of a saved ref that the cluster's ref does not have, or has for a shorter time.
+    pub(super) fn unrestored_pins(
+        &self,
+        set: &Ref,
+        saved: &Ref,
+    ) -> Result<Vec<(PinId, Pin)>, Status> {
+        let (releases, mut pins) = (ReleaseReader::new(&*self.cluster.consensus), Vec::new());
+        for (id, pin) in saved.pins() {
+            let held = releases.pin_by_id(set, id).map_err(to_status)?;
+            if held.is_none_or(|held| held.end() < pin.end()) {
+                pins.push((id.clone(), pin.clone()));
+            }
+        }
+        Ok(pins)
+    }
+}

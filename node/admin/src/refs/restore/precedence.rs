@@ -1,0 +1,68 @@
+//! Decides between the value that a ref has in a backup and the one that it has in the cluster.
+
+use tonic::Status;
+use weir_state::{Ref, RefFlags, RefKey, records::RecordKey};
+
+use crate::{refs::Refs, to_status};
+
+const BLOCKED: &str =
+    "its value was reverted and is blocked; to allow it, run `weir revert --by IDENTITY --lift`";
+const FAILED: &str = "it is a failed build, which does not replace the cluster's successful one";
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Precedence {
+    /// The cluster's value is newer, and gives way only to a pinned one.
+    Cluster,
+    /// The cluster's value is blocked, or is a failure where the backup has a success.
+    Backup,
+    /// The value of the backup must not come back, for this reason.
+    LeaveOut(String),
+}
+
+impl Refs {
+    /// Compares a saved ref with the `present` one. It gets its flags if they had to be read.
+    pub(super) async fn precedence(
+        &self,
+        key: &RefKey,
+        saved: &mut Ref,
+        present: Option<&Ref>,
+    ) -> Result<Precedence, Status> {
+        let is_same = |present: &Ref| present.value.digest == saved.value.digest;
+        let is_in_place =
+            present.is_some_and(|it| is_same(it) && it.is_pinned_at(self.cluster.now()));
+        if !is_in_place && self.is_value_blocked(key, saved)? {
+            return Ok(Precedence::LeaveOut(BLOCKED.into()));
+        }
+        let Some(present) = present.filter(|it| !is_same(it)) else {
+            return Ok(Precedence::Cluster);
+        };
+        if self.is_value_blocked(key, present)? {
+            return Ok(Precedence::Backup);
+        }
+        let flags = tokio::try_join!(
+            self.archive.flags_of(key, saved),
+            self.archive.flags_of(key, present)
+        );
+        let (of_backup, of_cluster) = match flags {
+            Ok(flags) => flags,
+            Err(error) => {
+                let why = format!("it differs, and may be a failed build: {error:#}");
+                return Ok(Precedence::LeaveOut(why));
+            }
+        };
+        saved.flags = of_backup;
+        Ok(
+            match [of_backup, of_cluster].map(|it| it.contains(RefFlags::FAILED)) {
+                [true, false] => Precedence::LeaveOut(FAILED.into()),
+                [false, true] if of_backup.contains(RefFlags::INSPECTED) => Precedence::Backup,
+                _ => Precedence::Cluster,
+            },
+        )
+    }
+
+    pub(crate) fn is_value_blocked(&self, key: &RefKey, found: &Ref) -> Result<bool, Status> {
+        let key = RecordKey::Block(key.clone(), found.value.digest);
+        let block = self.cluster.consensus.applied_record(&key);
+        Ok(block.map_err(to_status)?.is_some())
+    }
+}

@@ -1,0 +1,241 @@
+//! Notices backups that were edited, swapped or damaged, and records them in the agreed state.
+//!
+//! The leader lists the backups regularly, and reads those that it has not read yet or whose ETag
+//! has changed. A rejected backup is not deleted before its time: it is evidence, and in a versioned
+//! bucket the original would be deleted with it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use tokio::time::sleep;
+use weir_core::background::Task;
+use weir_state::archive::{
+    NO_ARCHIVE,
+    signing::{MAX_NAMED_BACKUPS, Signing, Trust},
+};
+
+use crate::{
+    Archive,
+    authenticity::Authenticator,
+    backup_format::Seal,
+    backups::{self, Backup},
+    bucket::{Bucket, BucketError, Object, Tag},
+    keys::SIGNING_ATTEMPTS,
+    marker::Marker,
+    round::short_text,
+};
+
+/// Time between two audits. Each costs two requests if nothing has changed.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Compressed bytes after which a background audit leaves further backups to the next one.
+const BACKGROUND_BYTES: u64 = 16 << 20;
+
+/// The backups that this node has read, each with its version, and its seal or its damage.
+pub(super) type Readings = BTreeMap<Backup, (Tag, Result<Seal, String>)>;
+
+/// How much an audit reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// New and changed backups, up to [`BACKGROUND_BYTES`].
+    Background,
+    /// All new and changed backups.
+    Changed,
+    All,
+}
+
+/// Audits while this node leads, until it stops.
+pub(super) async fn run(archive: Arc<Archive>, task: Task) {
+    loop {
+        sleep(INTERVAL).await;
+        let is_signed = (archive.state().archive.iter()).any(|it| it.signing.is_some());
+        if is_signed
+            && archive.is_leader()
+            && let Err(error) = task.run(archive.audit(Depth::Background)).await
+        {
+            tracing::debug!(%error, "cannot check the backups; will retry");
+        }
+    }
+}
+
+impl Archive {
+    /// What this cluster knows about the backups in its bucket.
+    pub async fn authenticator(&self) -> anyhow::Result<Authenticator> {
+        let state = self.state();
+        let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
+        let marker =
+            async { Marker::read(&self.reader.bucket(&agreed.config.bucket).await?).await };
+        // Damaging or deleting the marker must not relax the check.
+        let marker = marker.await.ok().flatten().zip(state.cluster);
+        let is_owner = marker.is_none_or(|(marker, cluster)| marker.is_owned_by(cluster));
+        Ok(Authenticator::of_cluster(agreed, is_owner))
+    }
+
+    /// Stops reporting the backups that are rejected now. They stay rejected.
+    pub async fn acknowledge_rejected_backups(&self) -> anyhow::Result<()> {
+        let Some(mut signing) = self.public_signing() else {
+            return Ok(());
+        };
+        if signing.unacknowledged().next().is_none() {
+            return Ok(());
+        }
+        signing.rejected.values_mut().for_each(|it| *it = true);
+        self.change_signing(signing).await
+    }
+
+    /// Checks the backups. Returns the names and problems of those that need an operator.
+    pub(super) async fn audit(&self, depth: Depth) -> anyhow::Result<BTreeMap<String, String>> {
+        let state = self.state();
+        let config = &state.archive.as_ref().context(NO_ARCHIVE)?.config;
+        let bucket = self.reader.bucket(&config.bucket).await?;
+        let written = self.recollection.lock().written.clone();
+        let mut listed = backups::objects(&bucket).await?;
+        // In this order: the state has the key of every backup that is listed.
+        self.parts.consensus.barrier().await?;
+        if self.public_signing().is_none() {
+            // Without that record, damage to older backups could never be acknowledged.
+            listed.truncate(1);
+        }
+        let (readings, vouching) = self.read_backups(&bucket, &listed, depth).await?;
+        let listed: Vec<_> = listed.into_iter().map(|(backup, _)| backup).collect();
+        let mut attempts = 1;
+        let mut problems = loop {
+            match self.judge(&listed, &readings, vouching.as_ref()).await {
+                Err(_) if attempts < SIGNING_ATTEMPTS => attempts += 1,
+                problems => break problems?,
+            }
+        };
+        // A restore must find an authentic backup first, and it must not be an outdated one.
+        let newest = listed.first().map(|it| &it.name);
+        if written.is_some_and(|(backup, _)| listed.first() < Some(&backup))
+            || newest.is_some_and(|name| problems.contains_key(name))
+        {
+            self.recollection.lock().is_newest_lost = true;
+        }
+        let rejected = self.public_signing().map(|it| it.rejected);
+        let rejected = rejected.unwrap_or_default();
+        problems.retain(|name, _| rejected.get(name) != Some(&true) || Some(name) == newest);
+        if listed.is_empty() {
+            problems.insert(backups::DIRECTORY.into(), "there is no backup".into());
+        }
+        Ok(problems)
+    }
+
+    /// Brings the readings up to date. Also returns the trust of the newest backup that it has read.
+    async fn read_backups(
+        &self,
+        bucket: &Bucket,
+        newest_first: &[(Backup, Object)],
+        depth: Depth,
+    ) -> anyhow::Result<(Readings, Option<(Backup, Trust)>)> {
+        let known = self.recollection.lock().readings.clone();
+        let (mut readings, mut vouching, mut bytes) = (Readings::new(), None, 0);
+        for (backup, object) in newest_first {
+            match known.get(backup) {
+                Some(reading) if reading.0 == object.tag && depth != Depth::All => {
+                    readings.insert(backup.clone(), reading.clone());
+                    continue;
+                }
+                // One that has changed is read in any case.
+                None if depth == Depth::Background && bytes >= BACKGROUND_BYTES => continue,
+                _ => bytes += object.size,
+            }
+            let seal = match backups::summary(bucket, &backup.name).await {
+                Ok(Ok(read)) => {
+                    vouching = vouching.or(read.head.trust.map(|it| (backup.clone(), it)));
+                    Ok(read.seal)
+                }
+                Ok(Err(damage)) => Err(short_text(damage)),
+                Err(error) => match error.downcast_ref::<BucketError>() {
+                    // It has been pruned since the listing.
+                    Some(BucketError::NotFound(_)) => continue,
+                    // One cold or locked object must not hide edits of the others.
+                    Some(error) if error.is_rejection() && !readings.is_empty() => continue,
+                    _ => return Err(error),
+                },
+            };
+            readings.insert(backup.clone(), (object.tag, seal));
+        }
+        self.recollection.lock().readings.clone_from(&readings);
+        Ok((readings, vouching))
+    }
+
+    /// Returns the problem of each rejected backup, and updates the agreed record of them.
+    async fn judge(
+        &self,
+        listed: &[Backup],
+        readings: &Readings,
+        vouching: Option<&(Backup, Trust)>,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        let before = self.public_signing();
+        let mut authenticator = self.authenticator().await?;
+        // After a start from a snapshot, the cluster's later backups may know more than it does.
+        if let Some((backup, vouched)) = vouching
+            && let Some((_, Ok(seal))) = readings.get(backup)
+        {
+            authenticator.learn_from(backup, seal, Some(vouched));
+        }
+        let mut problems = BTreeMap::new();
+        for (backup, (_, seal)) in readings {
+            let check = |seal| authenticator.check(Some(backup), &seal).map_err(short_text);
+            let problem = seal.clone().and_then(check).err();
+            problems.extend(problem.map(|problem| (backup.name.clone(), problem)));
+        }
+        let (Some(before), Some(mut trust)) = (before, authenticator.trust) else {
+            return Ok(problems);
+        };
+        update_trust(&mut trust, listed, readings);
+        let rejected = listed.iter().filter_map(|backup| {
+            let (name, known) = (&backup.name, before.rejected.get(&backup.name));
+            let stays = known.is_some() && !readings.contains_key(backup);
+            (stays || problems.contains_key(name)).then(|| (name.clone(), known == Some(&true)))
+        });
+        let after = Signing {
+            key: None,
+            trust,
+            rejected: rejected.take(MAX_NAMED_BACKUPS).collect(),
+            revision: before.revision,
+        };
+        if after != before {
+            self.change_signing(after).await?;
+            for (name, problem) in &problems {
+                if !before.rejected.contains_key(name) {
+                    tracing::error!(name, problem, "a backup in the bucket has been altered");
+                }
+            }
+        }
+        Ok(problems)
+    }
+
+    /// The agreed record without the private key, which a change need not repeat.
+    fn public_signing(&self) -> Option<Signing> {
+        let signing = self.state().archive.as_ref()?.signing.clone()?;
+        Some(Signing {
+            key: None,
+            ..signing
+        })
+    }
+}
+
+/// Records the checksums of unsigned backups, and forgets what no backup needs any more.
+fn update_trust(trust: &mut Trust, newest_first: &[Backup], readings: &Readings) {
+    let Some(oldest) = newest_first.last() else {
+        return;
+    };
+    trust.former.retain(|_, last| *last >= oldest.id.sequence);
+    (trust.unsigned).retain(|name, _| newest_first.iter().any(|it| it.name == *name));
+    let unrecorded = trust.unrecorded.take();
+    for backup in newest_first {
+        let sequence = Some(backup.id.sequence);
+        let is_done = match readings.get(backup) {
+            _ if sequence > unrecorded => true,
+            Some((_, Ok(Seal::Unsigned { checksum }))) => {
+                trust.add_unsigned(&backup.name, checksum)
+            }
+            reading => reading.is_some(),
+        };
+        if !is_done {
+            trust.unrecorded = trust.unrecorded.max(sequence);
+        }
+    }
+}

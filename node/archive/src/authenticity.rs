@@ -1,0 +1,110 @@
+//! Decides whether an undamaged backup is the one that its cluster wrote. Pure.
+
+use serde::{Deserialize, Serialize};
+use weir_core::types::printable::printable;
+use weir_state::archive::{
+    Archive,
+    signing::{Fingerprint, Trust},
+};
+
+use crate::{backup_format::Seal, backups::Backup};
+
+/// What a reader knows about backups from a source other than the bucket. The default knows
+/// nothing, and rejects only backups that contradict themselves.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Authenticator {
+    pub(crate) trust: Option<Trust>,
+    /// Backups after this sequence number may come from a successor, whose key is unknown.
+    known_up_to: Option<u64>,
+}
+
+/// The result for a backup that is not rejected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Accepted {
+    Authentic,
+    /// There is nothing to check it against.
+    Unchecked,
+}
+
+/// The reason why a backup is not authentic.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NotAuthentic {
+    #[error("it was edited: its signature does not match its content")]
+    Edited,
+    #[error("it was edited: its checksum is not the one that the cluster recorded")]
+    OtherChecksum,
+    #[error("it is a copy of another backup, which was signed as \"{}\"", printable(.0))]
+    Swapped(String),
+    #[error("it has no signature")]
+    Unsigned,
+    #[error("it is signed by an unexpected key, with the fingerprint {0}")]
+    OtherKey(Fingerprint),
+}
+
+impl Authenticator {
+    /// For an operator who has kept a fingerprint.
+    pub fn of_fingerprint(fingerprint: Fingerprint) -> Self {
+        Self {
+            trust: Some(Trust::only(fingerprint)),
+            known_up_to: None,
+        }
+    }
+
+    /// For a cluster with this archive. Only an owner with a key knows who may write new backups.
+    pub fn of_cluster(archive: &Archive, is_owner: bool) -> Self {
+        let is_writer = is_owner && archive.signing_key().is_some();
+        Self {
+            trust: archive.signing.as_ref().map(|it| it.trust.clone()),
+            known_up_to: (!is_writer).then(|| archive.history.last()),
+        }
+    }
+
+    /// Checks an object of the bucket or, without one, a file.
+    pub fn check(&self, object: Option<&Backup>, seal: &Seal) -> Result<Accepted, NotAuthentic> {
+        match (seal, object) {
+            (Seal::Broken, _) => return Err(NotAuthentic::Edited),
+            (Seal::Absent, Some(_)) => return Err(NotAuthentic::Unsigned),
+            (Seal::Signed { name, .. }, Some(object)) if *name != object.name => {
+                return Err(NotAuthentic::Swapped(name.clone()));
+            }
+            _ => {}
+        }
+        let Some(trust) = &self.trust else {
+            return Ok(Accepted::Unchecked);
+        };
+        let sequence = object.map(|it| it.id.sequence);
+        let is_up_to = |last: Option<u64>| sequence.is_some() && sequence <= last;
+        let recorded = object.and_then(|it| trust.unsigned.get(&it.name));
+        match (seal, recorded) {
+            (Seal::Unsigned { checksum }, Some(recorded)) if checksum == recorded => {
+                Ok(Accepted::Authentic)
+            }
+            (_, Some(_)) => Err(NotAuthentic::OtherChecksum),
+            (Seal::Signed { signer, .. }, _)
+                if *signer == trust.signer || is_up_to(trust.former.get(signer).copied()) =>
+            {
+                Ok(Accepted::Authentic)
+            }
+            (Seal::Unsigned { .. }, _) if is_up_to(trust.unrecorded) => Ok(Accepted::Unchecked),
+            _ if self.known_up_to.is_some() && sequence > self.known_up_to => {
+                Ok(Accepted::Unchecked)
+            }
+            (Seal::Signed { signer, .. }, _) => Err(NotAuthentic::OtherKey(signer.clone())),
+            _ => Err(NotAuthentic::Unsigned),
+        }
+    }
+
+    /// If the current key has signed a backup, also accepts the earlier backups that it vouches for,
+    /// and returns `true`. A former key cannot vouch for others, because it may have leaked.
+    pub fn learn_from(&mut self, backup: &Backup, seal: &Seal, vouched: Option<&Trust>) -> bool {
+        match (&mut self.trust, seal, vouched) {
+            (Some(trust), Seal::Signed { signer, name }, Some(vouched))
+                if *signer == trust.signer && *name == backup.name =>
+            {
+                trust.extend(vouched, backup.id.sequence);
+                true
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The releases of a backup. Each is held once, and refs name it by its position.
+
+use std::{collections::BTreeMap, mem, ops::Range};
+
+use anyhow::ensure;
+use serde::{Deserialize, Serialize};
+use weir_proto::cluster::{self as proto, RefRow};
+use weir_state::{
+    Pin, PinId,
+    refs::rows::{named_pin, pins_of_row},
+};
+
+/// Most releases in a backup: ten times what a cluster may create, since earlier versions had no
+/// limit.
+const MAX_SAVED_RELEASES: usize = 500_000;
+
+/// The named or owned pins of a backup, in the order of their first use.
+#[derive(Default)]
+pub struct ReleaseTable {
+    pins: Vec<(PinId, Pin)>,
+    /// The positions of those pins that rows have had inline.
+    inline: BTreeMap<(PinId, Pin), u32>,
+}
+
+/// Positions in a [`ReleaseTable`], as ascending ranges that exclude their ends.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Positions(Vec<(u32, u32)>);
+
+/// A ref of a backup of any version.
+#[derive(Clone)]
+pub struct SavedRef {
+    /// It has no pin but the operators' unnamed one.
+    pub row: RefRow,
+    pub releases: Positions,
+}
+
+impl ReleaseTable {
+    pub fn pins(&self) -> &[(PinId, Pin)] {
+        &self.pins
+    }
+
+    /// The releases at these positions.
+    pub fn at(&self, positions: &Positions) -> impl Iterator<Item = &(PinId, Pin)> {
+        positions.iter().filter_map(|at| self.pins.get(at as usize))
+    }
+
+    /// Appends a release, and returns its position.
+    pub(super) fn push(&mut self, release: (PinId, Pin)) -> anyhow::Result<u32> {
+        ensure!(
+            self.pins.len() < MAX_SAVED_RELEASES,
+            "there are more than {MAX_SAVED_RELEASES} releases"
+        );
+        ensure!(!release.0.is_default(), "a release has no name or owner");
+        self.pins.push(release);
+        Ok(u32::try_from(self.pins.len() - 1)?)
+    }
+
+    /// Moves the named and owned pins of a row to this table, and returns their positions.
+    pub(super) fn take_pins(&mut self, row: &mut RefRow) -> anyhow::Result<Vec<u32>> {
+        let mut positions = Vec::new();
+        row.pin.take_if(|_| !row.pins.is_empty());
+        for pin in mem::take(&mut row.pins) {
+            let (name, owner, until, note) = (pin.name, pin.owner, pin.until, pin.note);
+            let id = PinId { name, owner };
+            if id.is_default() {
+                row.pin = Some(proto::Pin { until, note });
+                continue;
+            }
+            let until = (until > 0).then_some(until);
+            let release = (id, Pin { until, note });
+            positions.push(match self.inline.get(&release) {
+                Some(position) => *position,
+                None => {
+                    let position = self.push(release.clone())?;
+                    *self.inline.entry(release).or_insert(position)
+                }
+            });
+        }
+        Ok(positions)
+    }
+}
+
+impl Positions {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = u32> {
+        self.within(0..u32::MAX)
+    }
+
+    pub fn within(&self, range: Range<u32>) -> impl Iterator<Item = u32> {
+        let ranges = self.0.iter();
+        ranges.flat_map(move |(start, end)| range.start.max(*start)..range.end.min(*end))
+    }
+
+    /// `true` if the ranges are in order, and within a table.
+    pub(super) fn fit(&self, table: &ReleaseTable) -> bool {
+        let bounds = self.0.iter().flat_map(|(start, end)| [*start, *end]);
+        let bounds = bounds.map(|bound| bound as usize);
+        bounds.chain([table.pins.len()]).is_sorted()
+    }
+}
+
+impl From<Vec<u32>> for Positions {
+    fn from(mut positions: Vec<u32>) -> Self {
+        positions.sort_unstable();
+        let runs = positions.chunk_by(|one, next| next - one <= 1);
+        Self(runs.map(|run| (run[0], run[run.len() - 1] + 1)).collect())
+    }
+}
+
+impl SavedRef {
+    pub fn has_pins(&self) -> bool {
+        self.row.pin.is_some() || !self.releases.is_empty()
+    }
+
+    /// The row with these releases as inline pins.
+    pub fn row_with<'a>(&self, releases: impl IntoIterator<Item = &'a (PinId, Pin)>) -> RefRow {
+        let mut pins = pins_of_row(&self.row);
+        pins.extend(releases.into_iter().map(|(id, pin)| named_pin(id, pin)));
+        let longest = pins.iter().max_by_key(|pin| (pin.until == 0, pin.until));
+        let pin = longest.map(|pin| proto::Pin {
+            until: pin.until,
+            note: pin.note.clone(),
+        });
+        RefRow {
+            pin,
+            pins,
+            ..self.row.clone()
+        }
+    }
+}

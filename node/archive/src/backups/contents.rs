@@ -1,0 +1,103 @@
+//! What a backup says, in a form that is small enough to compare it with the next one.
+
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use weir_state::{
+    Ref, RefKey,
+    consensus::Consensus,
+    history::Lane,
+    records::{Record, RecordKey},
+    releases::ReleaseSet,
+};
+
+use crate::backup_format::Head;
+
+/// Everything in a backup whose change is a reason to write another one.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct Contents {
+    /// A hash of each archived ref, and of each inline pin of one. Ascending once it is finished.
+    hashes: Vec<u64>,
+    /// The releases of archived refs, by the hash of the ref.
+    releases: BTreeMap<u64, ReleaseSet>,
+    pub(crate) pins: PinsHash,
+    /// The [`decisions_hash`] from before the backup was composed.
+    pub(crate) decisions: u64,
+}
+
+/// A hash of the pins of all refs, whether or not those are archived.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct PinsHash(u64);
+
+impl Contents {
+    pub(super) fn add(&mut self, key: &RefKey, found: &Ref, is_archived: bool) {
+        self.pins.add(key, found);
+        if !is_archived {
+            return;
+        }
+        let of_ref = hash((key, found.value.digest, found.value.manifest));
+        let pins = found.pins();
+        let pins = pins.map(|(id, pin)| hash((of_ref, &id.name, &id.owner, pin.until)));
+        self.hashes.extend(pins.chain([of_ref]));
+        if !found.releases.is_empty() {
+            self.releases
+                .insert(of_ref, found.releases.numbers().clone());
+        }
+    }
+
+    pub(super) fn finish(&mut self) {
+        self.hashes.sort_unstable();
+    }
+
+    /// `true` if an earlier backup has an archived ref, or a pin of one, that is missing here.
+    pub(crate) fn drops(&self, earlier: &Self) -> bool {
+        let is_gone = |hash| self.hashes.binary_search(hash).is_err();
+        let has_left = |(of_ref, before): (_, &ReleaseSet)| {
+            let now = self.releases.get(of_ref);
+            now.is_none_or(|now| !before.difference(now).is_empty())
+        };
+        earlier.hashes.iter().any(is_gone) || earlier.releases.iter().any(has_left)
+    }
+}
+
+impl PinsHash {
+    /// Adds a ref. Refs have to come in the order of their keys.
+    pub(crate) fn add(&mut self, key: &RefKey, found: &Ref) {
+        if found.has_pins() {
+            self.0 = hash((self.0, key, found.value.digest, found.releases.numbers()));
+        }
+        for (id, pin) in found.pins() {
+            self.0 = hash((self.0, &id.name, &id.owner, pin.until, &pin.note));
+        }
+    }
+}
+
+/// A hash that changes with every decision of an operator, and from the cluster version with a
+/// history also with every pin and unpin. It reads no ref.
+///
+/// It covers the whole head and whole lanes of the history, so that a future kind of rule is backed
+/// up promptly without being listed here.
+pub(crate) fn decisions_hash(consensus: &dyn Consensus) -> anyhow::Result<u64> {
+    let entries = match consensus.applied_record(&RecordKey::HistoryIndex)? {
+        Some(Record::HistoryIndex(index)) => [Lane::Admin, Lane::Operators, Lane::ClientPins]
+            .map(|lane| index.lanes.get(&lane).map_or(0, |bounds| bounds.written)),
+        _ => [0; 3],
+    };
+    let state = consensus.state().borrow().clone();
+    let head = state.cluster.map(|cluster| Head::of(cluster, &state, 0));
+    let head = serde_json::to_vec(&head)?;
+    Ok(hash((
+        head,
+        entries,
+        state.blocks,
+        state.blob_purges.latest(),
+    )))
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}

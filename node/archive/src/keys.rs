@@ -1,0 +1,118 @@
+//! Creates the key that signs backups, and decides which earlier backups stay trusted.
+
+use anyhow::Context;
+use weir_state::{
+    Command,
+    archive::{
+        ArchiveStep, NO_ARCHIVE,
+        signing::{Fingerprint, Signing, Trust},
+    },
+};
+
+use crate::{
+    Archive,
+    authenticity::Authenticator,
+    backup_format::{Seal, generate_key},
+    backups::{self, Backup},
+    bucket::Bucket,
+    round::propose,
+};
+
+/// Attempts at a change of [`Signing`], which the leader's background tasks also change.
+pub(super) const SIGNING_ATTEMPTS: usize = 3;
+
+/// The backups whose writer a cluster accepts, although it does not know that writer's key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Inherit {
+    Nothing,
+    /// Those of the cluster from which it takes the archive over.
+    LaterHistory,
+    Everything,
+}
+
+impl Archive {
+    /// Makes sure that the owner of the archive has a key; with `is_renewed`, a new one. Returns its
+    /// fingerprint.
+    pub async fn establish_key(
+        &self,
+        bucket: &Bucket,
+        inherit: Inherit,
+        is_renewed: bool,
+    ) -> anyhow::Result<Fingerprint> {
+        let mut attempts = 1;
+        loop {
+            match self.try_establish_key(bucket, inherit, is_renewed).await {
+                Err(_) if attempts < SIGNING_ATTEMPTS => attempts += 1,
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_establish_key(
+        &self,
+        bucket: &Bucket,
+        inherit: Inherit,
+        is_renewed: bool,
+    ) -> anyhow::Result<Fingerprint> {
+        let mut listed = backups::list(bucket).await?;
+        self.parts.consensus.barrier().await?;
+        let state = self.state();
+        let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
+        let last = listed.first().map_or(0, |it| it.id.sequence);
+        let (key, fingerprint) = generate_key()?;
+        let first = || Signing::without_key(Trust::only(fingerprint.clone()));
+        let mut signing = agreed.signing.clone().unwrap_or_else(first);
+        if signing.key.take().is_none() || is_renewed {
+            let former = std::mem::replace(&mut signing.trust.signer, fingerprint);
+            signing.trust.add_former(&former, last);
+            signing.key = Some(key);
+        }
+        match inherit {
+            _ if agreed.signing.is_none() => {}
+            Inherit::Nothing => listed.clear(),
+            Inherit::LaterHistory => listed.retain(|it| !agreed.history.contains(it.id)),
+            Inherit::Everything => {}
+        }
+        trust_newest(bucket, &listed, &mut signing.trust).await?;
+        let fingerprint = signing.trust.signer.clone();
+        if agreed.signing.as_ref().map(|it| &it.trust) != Some(&signing.trust) {
+            self.change_signing(signing).await?;
+            tracing::info!(%fingerprint, "backups of the archive are signed");
+        }
+        Ok(fingerprint)
+    }
+
+    pub(super) async fn change_signing(&self, signing: Signing) -> anyhow::Result<()> {
+        let signing = Box::new(signing);
+        let step = ArchiveStep::ChangeSigning { signing };
+        propose(self, Command::ChangeArchive { step }).await?;
+        Ok(())
+    }
+}
+
+/// Trusts the writer of the newest intact backup, and whatever that writer trusted, for the backups
+/// up to that one.
+async fn trust_newest(
+    bucket: &Bucket,
+    newest_first: &[Backup],
+    trust: &mut Trust,
+) -> anyhow::Result<()> {
+    for backup in newest_first {
+        let Ok(read) = backups::summary(bucket, &backup.name).await? else {
+            continue;
+        };
+        let (sequence, unaided) = (backup.id.sequence, Authenticator::default());
+        if unaided.check(Some(backup), &read.seal).is_err() {
+            continue;
+        }
+        let mut unrecorded = Some(sequence);
+        if let (Seal::Signed { signer, .. }, Some(vouched)) = (&read.seal, &read.head.trust) {
+            trust.add_former(signer, sequence);
+            trust.extend(vouched, sequence);
+            unrecorded = unrecorded.min(vouched.unrecorded);
+        }
+        trust.unrecorded = trust.unrecorded.max(unrecorded);
+        break;
+    }
+    Ok(())
+}

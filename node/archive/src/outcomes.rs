@@ -1,0 +1,73 @@
+//! Finds out whether a ref without flags is a failed build, even if only the bucket has its blobs.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use weir_core::Digest;
+use weir_reapi::inspect::{Build, Content, Error, Source};
+use weir_replication::retention::RetentionAdmin;
+use weir_service::sources::BlobSource;
+use weir_state::{Ref, RefFlags, RefKey};
+
+use crate::Archive;
+
+impl Archive {
+    /// The flags of a ref of the cluster or of a backup. Its target is read if nobody has done that
+    /// yet. They do not include [`RefFlags::INSPECTED`] if the target is lost, and an outage is an
+    /// error.
+    pub async fn flags_of(&self, key: &RefKey, found: &Ref) -> Result<RefFlags, Error> {
+        if !found.needs_inspection(key) {
+            return Ok(found.flags);
+        }
+        let blobs = UnusedBlobs {
+            archive: self,
+            is_archived: self.state().is_archived(found),
+        };
+        match Build::read(&blobs, key.kind, found.value.digest).await {
+            Ok(build) => Ok(found.flags | build.flags(key)),
+            Err(Error::Missing(_)) => Ok(found.flags),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Reads blobs from the nodes or the archive, without counting that as a use.
+struct UnusedBlobs<'a> {
+    archive: &'a Archive,
+    is_archived: bool,
+}
+
+#[async_trait]
+impl Source for UnusedBlobs<'_> {
+    async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
+        let mut contents = Vec::with_capacity(blobs.len());
+        for blob in blobs {
+            let pieces: Vec<_> = self.open(*blob).await?.try_collect().await?;
+            // The bucket's bytes are not verified yet.
+            let bytes = Some(Bytes::from(pieces.concat())).filter(|it| blob.is_of(it));
+            contents.push(bytes.ok_or(Error::Missing(*blob))?);
+        }
+        Ok(contents)
+    }
+
+    async fn open(&self, blob: Digest) -> Result<Content, Error> {
+        if blob.is_empty_blob() {
+            return Ok(stream::empty().boxed());
+        }
+        let (parts, reader) = (&self.archive.parts, &self.archive.reader);
+        let retention = RetentionAdmin::new(parts.blobs.clone(), parts.consensus.state());
+        match retention.peek(blob).await {
+            Err(_) if self.is_archived => {
+                // A restore may have added the archive just now, or may name packs of later history.
+                if !reader.current().await.is_ok_and(|it| it.may_have(blob)) {
+                    reader
+                        .refresh()
+                        .await
+                        .map_err(|error| Error::Unavailable(error.to_string()))?;
+                }
+                Ok(reader.read(blob).await?.err_into().boxed())
+            }
+            stored => Ok(stored?.err_into().boxed()),
+        }
+    }
+}

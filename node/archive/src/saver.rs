@@ -1,0 +1,196 @@
+//! Writes backups to the bucket: for rounds, and by itself soon after rules or pins have changed.
+//!
+//! A round can spend hours on one large ref or on garbage collection, and a revoked token must not
+//! wait for that. So a task of its own watches for such changes, and takes turns with the rounds.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use anyhow::{Context, ensure};
+use tokio::time::{Instant, sleep};
+use weir_core::{background::Task, throttle::DutyCycle};
+use weir_state::{
+    ClusterState, Command, RefKey,
+    archive::{ArchiveConfig, ArchiveStep, BackupId, NO_ARCHIVE, signing::Fingerprint},
+};
+
+use crate::{
+    Archive,
+    backups::{self, Backup, Composer, PinsHash, decisions_hash},
+    keys::Inherit,
+    round::{RECONFIGURED, REF_BATCH_SIZE, check_bucket, propose},
+};
+
+/// The longest pause leaves 40 s of the promised minute for the backup itself.
+const PAUSES: DutyCycle =
+    DutyCycle::new(9.0, Duration::from_secs(20)).at_least(Duration::from_secs(10));
+
+/// What a round asks of a backup.
+pub(super) struct RoundBackup<'a> {
+    pub(super) round: u64,
+    /// The refs that become archived with it, and their revisions.
+    pub(super) refs: &'a BTreeMap<RefKey, u64>,
+    /// `true` if it is written even if it says the same as the newest backup.
+    pub(super) is_forced: bool,
+}
+
+/// Backs up changes while this node leads, until it stops.
+pub(super) async fn run(archive: Arc<Archive>, task: Task) {
+    let (mut worked, mut checked) = (Duration::ZERO, None);
+    loop {
+        sleep(PAUSES.pause(std::mem::take(&mut worked))).await;
+        let (state, started) = (archive.state(), Instant::now());
+        let applied = Some(archive.parts.consensus.roles().last_applied);
+        let has_news = applied != checked || archive.recollection.lock().is_newest_lost;
+        // Earlier cluster versions recognize their backups by a time that only rounds record.
+        if has_news && archive.is_leader() && state.archive.is_some() && state.has_deletion_proofs()
+        {
+            let saved = task.run(archive.save_changes()).await;
+            if let Err(error) = &saved {
+                tracing::debug!(%error, "cannot back up the latest changes; will retry");
+            }
+            archive.recollection.lock().has_unsaved_changes = saved.is_err();
+            (worked, checked) = (started.elapsed(), applied.filter(|_| saved.is_ok()));
+        }
+    }
+}
+
+impl Archive {
+    /// Writes a backup if the newest one is lost, or is missing a decision of an operator or a pin.
+    pub(super) async fn save_changes(&self) -> anyhow::Result<()> {
+        let state = self.state();
+        let config = &state.archive.as_ref().context(NO_ARCHIVE)?.config;
+        match self.is_saved(&state).await? {
+            true => Ok(()),
+            false => self.save(config, None).await,
+        }
+    }
+
+    async fn is_saved(&self, state: &ClusterState) -> anyhow::Result<bool> {
+        let Some((_, saved)) = self.recollection.lock().newest() else {
+            return Ok(false);
+        };
+        let has_decisions = saved.decisions == decisions_hash(&*self.parts.consensus)?;
+        if !has_decisions || state.has_releases() {
+            return Ok(has_decisions);
+        }
+        // Without a history, only the refs themselves show that a pin was removed.
+        let (mut pins, mut pages) = (PinsHash::default(), self.pages());
+        while let Some(page) = pages.next().await? {
+            page.iter().for_each(|(key, found)| pins.add(key, found));
+        }
+        Ok(pins == saved.pins)
+    }
+
+    /// Writes a backup, unless it would say the same as the newest one. Then records the refs of the
+    /// round as archived.
+    pub(super) async fn save(
+        &self,
+        config: &ArchiveConfig,
+        of_round: Option<RoundBackup<'_>>,
+    ) -> anyhow::Result<()> {
+        // It is held until the refs are recorded, or the next backup could say that they are not
+        // archived.
+        let _permit = self.saving.lock().await;
+        let bucket = self.reader.bucket(&config.bucket).await?;
+        let listed = check_bucket(self, &bucket, config).await?;
+        let (state, now) = (self.state(), self.now());
+        let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
+        ensure!(agreed.config == *config, RECONFIGURED);
+        let round = of_round.as_ref().map(|it| it.round);
+        ensure!(
+            round.is_none_or(|round| round == agreed.round),
+            "another round of archiving has begun"
+        );
+        if state.has_releases() && agreed.signing_key().is_none() {
+            self.establish_key(&bucket, Inherit::Everything, false)
+                .await?;
+        }
+        let last = listed.first().map_or(0, |it| it.id.sequence);
+        let sequence = last.max(agreed.history.last()).checked_add(1);
+        let id = BackupId {
+            sequence: sequence.context("a backup in the bucket has the last sequence number")?,
+            token: rand::random(),
+        };
+        let newest = self.recollection.lock().newest();
+        let newest = newest.filter(|(backup, _)| listed.first() == Some(backup));
+        let newest = newest.map(|(_, contents)| contents);
+
+        let mut composer = Composer::begin(Arc::clone(&self.parts.consensus), now, false)?;
+        ensure!(composer.state.version == state.version, RECONFIGURED);
+        composer.archived = Some(
+            of_round
+                .as_ref()
+                .map(|it| it.refs.clone())
+                .unwrap_or_default(),
+        );
+        let signer = signer_of(&composer.state);
+        let applied = self.parts.consensus.roles().last_applied;
+        let name = |contents: &backups::Contents| match (&newest, state.has_deletion_proofs()) {
+            (_, false) => Backup::unnumbered(now, applied),
+            (Some(newest), true) => Backup::new(id, now, contents.drops(newest)),
+            (None, true) => Backup::new(id, now, !listed.is_empty()),
+        };
+        let (draft, backup, contents) = backups::compose(composer, &self.parts.spool, name).await?;
+        if of_round.as_ref().is_some_and(|it| it.is_forced) || newest.as_deref() != Some(&contents)
+        {
+            if state.has_deletion_proofs() {
+                self.reserve(config, round, id).await?;
+            }
+            ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
+            draft.upload(&bucket, &backup.name).await?;
+            let mut recollection = self.recollection.lock();
+            recollection.written = Some((backup, Arc::new(contents)));
+            (recollection.unreported, recollection.is_newest_lost) = (Some(now), false);
+        }
+        self.recollection.lock().has_unsaved_changes = false;
+        let refs = of_round.map(|it| Vec::from_iter(it.refs.clone()));
+        for refs in refs.unwrap_or_default().chunks(REF_BATCH_SIZE) {
+            let (refs, archive) = (refs.to_vec(), config.id);
+            propose(
+                self,
+                Command::ArchiveRefs {
+                    refs,
+                    archive,
+                    round,
+                },
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Records the id of a backup in Raft. A backup without a round relies on no new pack, so it
+    /// stays valid when another round begins.
+    async fn reserve(
+        &self,
+        config: &ArchiveConfig,
+        round: Option<u64>,
+        backup: BackupId,
+    ) -> anyhow::Result<()> {
+        self.parts.consensus.barrier().await?;
+        let state = self.state();
+        let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
+        ensure!(agreed.config == *config, RECONFIGURED);
+        ensure!(
+            agreed.history.last() < backup.sequence,
+            "another backup has been written meanwhile"
+        );
+        let round = round.unwrap_or(agreed.round);
+        let step = ArchiveStep::Reserve { round, backup };
+        propose(self, Command::ChangeArchive { step }).await?;
+        Ok(())
+    }
+}
+
+fn signer_of(state: &ClusterState) -> Option<Fingerprint> {
+    Some(
+        state
+            .archive
+            .as_ref()?
+            .signing
+            .as_ref()?
+            .trust
+            .signer
+            .clone(),
+    )
+}

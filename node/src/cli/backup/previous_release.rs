@@ -1,0 +1,79 @@
+//! Assembles a backup from several calls, for nodes of releases that cannot compose one.
+
+use std::io::{BufWriter, Write};
+
+use anyhow::Context;
+use tonic::Code;
+use weir_admin::{sources::upstreams, status::ClusterStatus};
+use weir_archive::backup_format::{BackupNode, Head, INLINE_PINS_VERSION, Writer};
+use weir_core::clock::unix_now;
+use weir_proto::cluster::{DiagnosticsRequest, ListUpstreamsRequest, RefFilter};
+use weir_state::{refs::RefCounts, upstreams::Upstreams};
+
+use super::{purges, show_progress};
+use crate::cli::{admin_client, archive::current_config, terminal::ProgressLine};
+
+pub(super) async fn write(
+    admin: &mut admin_client::Client,
+    status: ClusterStatus,
+    is_stale: bool,
+    out: &mut dyn Write,
+) -> anyhow::Result<RefCounts> {
+    let rules = admin.diagnostics(DiagnosticsRequest {}).await;
+    let rules = rules.map_err(admin_client::explain)?.into_inner();
+    let (purges, purged_chunks) = purges(admin).await?;
+    let upstreams = list_upstreams(admin).await?;
+    let archive = current_config(admin).await?;
+    let filter = RefFilter {
+        stale: is_stale,
+        ..RefFilter::default()
+    };
+    let rows = admin.list_refs(filter).await.map_err(admin_client::explain);
+    let mut rows = rows
+        .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?
+        .into_inner();
+    let settings = status.settings.into_iter();
+    let nodes = status.nodes.into_iter().map(|node| BackupNode {
+        name: node.name,
+        id: node.id,
+        zone: node.zone,
+        host: node.host,
+        weight: node.weight,
+    });
+    let head = Head {
+        weir_backup: INLINE_PINS_VERSION,
+        cluster: status.cluster,
+        taken_at: unix_now(),
+        stale: is_stale,
+        settings: settings.map(|one| (one.name, one.value)).collect(),
+        access: rules.access_rules,
+        retention: rules.retention_rules,
+        purges,
+        purged_chunks,
+        trust: None,
+        sequence: 0,
+        nodes: nodes.collect(),
+        upstreams,
+        archive,
+    };
+    let mut writer = Writer::begin(BufWriter::new(out), &head)?;
+    let mut progress = ProgressLine::default();
+    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+        writer.add(row)?;
+        show_progress(&mut progress, writer.counts());
+    }
+    let counts = writer.counts();
+    writer.finish(None, "")?;
+    Ok(counts)
+}
+
+/// The upstreams; none if the node's version has none.
+async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upstreams> {
+    let request = ListUpstreamsRequest { check: false };
+    let rows = match admin.list_upstreams(request).await {
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        listed => listed.map_err(admin_client::explain)?.into_inner().rows,
+    };
+    let messages = rows.into_iter().filter_map(|row| row.upstream);
+    Ok(messages.map(upstreams::from_message).collect())
+}
