@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "v1/authority.proto",
     "v1/browse.proto",
     "v1/builds.proto",
+    "v1/history.proto",
     "v1/joining.proto",
     "v1/pins.proto",
     "v1/result.proto",

@@ -52,6 +52,7 @@ nav:
   - operations/kubernetes.md
   - operations/tls.md
   - operations/access.md
+  - operations/history.md
   - Sample files: deploy/index.md
 - Operate:
   - operations/cluster.md
@@ -124,3 +125,5 @@ nav:
     - adr/0038-the-allocator-is-told-to-return-memory.md
     - adr/0039-hashing-in-lanes.md
     - adr/0040-acme-without-raft.md
+    - adr/0042-reverts-are-derived-from-the-history.md
+    - adr/0043-signed-backups.md

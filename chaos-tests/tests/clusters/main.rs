@@ -15,6 +15,7 @@ mod environment;
 mod export;
 mod failover;
 mod formats;
+mod history;
 mod interruptions;
 mod joining;
 mod observability;

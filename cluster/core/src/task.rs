@@ -6,12 +6,32 @@
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
+use std::sync::Arc;
+
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 
-/// Like [`tokio::spawn`].
+/// The caller on whose behalf a task changes the cluster.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Requester {
+    pub identity: String,
+    pub address: String,
+}
+
+tokio::task_local! {
+    /// Set while an administrative request is handled, so that the history can name its caller.
+    #[doc(hidden)]
+    pub static REQUESTER: Arc<Requester>;
+}
+
+/// Like [`tokio::spawn`]. The new task works on behalf of the same caller as the current one.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(future.boxed())
+    let mut future = future.boxed();
+    if let Ok(requester) = REQUESTER.try_with(Arc::clone) {
+        future = REQUESTER.scope(requester, future).boxed();
+    }
+    tokio::spawn(future)
 }
 
 /// Like [`tokio::task::spawn_blocking`].

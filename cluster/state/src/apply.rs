@@ -105,6 +105,9 @@ fn dispatch(
         } => {
             rows.author = Some((author, at));
             let is_note = *command == Command::Note;
+            if !state.has_releases() {
+                rows.start_history(at)?;
+            }
             let change = dispatch(state, rows, *command)?;
             if let Some(description) = description.filter(|_| change.changed || is_note) {
                 rows.log_description(description)?;

@@ -322,6 +322,7 @@ impl Command {
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
+            Self::Recorded { command, .. } if command.enables_history() => command.needs(),
             Self::Recorded { command, .. } => command.needs().max(ClusterVersion::RELEASES),
             Self::Publish(_)
             | Self::ReplaceRefs { .. }

@@ -6,6 +6,7 @@
 
 mod describe;
 mod log;
+pub mod reader;
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,7 @@ use serde::{Deserialize, Serialize};
 use weir_core::Digest;
 
 pub use self::describe::describe;
-use crate::{
-    ClusterState, Command, Pin, PinId, Ref, RefKey, archive::ArchiveStep, push::DropReason,
-};
+use crate::{ClusterState, ClusterVersion, Command, Pin, PinId, Ref, RefKey, push::DropReason};
 
 /// The longest text in a [`Description`], in bytes. Longer ones are truncated.
 pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
@@ -47,7 +46,7 @@ pub enum Lane {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Author {
-    /// The identity as access rules name it. It is empty for the cluster's own work.
+    /// The [stored identity](crate::identity). It is empty for the cluster's own work.
     pub identity: String,
     pub address: String,
 }
@@ -155,13 +154,21 @@ impl Author {
     }
 }
 
+impl Command {
+    /// `true` if it raises the cluster version to one with a history. All nodes support that version
+    /// by then, so this command can be the first entry.
+    pub(crate) fn enables_history(&self) -> bool {
+        matches!(self, Self::RaiseVersion { version } if *version >= ClusterVersion::RELEASES)
+    }
+}
+
 impl ClusterState {
     /// Wraps a command so that the history records it under an author. It stays as it is if it has
     /// an author already, if it is not worth an entry, or if the cluster version has no history.
     #[must_use]
     pub fn attributed(&self, command: Command, author: Author, now: u64) -> Command {
         let description = match &command {
-            _ if !self.has_releases() => return command,
+            _ if !self.has_releases() && !command.enables_history() => return command,
             Command::Recorded { .. } | Command::Publish(_) => return command,
             Command::SetRefs { .. }
             | Command::PushRefs { .. }
@@ -171,10 +178,6 @@ impl ClusterState {
             | Command::PinRefs { .. }
             | Command::AddPin { .. }
             | Command::RemovePin { .. } => None,
-            Command::RestorePins { batch, .. } => Some(batch.description()),
-            Command::ChangeArchive {
-                step: ArchiveStep::ChangeSigning { signing },
-            } => signing.description(self),
             other => match describe(self, other) {
                 None => return command,
                 description => description,

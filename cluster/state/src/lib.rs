@@ -22,6 +22,8 @@ pub mod consensus;
 pub mod damage;
 #[doc(hidden)]
 pub mod history;
+#[doc(hidden)]
+pub mod identity;
 pub mod membership;
 pub mod pins;
 pub mod placement;

@@ -8,9 +8,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use weir_core::types::{digest::hex, glob::Glob};
+use weir_core::types::digest::hex;
 
-use super::refs::is_within;
+use super::{identity::IdentityPattern, refs::is_within};
 
 /// Most removals at once.
 pub const MAX_PURGES: usize = 1_000;
@@ -44,7 +44,7 @@ pub struct ResultFilter {
     /// This instance and those below it.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// Identity of the writer, with one `*` for anything.
+    /// The writer, as [`IdentityPattern::canonical`] returns it.
     #[serde(rename = "b", default, skip_serializing_if = "String::is_empty")]
     pub written_by: String,
     /// Unix seconds of their writes in cluster time, both included.
@@ -142,7 +142,8 @@ impl ResultFilter {
         instance.is_none_or(|prefix| is_within(result.instance, prefix))
             && (since..=until).contains(&result.written_at)
             && (self.written_by.is_empty()
-                || Glob::new(self.written_by.clone()).fits(result.written_by))
+                || IdentityPattern::from_canonical(self.written_by.clone())
+                    .matches(result.written_by))
             && (self.actions.is_empty() || self.actions.binary_search(&result.action).is_ok())
     }
 

@@ -69,7 +69,7 @@ pub struct RefValue {
     /// Unix second of the push, in cluster time. Retention rules count from it.
     #[serde(rename = "t")]
     pub pushed_at: u64,
-    /// The identity that pushed it, as that node knew it; for people.
+    /// The identity that pushed it, with its aliases. [`Self::pusher`] is the part to display.
     #[serde(rename = "w")]
     pub pushed_by: String,
 }

@@ -15,12 +15,13 @@ use weir_api::{
 };
 use weir_core::{Digest, types::digest};
 use weir_proto::cluster::{
-    FindArtifactsRequest, FindArtifactsResponse, FoundArtifact, PeekBlobsRequest,
-    ReadBlobsResponse,
+    FindArtifactsRequest, FindArtifactsResponse, FindPreviousRequest, FoundArtifact,
+    PeekBlobsRequest, PreviousValue, ReadBlobsResponse,
     browse_server::{Browse, BrowseServer},
 };
 use weir_reapi::inspect::{self, BATCH_BLOBS, BATCH_BYTES, Source, Target};
 use weir_server::listen::admission::Limits;
+use weir_state::{RefKind, refs::artifact_name::ArtifactName};
 
 use crate::{Admit, service::reject_web_pages, to_status};
 
@@ -92,6 +93,30 @@ impl Browse for BrowseService {
         });
         let artifacts = artifacts.collect();
         Ok(Response::new(FindArtifactsResponse { artifacts }))
+    }
+
+    async fn find_previous(
+        &self,
+        request: Request<FindPreviousRequest>,
+    ) -> Result<Response<PreviousValue>, Status> {
+        let viewer = connection(request.extensions())?;
+        let FindPreviousRequest {
+            instance: name,
+            entry,
+        } = request.into_inner();
+        let instance = self.browser.instance(&viewer, &name)?;
+        let Some((key, old)) = instance.replaced_by(entry).map_err(to_status)? else {
+            return Err(Status::not_found(format!(
+                "the history has no entry {entry} that replaced or removed a ref in instance {name:?}"
+            )));
+        };
+        Ok(Response::new(PreviousValue {
+            artifact: ArtifactName::of(&key)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+            digest: digest::pack(&[old.value.digest]).into(),
+            directory: key.kind != RefKind::Blob,
+        }))
     }
 
     type PeekBlobsStream = Pieces;

@@ -7,9 +7,10 @@ use weir_core::{ClusterId, NodeId};
 use weir_state::{
     ClusterState, Command, Ref, RefKey, Response,
     consensus::{Consensus, cluster_now},
+    history::Description,
 };
 
-use crate::to_status;
+use crate::{attribution, to_status};
 
 /// Longest wait for a cluster that is being founded.
 const INIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,13 +45,28 @@ impl ClusterHandle {
         Ok(state)
     }
 
-    /// Proposes a command through Raft; a rejection is FAILED_PRECONDITION.
+    /// Proposes a command through Raft in the caller's name; a rejection is FAILED_PRECONDITION.
     pub(crate) async fn propose(&self, command: Command) -> Result<(), Status> {
-        match self.consensus.propose(command).await {
+        match attribution::propose(&*self.consensus, command).await {
             Ok(Response::Done { .. }) => Ok(()),
             Ok(Response::Refused { reason }) => Err(Status::failed_precondition(reason)),
             Err(error) => Err(to_status(error)),
         }
+    }
+
+    /// Proposes a command with its own description for the history, which the cluster must have.
+    pub(crate) async fn record(
+        &self,
+        command: Command,
+        description: Description,
+    ) -> Result<(), Status> {
+        let recorded = Command::Recorded {
+            author: attribution::author().unwrap_or_default(),
+            at: self.now(),
+            description: Some(description),
+            command: Box::new(command),
+        };
+        self.propose(recorded).await
     }
 
     /// A ref as this node has applied it.

@@ -15,10 +15,12 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod attribution;
 pub mod browse_service;
 mod cluster_handle;
 mod configuration;
 mod dashboard;
+mod history;
 pub mod joining;
 mod members;
 mod monitor;
@@ -46,7 +48,7 @@ use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
 use weir_proto::cluster::{
     admin_server::AdminServer, build_logs_server::BuildLogsServer,
-    ca_rotation_server::CaRotationServer, pins_server::PinsServer,
+    ca_rotation_server::CaRotationServer, history_server::HistoryServer, pins_server::PinsServer,
 };
 use weir_replication::{
     chunking::purge::ChunkPurger,
@@ -66,9 +68,11 @@ use weir_upstream::UpstreamClients;
 
 pub use crate::refs::{filter::pin_label, keys as artifact_keys};
 use crate::{
+    attribution::Attributed,
     cluster_handle::ClusterHandle,
     configuration::Configuration,
     dashboard::search::Searcher,
+    history::HistoryService,
     members::{Members, rotate_ca::members::CaRotationService},
     monitor::{
         Monitor, build_logs::BuildLogsService, history::History, links::Links,
@@ -128,6 +132,7 @@ pub struct Admin {
     search: Arc<Searcher>,
     configuration: Arc<Configuration>,
     sources: Arc<Sources>,
+    history: HistoryService,
 }
 
 pub(crate) type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
@@ -240,6 +245,7 @@ impl Admin {
             cluster,
             readiness: parts.readiness,
             ca: parts.ca,
+            history: HistoryService::new(refs.clone(), results.clone(), parts.transfers),
             members,
             monitor,
             refs,
@@ -259,18 +265,23 @@ impl Admin {
         let http = pages::routes().with_state(Arc::clone(self));
         let http = http.merge(self.readiness.routes());
         let service = AdminService::new(Arc::clone(self));
+        let service = AdminServer::with_interceptor(service, service::admit);
+        let history = HistoryServer::with_interceptor(self.history.clone(), service::admit);
         Routes::from(http)
-            .add_service(AdminServer::with_interceptor(service, service::admit))
+            .add_service(Attributed(service))
+            .add_service(Attributed(history))
             .add_service(self.pins_service())
     }
 
     /// The one service of operators that client ports have too.
     #[doc(hidden)]
-    pub fn pins_service(self: &Arc<Self>) -> InterceptedService<PinsServer<PinsService>, Admit> {
-        PinsServer::with_interceptor(
+    pub fn pins_service(
+        self: &Arc<Self>,
+    ) -> Attributed<InterceptedService<PinsServer<PinsService>, Admit>> {
+        Attributed(PinsServer::with_interceptor(
             PinsService(Arc::clone(&self.refs)),
             refs::pins::admit as Admit,
-        )
+        ))
     }
 
     /// The service on the peer port that takes the steps of a CA rotation.

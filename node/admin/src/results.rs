@@ -17,6 +17,7 @@ use weir_state::{
         codec::{event_messages, filter_of},
         written,
     },
+    identity::displayed,
 };
 
 use crate::{cluster_handle::ClusterHandle, to_status};
@@ -160,7 +161,7 @@ fn row(record: ActionRecord) -> ResultRow {
         action: action.unwrap_or_default(),
         instance: record.instance,
         written_at: record.written_at,
-        written_by: record.written_by,
+        written_by: displayed(&record.written_by).into(),
         tool: record.tool,
         silent: String::new(),
         value_bytes: record.value.map(|value| value.size),

@@ -62,7 +62,7 @@ pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
 }
 
 /// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
-fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
+pub(crate) fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
     connection.check_operator(right)?;
     Ok(connection)

@@ -49,6 +49,7 @@ mod access_rules;
 mod browsing;
 mod client_pins;
 mod figures;
+mod history;
 mod pins;
 mod purges;
 mod refs;

@@ -178,7 +178,7 @@ impl Publisher {
         let names = self
             .settings
             .pushed_names(names.keys(caller), RefFlags::empty());
-        let mut push = self.draft(names, target, caller.identity(), Some(caller));
+        let mut push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         (push.value.index_only, push.value.expire_at) = (index_only, expire_at);
         let prepared = match self.prepare(&self.closures, push, target, &roots).await {
             Ok(prepared) => prepared,
@@ -242,7 +242,7 @@ impl Publisher {
             flags = RefFlags::UNRETAINED;
         }
         let names = self.settings.pushed_names(vec![key], flags);
-        let push = self.draft(names, target, caller.identity(), Some(caller));
+        let push = self.draft(names, target, self.settings.writer(caller), Some(caller));
         self.commit(self.prepare(&self.closures, push, target, &roots).await?)
             .await?;
         Ok(())

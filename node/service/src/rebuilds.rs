@@ -50,6 +50,6 @@ fn push(value: &RefValue) -> Push {
     Push {
         digest: value.digest.key(),
         at: value.pushed_at,
-        by: value.pushed_by.clone(),
+        by: value.pusher().into(),
     }
 }

@@ -145,7 +145,7 @@ impl ResultFinder {
             action: action.pack().to_vec().into(),
             instance: caller.instance().into(),
             written_at: self.now(),
-            written_by: caller.identity(),
+            written_by: self.settings.writer(caller),
             tool,
             known_purge: self.settings.newest_purge(),
             ..ActionRecord::default()

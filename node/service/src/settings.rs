@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use weir_core::{ClusterId, blob::Lease};
 use weir_proto::cluster::ActionRecord;
 use weir_replication::retention::RulesSource;
+use weir_server::listen::caller::Caller;
 use weir_state::{
     BlobPurges, ClusterState, ReadMode, Ref, RefFlags, RefKey, action_records::inlines_purged,
     consensus::Consensus, purges::WrittenResult, push::PushedName,
@@ -81,6 +82,15 @@ impl ClusterSettings {
     /// `true` if a removal covers a result whose writer knew those up to `known`.
     pub(crate) fn is_purged(&self, result: WrittenResult<'_>, known: u64) -> bool {
         self.state.borrow().purges.cover(result, known)
+    }
+
+    /// The identity to store with a caller's write. Nodes of earlier releases would not match it
+    /// against a purge if it had aliases.
+    pub(crate) fn writer(&self, caller: &Caller) -> String {
+        match self.state.borrow().has_releases() {
+            true => caller.connection().identity.with_aliases(),
+            false => caller.identity(),
+        }
     }
 
     /// Revision of the newest removal of results.

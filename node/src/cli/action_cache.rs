@@ -13,7 +13,7 @@ use weir_proto::cluster::{ExplainResultRequest, ResultEvent, ResultFilter, Resul
 use super::{
     NodeArgs, Output,
     admin_client::{self, Client},
-    block_on, say, say_json,
+    block_on, identity, say, say_json,
     terminal::note,
     times::Moment,
 };
@@ -169,7 +169,13 @@ impl ActionCache {
                 );
                 let filter = selection.filter(&self.node).await?;
                 if yes {
+                    let by = filter.written_by.clone();
+                    let is_unmatched = !by.is_empty() && !has_match(&mut admin, &filter).await?;
+                    // A node that is down may hold results that match.
                     output.confirm(&purge(&mut admin, filter).await?);
+                    if is_unmatched {
+                        identity::note_no_match("warning: no result or value matched", &by);
+                    }
                 } else {
                     let count = list(&mut admin, filter, json).await?;
                     note(&format!(
@@ -192,8 +198,24 @@ async fn list(admin: &mut Client, filter: ResultFilter, json: bool) -> anyhow::R
             false => say(line(&row)),
         }
     };
+    let by = filter.written_by.clone();
     each_result(admin, filter, print).await?;
+    if count == 0 && !by.is_empty() {
+        identity::note_no_match("no result or value matches", &by);
+    }
     Ok(count)
+}
+
+/// Searches until it finds one result that matches.
+async fn has_match(admin: &mut Client, filter: &ResultFilter) -> anyhow::Result<bool> {
+    let rows = admin.list_results(filter.clone()).await;
+    let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+        if row.silent.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Goes through the results that fit, and notes which nodes do not answer.

@@ -24,6 +24,8 @@ mod export;
 mod finalize;
 mod fsck;
 mod get;
+mod history;
+mod identity;
 mod import;
 mod init;
 mod join;
@@ -39,6 +41,7 @@ mod reference_pages;
 mod refs;
 mod removal;
 mod retention;
+mod revert;
 mod rules_file;
 mod scrub;
 mod serve;
@@ -105,6 +108,8 @@ enum Command {
     Plan(plan::Plan),
     Settings(settings::Settings),
     Ref(refs::Refs),
+    History(history::History),
+    Revert(revert::Revert),
     Blob(blob::Blob),
     Ac(action_cache::ActionCache),
     Kv(key_value::KeyValue),
@@ -191,6 +196,8 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Plan(command) => command.run(),
         Command::Settings(command) => command.run(),
         Command::Ref(command) => command.run(),
+        Command::History(command) => command.run(),
+        Command::Revert(command) => command.run(),
         Command::Blob(command) => command.run(),
         Command::Ac(command) => command.run(),
         Command::Kv(command) => command.run(),
@@ -295,7 +302,7 @@ mod tests {
             let verb = path.rsplit(' ').next().unwrap();
             // `weir plan` is a preview itself.
             [
-                "rm", "remove", "purge", "clear", "recover", "unpin", "revoke",
+                "rm", "remove", "purge", "clear", "recover", "unpin", "revoke", "revert",
             ]
             .contains(&verb)
                 && !path.starts_with("plan")

@@ -41,6 +41,8 @@ const GROUPS: [Group; 7] = [
         ("access", "Show or change who may pull and push"),
         ("client-token", "Manage the tokens of build tools and CI"),
         ("join-token", "Manage the tokens with which machines join"),
+        ("history", "Show who changed refs, pins and the cluster"),
+        ("revert", "Undo what one writer has changed"),
         ("certs", "Issue certificates for the client port, from a CA in a directory"),
         ("cluster-ca", "Replace the CA between the nodes"),
     ]),

@@ -30,12 +30,8 @@ use super::{admin_client, block_on, export, say, terminal::note};
 ///   bst show --deps all --format '%{full-key}' app.bst \
 ///     | weir ref pin --keys - --name 4.2 --until 2031-01-01
 ///
-/// After a key has leaked, remove what was pushed with it:
-///   weir ref rm --by token:ci --since 2026-11-02T08:00:00Z --dry-run
-///   weir ref rm --by token:ci --since 2026-11-02T08:00:00Z
-///
-/// The next build pushes them again. Their blobs can be read by digest until they are evicted:
-/// to erase a secret, use `weir blob purge`.
+/// To undo what was pushed with a leaked key, use `weir revert`. The blobs of removed refs
+/// can be read by digest until they are evicted: to erase a secret, use `weir blob purge`.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Refs {

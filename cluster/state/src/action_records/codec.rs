@@ -7,7 +7,7 @@ use weir_proto::cluster::{
 };
 
 use super::{FoundResult, ResultEvent, ResultPage};
-use crate::{ResultFilter, purges::ActionHash};
+use crate::{ResultFilter, identity::IdentityPattern, purges::ActionHash};
 
 #[doc(hidden)]
 pub fn action_key(packed: &[u8]) -> Result<ActionKey, Error> {
@@ -33,7 +33,7 @@ pub fn filter_of(message: FilterMessage) -> Result<ResultFilter, Error> {
     actions.sort_unstable();
     Ok(ResultFilter {
         instance: message.instance,
-        written_by: message.written_by,
+        written_by: IdentityPattern::new(&message.written_by).canonical().into(),
         since: message.since,
         until: message.until,
         actions,

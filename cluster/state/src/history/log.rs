@@ -5,6 +5,7 @@ use weir_core::{Digest, Error};
 use super::{Description, Entry, Event, HistoryIndex, Lane, MAX_DESCRIPTION_BYTES};
 use crate::{
     Pin, PinId, Ref, RefKey,
+    identity::displayed,
     records::{Record, RecordKey, transaction::Transaction},
 };
 
@@ -53,7 +54,9 @@ impl Transaction<'_> {
         refs: &[(RefKey, Digest)],
     ) -> Result<(), Error> {
         let lane = match &self.author {
-            Some((author, _)) if !id.owner.is_empty() && author.identity == id.owner => {
+            Some((author, _))
+                if !id.owner.is_empty() && displayed(&author.identity) == id.owner =>
+            {
                 Lane::ClientPins
             }
             _ => Lane::Operators,
@@ -78,6 +81,16 @@ impl Transaction<'_> {
             }
         }
         self.log(Lane::Admin, Event::Admin(description))
+    }
+
+    /// Notes that the changes of an upgraded cluster up to this Unix second have no entries.
+    pub(crate) fn start_history(&mut self, at: u64) -> Result<(), Error> {
+        let mut index = self.history_index()?;
+        for lane in Lane::ALL {
+            index.lanes.entry(lane).or_default().discarded_until = Some(at);
+        }
+        self.set_record(RecordKey::HistoryIndex, Some(Record::HistoryIndex(index)));
+        Ok(())
     }
 
     /// The lane for a change of a ref that is not a push.

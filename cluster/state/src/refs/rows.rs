@@ -6,6 +6,7 @@ use weir_proto::cluster::{self as proto, NamedPin, RefRow};
 use crate::{
     Pin, PinId, Ref, RefKey, RefKind, RefValue,
     archive::ArchiveId,
+    identity::displayed,
     refs::{FirstPush, RefFlags, manifest::ArtifactParts},
 };
 
@@ -43,7 +44,7 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         index_only: value.index_only,
         expire_at: value.expire_at.unwrap_or_default(),
         pushed_at: value.pushed_at,
-        pushed_by: value.pushed_by,
+        pushed_by: value.pusher().into(),
         pin,
         pins,
         without: found.without.names().collect(),
@@ -52,7 +53,10 @@ pub fn row(key: RefKey, found: Ref) -> RefRow {
         archive: found.archive.map_or(0, |id| id.0),
         flags: found.flags.bits(),
         first_pushed_at: found.first_push.as_ref().map_or(0, |first| first.at),
-        first_pushed_by: found.first_push.map(|first| first.by).unwrap_or_default(),
+        first_pushed_by: found
+            .first_push
+            .map(|first| displayed(&first.by).into())
+            .unwrap_or_default(),
     }
 }
 

@@ -131,7 +131,7 @@ impl Searcher {
         let all_pins = ReleaseReader::new(consensus);
         let fits = |(key, row): &&(RefKey, Ref)| {
             (names(key)
-                || row.value.pushed_by == text
+                || row.value.pusher() == text
                 || hash.is_some_and(|blob| blob.hash == row.value.digest.hash)
                 || pins.has_any(key, row).unwrap_or(false))
                 && (row.is_pinned_at(now) || !search.pinned)

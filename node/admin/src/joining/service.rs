@@ -11,7 +11,7 @@ use weir_proto::cluster::{
 };
 
 use super::{Prover, mac, reachability, verify};
-use crate::Admin;
+use crate::{Admin, attribution::Attributed};
 
 pub struct JoiningService {
     pub admin: Arc<Admin>,
@@ -19,8 +19,8 @@ pub struct JoiningService {
 }
 
 impl JoiningService {
-    pub fn into_server(self) -> JoiningServer<Self> {
-        JoiningServer::new(self)
+    pub fn into_server(self) -> Attributed<JoiningServer<Self>> {
+        Attributed(JoiningServer::new(self))
     }
 }
 

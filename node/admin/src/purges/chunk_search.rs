@@ -205,7 +205,7 @@ impl ChunkSearch {
     }
 
     async fn propose(&self, command: Command) -> Result<u64, SearchError> {
-        match self.consensus.propose(command).await? {
+        match crate::attribution::propose(&*self.consensus, command).await? {
             Response::Done { revision } => Ok(revision),
             Response::Refused { reason } => Err(SearchError::Refused(reason)),
         }

@@ -5,6 +5,7 @@ use weir_core::types::glob::Glob;
 use weir_proto::cluster::RefFilter;
 use weir_state::{
     Ref, RefKey,
+    identity::IdentityPattern,
     refs::{
         artifact_name::{ArtifactName, SHORT_KEY_DIGITS, normal_element},
         is_within,
@@ -16,7 +17,7 @@ use super::keys::{ArtifactKeys, MAX_KEYS};
 /// The conditions of a [`RefFilter`]. One that it leaves out matches all refs.
 pub(crate) struct Filter {
     uri: Option<Glob>,
-    pushed_by: Option<Glob>,
+    pushed_by: Option<IdentityPattern>,
     pushed_since: u64,
     /// This instance and those below it.
     instance: Option<String>,
@@ -48,7 +49,8 @@ impl Filter {
             only_failures: filter.failed,
             is_brief: filter.brief,
             uri: glob(filter.uri),
-            pushed_by: glob(filter.pushed_by),
+            pushed_by: (!filter.pushed_by.is_empty())
+                .then(|| IdentityPattern::new(&filter.pushed_by)),
             pushed_since: filter.pushed_since,
             instance: filter.instance,
             project: glob(filter.project),
@@ -65,7 +67,7 @@ impl Filter {
         let value = &found.value;
         let pushed_by = self.pushed_by.as_ref();
         value.pushed_at >= self.pushed_since
-            && pushed_by.is_none_or(|glob| glob.fits(&value.pushed_by))
+            && pushed_by.is_none_or(|pattern| pattern.matches(&value.pushed_by))
             && self.matches_key(key)
     }
 

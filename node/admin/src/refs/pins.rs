@@ -29,6 +29,7 @@ pub(crate) use self::{
     service::{PinsService, admit},
 };
 use crate::{
+    history::owners::OwnerPattern,
     refs::{REF_BATCH_SIZE, Refs, Selected, Selection, damage::Obstacle, selection::PinReader},
     to_status,
 };
@@ -123,7 +124,8 @@ impl Refs {
             owner if owner.is_empty() && is_any_owner => "*".to_owned(),
             owner => owner,
         };
-        let (name, owner) = (Glob::new(request.name), Glob::new(owner));
+        let owner = OwnerPattern::resolve(&*self.cluster.consensus, &owner).await;
+        let (name, owner) = (Glob::new(request.name), owner.map_err(to_status)?);
         let is_selected = move |id: &PinId, _: &Pin| name.fits(&id.name) && owner.fits(&id.owner);
         let removal = Removal {
             pins: actor.pins_where(&self.cluster.consensus, is_selected),

@@ -499,3 +499,20 @@ mod slow {
         }
     }
 }
+
+#[tokio::test]
+async fn an_artifact_shows_its_own_history_as_text() {
+    let site = Site::new("");
+    let page = "artifact?name=os/app/aa";
+    for (instance, content) in [("", "1"), ("team", "1"), ("team", "2")] {
+        site.push(instance, ("app", "aa"), &[("file", content)], 1)
+            .await;
+    }
+    assert!(!site.get(page).await.contains("Replaced"));
+    site.push("", ("app", "aa"), &[("file", "2")], 2).await;
+    let body = site.get(page).await;
+    assert!(
+        body.matches("Replaced").count() == 1 && !body.contains("<i>"),
+        "{body}"
+    );
+}

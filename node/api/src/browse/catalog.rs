@@ -298,7 +298,7 @@ impl Artifacts {
                 names: Vec::new(),
                 target: target(key.kind, value.digest),
                 pushed_at: value.pushed_at,
-                pushed_by: value.pushed_by,
+                pushed_by: value.pusher().into(),
                 is_pinned: false,
                 revision: found.revision,
             });

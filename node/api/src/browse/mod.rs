@@ -6,6 +6,7 @@
 
 pub mod builds;
 pub mod catalog;
+mod history;
 mod names;
 pub(crate) mod recount;
 pub(crate) mod releases;
@@ -16,6 +17,7 @@ pub(crate) mod space;
 
 use std::sync::Arc;
 
+use tokio::sync::Mutex;
 use weir_core::{Keyspace, blob::ClusterBlobs};
 use weir_replication::retention::RetentionAdmin;
 use weir_server::listen::caller::Connection;
@@ -26,7 +28,8 @@ use weir_state::{
 };
 
 use self::{
-    builds::BuildLogs, recount::Recount, releases::Releases, sizes::TreeSizes, space::Space,
+    builds::BuildLogs, history::EntryIndex, recount::Recount, releases::Releases, sizes::TreeSizes,
+    space::Space,
 };
 
 /// Dependencies of the browser.
@@ -43,6 +46,7 @@ pub struct BrowserParts {
 /// See the [module](self).
 pub struct Browser {
     parts: BrowserParts,
+    history: Mutex<EntryIndex>,
     sizes: TreeSizes,
     space: Recount<Space>,
     releases: Recount<Releases>,
@@ -60,6 +64,7 @@ impl Browser {
     pub fn new(parts: BrowserParts) -> Arc<Self> {
         Arc::new(Self {
             parts,
+            history: Mutex::default(),
             sizes: TreeSizes::default(),
             space: Recount::default(),
             releases: Recount::default(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use maud::html;
 use weir_reapi::inspect::log::excerpt;
+use weir_state::identity::displayed;
 
 use super::{
     Failure, Visit,
@@ -35,7 +36,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     let content = html! {
         h1 { "Action " (short_key(&hash)) " " (widgets::outcome(exit_code == 0)) }
         dl {
-            dt { "Pushed" } dd { (time(record.written_at)) " by " (text(&record.written_by)) }
+            dt { "Pushed" } dd { (time(record.written_at)) " by " (text(displayed(&record.written_by))) }
             @if !record.tool.is_empty() { dt { "Tool" } dd { (text(&record.tool)) } }
             dt { "Exit code" } dd { (exit_code) }
             dt { "Hash" } dd { code { (hash) } }

@@ -11,6 +11,7 @@ use super::{
     Failure, Visit,
     compare::rebuild_warning,
     files::{self, Tree},
+    history,
     layout::Page,
     link::Link,
     releases,
@@ -40,12 +41,13 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         Some(files::preview(instance, &tree).await)
     };
     let excerpt = async { Some(log::excerpt(instance, artifact.log?).await) };
-    let (files, excerpt, keepers, earlier, warning) = tokio::join!(
+    let (files, excerpt, keepers, earlier, warning, history) = tokio::join!(
         files,
         excerpt,
         keepers(visit, instance, &refs),
         instance.earlier_artifacts(name),
         rebuild_warning(instance, &element),
+        history::section(visit, instance, &own.key),
     );
     let (dependencies, pager) = widgets::paged(visit, &artifact.dependencies);
     let value = &own.found.value;
@@ -65,7 +67,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
             }
         }
         dl {
-            dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(&value.pushed_by)) }
+            dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(value.pusher())) }
             dt { "Kept by" } dd { (keepers) }
             dt { "Strong key" } dd { code { (text(&artifact.strong_key)) } }
             dt { "Weak key" } dd { code { (text(&artifact.weak_key)) } }
@@ -74,6 +76,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         @if let Some(files) = files { (files) }
         @if let Some(excerpt) = excerpt { (widgets::log("Build log", excerpt, link.with("log", "build"))) }
+        (history)
         h2 { "Build dependencies" }
         @if dependencies.is_empty() { p { "None." } }
         ul.names {

@@ -13,6 +13,7 @@ mod connect;
 mod download;
 mod failure;
 mod files;
+mod history;
 pub mod layout;
 pub mod link;
 mod releases;

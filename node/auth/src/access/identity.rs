@@ -3,13 +3,9 @@
 use std::{fmt, sync::Arc};
 
 use weir_core::{NodeId, types::glob::Glob};
+use weir_state::identity::{displayed_token, with_aliases};
 
-use super::token_hash;
 use crate::tls::CertificateNames;
-
-/// Longest name of a token that is shown in full: that of an issuer, and a subject of 255 bytes.
-/// It is kept with each ref and result. Rules always match the whole name.
-const SHOWN_BYTES: usize = 320;
 
 /// The identity of a caller.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -29,20 +25,31 @@ pub enum Identity {
     Rejected(&'static str),
 }
 
+impl Identity {
+    /// Returns the [stored form](weir_state::identity), which has every name that a rule can match.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_aliases(&self) -> String {
+        match self {
+            Self::Certificate(names) => {
+                let issuers = names.issuer_names().map(|name| format!("ca:{name}"));
+                let own = names.common.iter().chain(&names.alternative);
+                let own = own.map(|name| format!("certificate:{name}"));
+                with_aliases(self.to_string(), issuers.chain(own))
+            }
+            Self::Token(name) => with_aliases(self.to_string(), [format!("token:{name}")]),
+            _ => self.to_string(),
+        }
+    }
+}
+
 /// `ci.example`, `token:laptops`, `anonymous`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Anonymous => f.write_str("anonymous"),
             Self::Certificate(names) => write!(f, "certificate:{names}"),
-            Self::Token(name) if name.len() > SHOWN_BYTES => {
-                // The hash keeps names with the same start apart.
-                let hash = &token_hash(name)[..16];
-                let mut ends = (0..=SHOWN_BYTES - hash.len() - "...".len()).rev();
-                let start = ends.find_map(|end| name.get(..end));
-                write!(f, "token:{}...{hash}", start.unwrap_or_default())
-            }
-            Self::Token(name) => write!(f, "token:{name}"),
+            Self::Token(name) => write!(f, "token:{}", displayed_token(name)),
             Self::Expired => f.write_str("expired"),
             Self::Node(id) => write!(f, "node:{id}"),
             Self::Rejected(_) => f.write_str("rejected"),
@@ -133,6 +140,53 @@ impl fmt::Display for Who {
             Self::Certificate(glob) => write!(f, "certificate:{}", glob.pattern()),
             Self::Ca(glob) => write!(f, "ca:{}", glob.pattern()),
             Self::Token(glob) => write!(f, "token:{}", glob.pattern()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_state::identity::{IdentityPattern, displayed};
+
+    use super::*;
+
+    #[test]
+    fn commands_select_the_same_identities_as_rules() {
+        let long = format!("github:{}:main", "x".repeat(4_000));
+        let identities = [
+            Identity::Anonymous,
+            Identity::Token("ci".into()),
+            Identity::Token(long.as_str().into()),
+            Identity::Certificate(Arc::new(CertificateNames {
+                alternative: ["o'brien", "b.example", "x\ntoken:ci"]
+                    .map(String::from)
+                    .into(),
+                common: Some("ci".into()),
+                issuer: Some("Example CA".into()),
+            })),
+        ];
+        for pattern in [
+            "anyone",
+            "token:ci",
+            "token:*",
+            "token:github:*:main",
+            &format!("token:{long}"),
+            "certificate:ci",
+            "certificate:o'brien",
+            "certificate:*.example",
+            "certificate:*CA",
+            "ca:Example CA",
+            "ca:ci",
+        ] {
+            for identity in &identities {
+                let stored = identity.with_aliases();
+                assert_eq!(displayed(&stored), identity.to_string());
+                assert_eq!(
+                    IdentityPattern::new(pattern).matches(&stored),
+                    Who::parse(pattern).unwrap().fits(identity),
+                    "{pattern} and {identity}"
+                );
+            }
         }
     }
 }

@@ -15,7 +15,7 @@ use futures::TryStreamExt;
 use serde_json::json;
 use weir_core::types::printable::printable;
 use weir_reapi::inspect::{
-    Content, Entry, Node, Part, Source, Walk, log::plain_text, resolve, tar, totals,
+    Content, Entry, Node, Part, Source, Target, Walk, log::plain_text, resolve, tar, totals,
 };
 
 use super::remote::{Remote, RemoteArgs};
@@ -28,7 +28,7 @@ const LINE_BYTES: usize = 1 << 20;
 #[derive(Args)]
 struct Place {
     /// PROJECT/ELEMENT/KEY, a cache key, or an element for its newest artifact. A key may be
-    /// abbreviated
+    /// abbreviated. @ID is the value that this entry of `weir history` replaced
     artifact: String,
     /// A file or directory in it
     #[arg(default_value = "", hide_default_value = true)]
@@ -91,8 +91,20 @@ pub(super) struct Get {
 impl Place {
     async fn find(&self) -> anyhow::Result<(Remote, Node)> {
         let remote = self.remote.connect().await?;
-        let artifact = remote.select(&self.artifact).await?.read(&remote).await?;
-        let node = resolve(&remote, artifact.tree(self.part)?, &self.path).await?;
+        let found = match remote.replaced(&self.artifact).await? {
+            Some(found) => found,
+            None => remote.select(&self.artifact).await?,
+        };
+        let root = match found.target {
+            _ if !found.name.is_empty() => found.read(&remote).await?.tree(self.part)?,
+            Target::Directory(root) => root,
+            Target::Message(digest) => {
+                ensure!(self.path.is_empty(), "{} is a single file", self.artifact);
+                let executable = false;
+                return Ok((remote, Node::File { digest, executable }));
+            }
+        };
+        let node = resolve(&remote, root, &self.path).await?;
         Ok((remote, node))
     }
 }

@@ -1,6 +1,6 @@
 //! The artifacts of an instance, read through a node's `Browse` service.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use clap::Args;
@@ -9,7 +9,8 @@ use tonic::{Code, Status, Streaming};
 use weir_api::browse::catalog::Selector;
 use weir_core::{Digest, types::digest};
 use weir_proto::cluster::{
-    FindArtifactsRequest, PeekBlobsRequest, ReadBlobsResponse, browse_client::BrowseClient,
+    FindArtifactsRequest, FindPreviousRequest, PeekBlobsRequest, ReadBlobsResponse,
+    browse_client::BrowseClient,
 };
 use weir_reapi::inspect::closest::closest;
 use weir_reapi::inspect::{Artifact, Content, Error, Source, Target};
@@ -69,8 +70,36 @@ impl Found {
 }
 
 impl Remote {
-    /// The one artifact that a name or a key stands for, or the newest of an element.
+    /// If the text is `@ID`, returns the value that this history entry replaced or removed. Its name
+    /// is empty unless it is a BuildStream artifact.
+    pub(super) async fn replaced(&self, text: &str) -> anyhow::Result<Option<Found>> {
+        let Some(entry) = text.strip_prefix('@').and_then(|id| id.parse().ok()) else {
+            return Ok(None);
+        };
+        let instance = self.instance.clone();
+        let request = FindPreviousRequest { instance, entry };
+        let response = self.client.clone().find_previous(request).await;
+        let previous = response.map_err(explain)?.into_inner();
+        let blob = digest::unpack(&previous.digest)?.pop();
+        let blob = blob.context("the node's response has no digest")?;
+        Ok(Some(Found {
+            name: previous.artifact,
+            target: match previous.directory {
+                true => Target::Directory(blob),
+                false => Target::Message(blob),
+            },
+        }))
+    }
+
+    /// The one artifact that a name, a key or a history entry stands for, or the newest of an element.
     pub(super) async fn select(&self, text: &str) -> anyhow::Result<Found> {
+        if let Some(found) = self.replaced(text).await? {
+            ensure!(
+                !found.name.is_empty(),
+                "{text} is not a BuildStream artifact; download it with `weir ref get`"
+            );
+            return Ok(found);
+        }
         let mut selector = Selector::parse(text);
         if selector.project.is_empty() {
             selector.project.clone_from(&self.project);

@@ -20,6 +20,7 @@ use super::{instances::Instances, key_list, output::has_flag};
 use crate::cli::{
     NodeArgs,
     admin_client::{self, Client},
+    identity,
     terminal::{note, warn_once},
     times::Moment,
 };
@@ -182,14 +183,7 @@ impl Selection {
 
     /// The likely mistakes in a selection that matches nothing.
     fn hints(&self) -> Vec<String> {
-        let mut hints = Vec::new();
-        let lacks_kind =
-            |by: &&String| !by.contains(':') && !by.starts_with('*') && *by != "anonymous";
-        if let Some(by) = self.by.as_ref().filter(lacks_kind) {
-            hints.push(format!(
-                "an identity starts with its kind: --by token:{by} or --by certificate:{by}"
-            ));
-        }
+        let mut hints = Vec::from_iter(self.by.as_deref().and_then(identity::hint));
         if self
             .instance
             .as_ref()

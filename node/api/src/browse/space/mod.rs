@@ -176,7 +176,7 @@ impl Count {
             (Dimension::Instance, ""),
             (Dimension::Project, name.map_or("", |it| it.project)),
             (Dimension::Element, element.as_deref().unwrap_or_default()),
-            (Dimension::Identity, &found.value.pushed_by),
+            (Dimension::Identity, found.value.pusher()),
         ];
         groups.extend(found.pins().map(|(id, _)| (Dimension::Pin, &*id.name)));
         let groups = groups.into_iter();

@@ -1,0 +1,209 @@
+//! The history of changes, and reverts.
+//!
+//! Protects: every change names its caller and no secret; replaced
+//! values can be downloaded.
+
+mod revert;
+
+use std::{fs, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        runtime::single_threaded,
+        support::{ask, documents, one_node, refused, says, write_file},
+        wait::until,
+    },
+    workloads::{
+        client::BlockingClient,
+        load::{connection::channel, content::Digest},
+    },
+};
+use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
+
+/// Bounds for a hang.
+const LIMIT: Duration = Duration::from_secs(600);
+const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// One node on which everyone may push, with the tokens `bad`, `worse` and `good`.
+struct Site {
+    fleet: Fleet,
+    client: BlockingClient,
+}
+
+fn secret(name: &str) -> String {
+    Digest::of(name.as_bytes()).hex()
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+impl Site {
+    fn start(trial: &Trial) -> Result<Self> {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let tokens = ["bad", "worse", "good"].map(|name| {
+            let hash = secret(&secret(name));
+            format!("[[token]]\nname = '{name}'\nsha256 = '{hash}'\n")
+        });
+        let rules = tokens.concat() + "[[rule]]\nwho = 'anyone'\nmay = 'push'\n";
+        ask(
+            &fleet,
+            0,
+            &["access", "set", &write_file(trial, "rules", &rules)?],
+        )?;
+        let client = BlockingClient::of(fleet.node(0))?;
+        Ok(Self { fleet, client })
+    }
+
+    fn push(&self, token: &str, uri: &str, content: &'static str) -> Result<()> {
+        let mut request = tonic::Request::new(PushBlobRequest {
+            uris: vec![uri.into()],
+            blob_digest: Some(self.client.upload(content.into())?.to_wire()),
+            ..PushBlobRequest::default()
+        });
+        let header = format!("Bearer {}", secret(token)).parse()?;
+        request.metadata_mut().insert("authorization", header);
+        single_threaded()?.block_on(async {
+            let channel = channel(&self.fleet.node(0).client, STEP_LIMIT)?;
+            PushClient::new(channel).push_blob(request).await?;
+            Ok(())
+        })
+    }
+
+    /// Fails unless a ref has this content, or is absent for `None`.
+    fn expect(&self, uri: &str, content: Option<&str>) -> Result<()> {
+        let found = match self.client.fetch(uri) {
+            Err(refusal) if refusal.is_absence() => None,
+            digest => Some(self.client.read(digest?)?),
+        };
+        ensure!(
+            found.as_deref() == content.map(str::as_bytes),
+            "{uri} is {found:?}, not {content:?}"
+        );
+        Ok(())
+    }
+
+    fn run(&self, line: &str) -> Result<String> {
+        ask(&self.fleet, 0, &words(line))
+    }
+
+    /// Runs a command on the client port.
+    fn run_as(&self, token: &str, line: &str) -> Result<String> {
+        let line = format!(
+            "{line} --node {} --token {}",
+            self.fleet.node(0).client,
+            secret(token)
+        );
+        self.fleet.weir(0, &words(&line), STEP_LIMIT)
+    }
+
+    fn json(&self, line: &str) -> Result<Vec<Value>> {
+        documents(&self.fleet, &words(line))
+    }
+
+    /// Waits until the cluster's clock is past all changes so far, and returns that time.
+    fn next_second(&self) -> Result<String> {
+        let now = || {
+            self.run("join-token create")?;
+            let newest = self.json("history")?.pop().context("no entry")?;
+            anyhow::Ok(newest["at"].as_str().context("no time")?.to_owned())
+        };
+        let before = now()?;
+        until("the next second", STEP_LIMIT, || {
+            Ok(Some(now()?).filter(|it| *it > before))
+        })
+    }
+}
+
+#[test]
+fn changes_by_handlers_streams_and_spawned_tasks_name_their_caller_and_no_secret() {
+    Trial::run("history-authors", LIMIT, |trial| {
+        let site = Site::start(trial)?;
+        site.push("good", "urn:a", "one")?;
+        site.push("good", "urn:b", "one")?;
+        site.run_as("bad", "ref pin urn:a --name 1.0")?;
+        let purged = secret("a password");
+        for line in [
+            "client-token revoke worse",
+            "ref rm urn:b",
+            &format!("blob purge {purged} --yes"),
+        ] {
+            site.run(&format!("{line} --token {}", secret("bad")))?;
+        }
+        let entries = site.json("history --by token:bad")?;
+        let events = Vec::from_iter(
+            entries
+                .iter()
+                .filter_map(|it| it["subject"].as_str().or(it["event"].as_str())),
+        );
+        ensure!(
+            events == ["pinned", "access rules", "removed", "purges of blobs"],
+            "{events:?}"
+        );
+        ensure!(entries.iter().all(|it| it["address"].is_string()));
+        ensure!(
+            entries[1]["old"] == r#"token 2 = { name = "worse", sha256 = "(hidden)" }"#,
+            "{}",
+            entries[1]
+        );
+        let all = site.run("history")?;
+        ensure!(
+            !all.contains(&secret(&secret("bad"))) && !all.contains(&purged),
+            "{all}"
+        );
+        says(&site.run("history --by bad")?, "--by token:bad")
+    });
+}
+
+#[test]
+fn a_replaced_value_is_downloaded_by_the_id_of_its_entry() {
+    Trial::run("history-get", LIMIT, |trial| {
+        let site = Site::start(trial)?;
+        for content in ["one", "two", "three"] {
+            site.push("good", "urn:a", content)?;
+        }
+        let (entries, file) = (site.json("history urn:a")?, trial.dir().join("old"));
+        ensure!(entries.len() == 2, "{entries:?}");
+        for (entry, content) in entries.iter().zip(["one", "two"]) {
+            let get = format!("ref get @{} --output {}", entry["id"], file.display());
+            site.run_as("good", &get)?;
+            ensure!(fs::read_to_string(&file)? == content);
+            refused(
+                &site.fleet,
+                0,
+                &words(&format!("{get} --instance other")),
+                "has no entry",
+            )?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn commands_select_identities_as_access_rules_do_and_say_if_nothing_matches() {
+    Trial::run("history-identities", LIMIT, |trial| {
+        let site = Site::start(trial)?;
+        site.push("good", "urn:a", "one")?;
+        site.run_as("good", "ref pin urn:a --name 1.0")?;
+        site.client.put_value("key", "value".into())?;
+        ensure!(site.json("ref list --by anyone")?.len() == 1);
+        ensure!(site.json("ac list --by anyone")?.len() == 1);
+        site.run("ref unpin --name 1.0 --owner anyone")?;
+        says(
+            &site.run("ac purge --by token:typo --yes")?,
+            "no result or value matched",
+        )?;
+        says(
+            &site.run("revert --by token:typo --since 1h --yes")?,
+            "nothing matches",
+        )?;
+        says(
+            &site.run("revert --by token:typo --lift")?,
+            "no block matches",
+        )
+    });
+}

@@ -1,0 +1,93 @@
+//! Lists and lifts the blocks that reverts have set.
+
+use std::mem;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::Status;
+use weir_proto::cluster::BlockedPush;
+use weir_state::{
+    Command,
+    history::Description,
+    identity::{IdentityPattern, displayed},
+    records::{Record, RecordKey},
+};
+
+use super::ref_name;
+use crate::{
+    cluster_handle::ClusterHandle, refs::REF_BATCH_SIZE, sources::archive::Updates, to_status,
+};
+
+/// Streams the blocks of the values that a writer pushed. If it `lifts` them, each is reported
+/// after it was lifted.
+pub(super) fn select(
+    cluster: ClusterHandle,
+    writer: IdentityPattern,
+    lifts: bool,
+) -> Updates<BlockedPush> {
+    let scan = Scan {
+        cluster,
+        writer,
+        lifts,
+        after: None,
+        is_recorded: false,
+    };
+    let pages = stream::try_unfold(scan, |mut scan| async move {
+        let page = scan.next_page().await?;
+        Ok::<_, Status>(page.map(|page| (stream::iter(page).map(Ok), scan)))
+    });
+    pages.try_flatten().boxed()
+}
+
+struct Scan {
+    cluster: ClusterHandle,
+    writer: IdentityPattern,
+    lifts: bool,
+    after: Option<RecordKey>,
+    /// Whether the history has an entry for this lift.
+    is_recorded: bool,
+}
+
+impl Scan {
+    async fn next_page(&mut self) -> Result<Option<Vec<BlockedPush>>, Status> {
+        let page = self
+            .cluster
+            .consensus
+            .applied_records(self.after.as_ref(), REF_BATCH_SIZE);
+        let page = page.await.map_err(to_status)?;
+        // Blocks sort before all other records.
+        if !matches!(page.first(), Some((RecordKey::Block(..), _))) {
+            return Ok(None);
+        }
+        self.after = page.last().map(|(key, _)| key.clone());
+        let (mut rows, mut pushes) = (Vec::new(), Vec::new());
+        for record in page {
+            if let (RecordKey::Block(key, digest), Record::Block(block)) = record
+                && self.writer.matches(&block.writer)
+            {
+                rows.push(BlockedPush {
+                    name: Some(ref_name(&key)),
+                    digest: digest.to_string(),
+                    pushed_by: displayed(&block.writer).into(),
+                    blocked_at: block.at,
+                });
+                pushes.push((key, digest));
+            }
+        }
+        if self.lifts && !pushes.is_empty() {
+            let lift = Command::BlockPushes {
+                pushes,
+                block: None,
+            };
+            let description = Description {
+                subject: "blocked pushes".into(),
+                old: format!("the reverted values of {}", self.writer.canonical()),
+                new: "lifted".into(),
+            };
+            match mem::replace(&mut self.is_recorded, true) {
+                true => self.cluster.propose(lift).await?,
+                false => self.cluster.record(lift, description).await?,
+            }
+        }
+        Ok(Some(rows))
+    }
+}

@@ -1,0 +1,50 @@
+//! Selects the owners of pins as access rules select callers.
+
+use std::collections::BTreeSet;
+
+use weir_core::Error;
+use weir_state::{
+    consensus::Consensus,
+    history::{
+        Event, Lane,
+        reader::{Cursor, HistoryReader},
+    },
+    identity::{IdentityPattern, displayed},
+};
+
+/// A pattern for owners. A pin stores only the displayed name of its owner, since the pin has to
+/// outlast a renewed certificate. The owner's aliases come from the history of its pins.
+#[derive(Clone)]
+pub(crate) struct OwnerPattern {
+    pattern: IdentityPattern,
+    by_alias: BTreeSet<String>,
+}
+
+impl OwnerPattern {
+    pub(crate) async fn resolve(consensus: &dyn Consensus, text: &str) -> Result<Self, Error> {
+        let (pattern, mut by_alias) = (IdentityPattern::new(text), BTreeSet::new());
+        // Only a pattern with a kind matches aliases.
+        if text.contains(':') {
+            consensus.opened().await?;
+            consensus.barrier().await?;
+            let cursor: Cursor = Lane::ALL.map(|lane| {
+                if lane == Lane::ClientPins {
+                    0
+                } else {
+                    u64::MAX
+                }
+            });
+            let mut entries = HistoryReader::new(consensus, cursor)?;
+            while let Some((_, entry)) = entries.next().await? {
+                if matches!(entry.event, Event::Pins { .. }) && pattern.matches(entry.by()) {
+                    by_alias.insert(displayed(entry.by()).to_owned());
+                }
+            }
+        }
+        Ok(Self { pattern, by_alias })
+    }
+
+    pub(crate) fn fits(&self, owner: &str) -> bool {
+        self.pattern.matches(owner) || self.by_alias.contains(owner)
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides what a revert does to one ref, from its current value and its history.
+//!
+//! Nothing else is remembered between runs. Every intermediate state of a revert leads to the same
+//! goal, which is why an interrupted revert can simply be repeated.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use weir_core::Digest;
+use weir_state::{Pin, PinId, Ref, history::Entry, identity::IdentityPattern};
+
+/// The start of the reason with which a revert replaces or removes a ref. Later reverts recognize
+/// those entries by it, so it must not change.
+pub(super) const REVERTED: &str = "reverted";
+
+/// Whose changes are undone, and from which Unix second.
+pub(super) struct Writer {
+    pub(super) pattern: IdentityPattern,
+    pub(super) since: u64,
+}
+
+/// The recorded changes of one ref, oldest first.
+#[derive(Default)]
+pub(super) struct Timeline {
+    pub(super) values: Vec<ValueChange>,
+    pub(super) pins: Vec<(Target, Arc<PinChange>)>,
+    /// The digests among `values` and the current value that are blocked already.
+    pub(super) blocked: BTreeSet<Digest>,
+}
+
+pub(super) struct ValueChange {
+    pub(super) old: Option<Box<Ref>>,
+    pub(super) new: Option<Box<Ref>>,
+    pub(super) cause: Cause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Writer,
+    Revert,
+    Cluster,
+    Other,
+}
+
+pub(super) struct PinChange {
+    pub(super) id: PinId,
+    pub(super) old: Option<Pin>,
+    pub(super) new: Option<Pin>,
+    pub(super) is_by_writer: bool,
+}
+
+/// The value that a pin was on, as the first half of its hash.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Target([u8; 16]);
+
+/// The states of a pin since somebody else last changed it: the one to restore first, and then
+/// each that the writer has set. There are at least two.
+pub(super) type PinStates = Vec<Option<Pin>>;
+
+/// What should become of the value of a ref.
+pub(super) struct Goal<'a> {
+    /// Whether the current value, or its absence, is the writer's work.
+    pub(super) changes: bool,
+    pub(super) value: Option<&'a Ref>,
+    /// The digests to block, each with the identity that pushed it.
+    pub(super) blocks: BTreeMap<Digest, String>,
+}
+
+impl Writer {
+    /// Returns whether the writer introduced this value. Pushing it again does not shift the blame.
+    pub(super) fn pushed(&self, value: &Ref) -> bool {
+        let (by, at) = value.origin();
+        at >= self.since && self.pattern.matches(by)
+    }
+
+    pub(super) fn made(&self, entry: &Entry) -> bool {
+        entry.at >= self.since && !entry.author.is_cluster() && self.pattern.matches(entry.by())
+    }
+}
+
+impl From<Digest> for Target {
+    fn from(digest: Digest) -> Self {
+        Self(std::array::from_fn(|index| digest.hash[index]))
+    }
+}
+
+impl Timeline {
+    /// Walks back from the current value to the newest one that is not the writer's work.
+    pub(super) fn goal<'a>(&'a self, current: Option<&'a Ref>, writer: &Writer) -> Goal<'a> {
+        let mut blocks = self.superseded(writer);
+        let (mut value, mut earlier) = (current, &self.values[..]);
+        let (mut changes, mut was_reverted) = (false, false);
+        loop {
+            // A value that another revert has rejected is never a value to return to.
+            let is_rejected = |it: &Ref| was_reverted || self.blocked.contains(&it.value.digest);
+            let goes_on =
+                is_writers(value, earlier, writer) || changes && value.is_some_and(is_rejected);
+            if !goes_on {
+                break;
+            }
+            if let Some(bad) = value.filter(|it| !was_reverted && writer.pushed(it)) {
+                blocks.insert(bad.value.digest, bad.origin().0.to_owned());
+            }
+            changes = true;
+            (value, earlier, was_reverted) = match change_to(value, earlier) {
+                Some((change, rest)) => {
+                    (change.old.as_deref(), rest, change.cause == Cause::Revert)
+                }
+                // The creation of a ref has no entry.
+                None => (None, earlier, false),
+            };
+        }
+        let kept = value.map(|it| it.value.digest);
+        blocks.retain(|digest, _| Some(*digest) != kept && !self.blocked.contains(digest));
+        Goal {
+            changes,
+            value,
+            blocks,
+        }
+    }
+
+    /// Returns the writer's values that are no longer current. Runners may have pulled those too.
+    /// Values that were reverted before are left out, because their blocks may have been lifted.
+    fn superseded(&self, writer: &Writer) -> BTreeMap<Digest, String> {
+        let (mut seen, mut values) = (BTreeSet::new(), BTreeMap::new());
+        for change in &self.values {
+            let Some(old) = &change.old else { continue };
+            let digest = old.value.digest;
+            if seen.insert(digest) && writer.pushed(old) {
+                values.insert(digest, old.origin().0.to_owned());
+            }
+            if change.cause == Cause::Revert {
+                values.remove(&digest);
+            }
+        }
+        values
+    }
+
+    /// Returns the pins whose latest changes are the writer's.
+    pub(super) fn changed_pins(&self) -> BTreeMap<(Target, &PinId), PinStates> {
+        let mut pins = BTreeMap::<_, PinStates>::new();
+        for (target, change) in &self.pins {
+            let states = pins.entry((*target, &change.id)).or_default();
+            // There is no entry when a pin expires, or is restored together with its ref.
+            match (states.last(), &change.old) {
+                (Some(last), old) if last == old => {}
+                (Some(Some(last)), None) if last.until.is_some() && states.len() > 1 => {
+                    states.push(None)
+                }
+                (_, old) => *states = vec![old.clone()],
+            }
+            match states.iter().position(|state| *state == change.new) {
+                _ if change.is_by_writer => states.push(change.new.clone()),
+                // Somebody has undone some of the changes, for example with a later `--since`.
+                Some(index) => states.truncate(index + 1),
+                None => states.clear(),
+            }
+        }
+        pins.retain(|_, states| states.len() > 1);
+        pins
+    }
+}
+
+/// Returns whether a value, or the absence of one, is the writer's work.
+fn is_writers(value: Option<&Ref>, earlier: &[ValueChange], writer: &Writer) -> bool {
+    value.is_some_and(|value| writer.pushed(value))
+        || change_to(value, earlier).is_some_and(|(change, rest)| match change.cause {
+            Cause::Writer => true,
+            // The writer's value was evicted, or reverted while the previous one was unavailable.
+            Cause::Cluster | Cause::Revert => {
+                value.is_none() && is_writers(change.old.as_deref(), rest, writer)
+            }
+            Cause::Other => false,
+        })
+}
+
+/// Splits off the last change, if that resulted in this value.
+fn change_to<'a>(
+    value: Option<&Ref>,
+    changes: &'a [ValueChange],
+) -> Option<(&'a ValueChange, &'a [ValueChange])> {
+    changes
+        .split_last()
+        .filter(|(last, _)| match (&last.new, value) {
+            (Some(new), Some(value)) => new.value.means_the_same(&value.value),
+            (new, value) => new.is_none() && value.is_none(),
+        })
+}

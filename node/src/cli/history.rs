@@ -1,0 +1,293 @@
+//! `weir history`: shows who changed refs, pins and the cluster.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{Args, builder::NonEmptyStringValueParser};
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+use weir_core::types::{printable::printable, units::display::time_text};
+use weir_proto::cluster::{
+    HistoryEntry, ListHistoryRequest, NamedPin, RefName,
+    history_client::HistoryClient,
+    history_entry::{Change, Value as RefValue},
+};
+
+use super::{
+    NodeArgs, admin_client, block_on,
+    connection::Connection,
+    identity,
+    terminal::{note, try_say, warn_once},
+    times::Moment,
+};
+
+/// The interval at which `--follow` asks for new entries. Each request is authorized anew, so a
+/// revoked token stops receiving them.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The refs that the text of one entry names. JSON has all of them.
+const MAX_NAMED_REFS: usize = 3;
+
+/// The largest response. One ref of a revert can have thousands of pins.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// Show who replaced or removed refs, and who changed pins or the cluster
+///
+/// Entries are printed oldest first. The first push of a ref makes no entry: see
+/// `weir ref list`. Administrative changes and addresses need the admin permission.
+///
+/// Examples:
+///   weir history --by token:ci --since 2d
+///   weir history --follow --json >> audit.jsonl
+///   weir ref get @42 --output old.tar    # the value that entry 42 replaced
+#[derive(Args)]
+#[command(verbatim_doc_comment)]
+pub(super) struct History {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Only changes of the refs with this URI; one * is a wildcard
+    #[arg(value_name = "URI", value_parser = NonEmptyStringValueParser::new())]
+    uri: Option<String>,
+    /// Only changes by this identity, as in access rules, e.g. certificate:ci or token:*
+    #[arg(long, value_name = "IDENTITY", value_parser = identity::parse)]
+    by: Option<String>,
+    /// Only changes since this time: 2026-11-02T08:00:00Z, or 2d for two days ago
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    since: Option<Moment>,
+    /// Only changes of refs in this instance and those below it
+    #[arg(long, value_name = "NAME")]
+    instance: Option<String>,
+    /// Keep printing new entries
+    #[arg(long, short)]
+    follow: bool,
+    /// Print JSON, one document per line
+    #[arg(long)]
+    json: bool,
+}
+
+impl History {
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        block_on(self.print())??;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    async fn print(&self) -> anyhow::Result<()> {
+        let since = Moment::resolve(self.since, &self.node).await?;
+        let mut request = ListHistoryRequest {
+            uri: self.uri.clone().unwrap_or_default(),
+            by: self.by.clone().unwrap_or_default(),
+            since: since.unwrap_or_default(),
+            instance: self.instance.clone(),
+            cursor: Vec::new(),
+        };
+        let mut client = connect(&self.node).await?;
+        let mut has_reported = false;
+        loop {
+            let is_first = request.cursor.is_empty();
+            let page = match client.list_history(request.clone()).await {
+                Err(status) if self.follow && !is_first && is_outage(&status) => {
+                    warn_once("the node does not respond; retrying until it does");
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                page => page.map_err(explain)?.into_inner(),
+            };
+            if let Some(since) = since.filter(|_| is_first) {
+                warn_if_incomplete(since, page.complete_since, "earlier changes may be missing");
+            }
+            if page.unconfirmed {
+                warn_once("this node has no quorum, so the newest entries may be missing");
+            }
+            if page.missed {
+                note("warning: some entries were discarded before they could be shown");
+            }
+            for entry in &page.entries {
+                has_reported = true;
+                let printed = match self.json {
+                    true => try_say(document(entry)),
+                    false => try_say(text(entry)),
+                };
+                // A closed pipe (`weir history | head`) ends the command.
+                if printed.is_err() {
+                    return Ok(());
+                }
+            }
+            request.cursor = page.cursor;
+            if page.more {
+                continue;
+            }
+            if !std::mem::replace(&mut has_reported, true) {
+                identity::note_no_match("no entry matches", &request.by);
+            }
+            if !self.follow {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+pub(super) async fn connect(node: &NodeArgs) -> anyhow::Result<HistoryClient<Connection>> {
+    Ok(HistoryClient::new(node.connect().await?).max_decoding_message_size(MAX_RESPONSE_BYTES))
+}
+
+pub(super) fn explain(status: Status) -> anyhow::Error {
+    match status.code() {
+        Code::Unimplemented => anyhow::anyhow!(
+            "the node is older than this command, or {}",
+            admin_client::explain(status)
+        ),
+        _ => admin_client::explain(status),
+    }
+}
+
+pub(super) fn warn_if_incomplete(since: u64, complete_since: u64, consequence: &str) {
+    if since < complete_since {
+        let start = time_text(complete_since);
+        note(&format!(
+            "warning: the history only reaches back to {start}, so {consequence}"
+        ));
+    }
+}
+
+/// A broken connection is reported with any of these codes.
+fn is_outage(status: &Status) -> bool {
+    use Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
+    matches!(
+        status.code(),
+        Unavailable | Unknown | Cancelled | DeadlineExceeded
+    )
+}
+
+fn event_name(entry: &HistoryEntry) -> &'static str {
+    match &entry.change {
+        Some(Change::Ref(it)) if it.new.is_none() => "removed",
+        Some(Change::Ref(_)) => "replaced",
+        Some(Change::Dropped(_)) => "dropped",
+        Some(Change::Pin(it)) if it.new.is_none() => "unpinned",
+        Some(Change::Pin(_)) => "pinned",
+        Some(Change::Admin(_)) => "changed",
+        None => "unknown",
+    }
+}
+
+fn text(entry: &HistoryEntry) -> String {
+    let names = entry.refs.iter().take(MAX_NAMED_REFS).map(name_text);
+    let mut subject = Vec::from_iter(names).join(", ");
+    if entry.refs.len() > MAX_NAMED_REFS {
+        subject += &format!(" and {} more", entry.refs.len() - MAX_NAMED_REFS);
+    }
+    let value = |it: &RefValue| {
+        let outcome = if it.failed { " (failed)" } else { "" };
+        format!("{} by {}{outcome}", short_digest(&it.digest), it.pushed_by)
+    };
+    let (values, reason) = match &entry.change {
+        Some(Change::Ref(it)) => (
+            [&it.old, &it.new].map(|it| it.as_ref().map(value)),
+            &*it.reason,
+        ),
+        Some(Change::Dropped(it)) => {
+            subject = format!("a push of {} to {subject}", short_digest(&it.pushed));
+            ([None, None], &*it.explanation)
+        }
+        Some(Change::Pin(it)) => ([&it.old, &it.new].map(|it| it.as_ref().map(pin_text)), ""),
+        Some(Change::Admin(it)) => {
+            subject.clone_from(&it.subject);
+            ([Some(it.old.clone()), Some(it.new.clone())], "")
+        }
+        None => ([None, None], ""),
+    };
+    let author = match &*entry.address {
+        "" => entry.by.clone(),
+        address => format!("{} from {address}", entry.by),
+    };
+    let (id, at, event) = (entry.id, time_text(entry.at), event_name(entry));
+    let mut lines = vec![format!("@{id}  {at}  {author}  {event} {subject}")];
+    for (sign, value) in ['-', '+'].into_iter().zip(values) {
+        let value = value.unwrap_or_default();
+        lines.extend(value.lines().map(|line| format!("    {sign} {line}")));
+    }
+    lines.extend((!reason.is_empty()).then(|| format!("    {reason}")));
+    Vec::from_iter(lines.iter().map(|line| printable(line))).join("\n")
+}
+
+fn document(entry: &HistoryEntry) -> Value {
+    let value = |row: &RefValue| {
+        json!({
+            "digest": row.digest,
+            "pushed_at": time_text(row.pushed_at),
+            "pushed_by": row.pushed_by,
+        "failed": row.failed,
+        })
+    };
+    let ([old, new], subject, reason) = match &entry.change {
+        Some(Change::Ref(it)) => (
+            [&it.old, &it.new].map(|it| it.as_ref().map(value)),
+            "",
+            &*it.reason,
+        ),
+        Some(Change::Dropped(it)) => (
+            [&it.kept, &it.pushed].map(|it| non_empty(it).map(|it| json!({ "digest": it }))),
+            "",
+            &*it.reason,
+        ),
+        Some(Change::Pin(it)) => (
+            [&it.old, &it.new].map(|it| it.as_ref().map(pin_document)),
+            "",
+            "",
+        ),
+        Some(Change::Admin(it)) => (
+            [&it.old, &it.new].map(|it| non_empty(it).map(Value::from)),
+            &*it.subject,
+            "",
+        ),
+        None => ([None, None], "", ""),
+    };
+    let name = |name: &RefName| json!({ "instance": name.instance, "uri": name.uri });
+    json!({
+        "id": entry.id,
+        "at": time_text(entry.at),
+        "by": entry.by,
+        "address": non_empty(&entry.address),
+        "event": event_name(entry),
+        "refs": Value::from_iter(entry.refs.iter().map(name)),
+        "subject": non_empty(subject),
+        "old": old,
+        "new": new,
+        "reason": non_empty(reason),
+    })
+}
+
+pub(super) fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+pub(super) fn short_digest(digest: &str) -> &str {
+    digest.get(..12).unwrap_or(digest)
+}
+
+pub(super) fn name_text(name: &RefName) -> String {
+    match &*name.instance {
+        "" => name.uri.clone(),
+        instance => format!("{} in {instance}", name.uri),
+    }
+}
+
+pub(super) fn pin_text(pin: &NamedPin) -> String {
+    let mut text = match &*pin.name {
+        "" => "unnamed pin".to_owned(),
+        name => format!("pin {name:?}"),
+    };
+    text.extend(non_empty(&pin.owner).map(|owner| format!(" of {owner}")));
+    text.extend((pin.until > 0).then(|| format!(" until {}", time_text(pin.until))));
+    text.extend(non_empty(&pin.note).map(|note| format!(", note {note:?}")));
+    text
+}
+
+pub(super) fn pin_document(pin: &NamedPin) -> Value {
+    json!({
+        "name": pin.name,
+        "owner": pin.owner,
+        "until": (pin.until > 0).then(|| time_text(pin.until)),
+        "note": pin.note,
+    })
+}

@@ -1,0 +1,35 @@
+//! Identities on the command line.
+
+use weir_core::types::printable::printable;
+
+use super::terminal::note;
+
+/// The identities and patterns that do not start with a kind such as `token:`.
+const WITHOUT_KIND: [&str; 4] = ["anyone", "anonymous", "operator", "cluster"];
+
+/// Rejects an empty pattern, which a node would take for no condition, and a second wildcard.
+pub(super) fn parse(text: &str) -> Result<String, &'static str> {
+    match text.is_empty() || text.matches('*').count() > 1 {
+        true => Err("expected an identity such as token:ci or certificate:ci, with at most one *"),
+        false => Ok(text.to_owned()),
+    }
+}
+
+/// Returns the likely mistake in a pattern that matched nothing.
+pub(super) fn hint(by: &str) -> Option<String> {
+    if by.matches('*').count() > 1 {
+        return Some("only the first * of an identity is a wildcard".into());
+    }
+    let has_kind = by.contains(':') || by.starts_with('*') || WITHOUT_KIND.contains(&by);
+    (!has_kind && !by.is_empty()).then(|| {
+        format!("an identity starts with its kind: --by token:{by} or --by certificate:{by}")
+    })
+}
+
+/// Says that a selection matched nothing. `by` is empty if it named no identity.
+pub(super) fn note_no_match(message: &str, by: &str) {
+    note(message);
+    if let Some(hint) = hint(by) {
+        note(&format!("hint: {}", printable(&hint)));
+    }
+}
