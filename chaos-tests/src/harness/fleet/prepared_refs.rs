@@ -105,7 +105,8 @@ fn newest_snapshot(data: &Path) -> Result<Option<PathBuf>> {
 fn repeat_ref(snapshot: &Path, count: usize) -> Result<()> {
     let old = fs::read(snapshot)?;
     let refs_at = PREFIX_BYTES + FRAME_HEAD_BYTES + frame(&old[PREFIX_BYTES..])?.len();
-    let [version, ARRAY_OF_ONE, row @ ..] = frame(&old[refs_at..])? else {
+    let refs = frame(&old[refs_at..])?;
+    let [version, ARRAY_OF_ONE, row @ ..] = refs else {
         anyhow::bail!("the snapshot has not exactly one ref");
     };
     let uri = prepared_uri(0);
@@ -126,7 +127,8 @@ fn repeat_ref(snapshot: &Path, count: usize) -> Result<()> {
         }
         write_frame(&mut file, &content)?;
     }
-    write_frame(&mut file, &[])?;
+    // The records and the end marker follow the refs.
+    file.write_all(&old[refs_at + FRAME_HEAD_BYTES + refs.len()..])?;
     Ok(file.into_inner()?.sync_all()?)
 }
 
