@@ -21,7 +21,10 @@ use crate::{
         fleet::{Fleet, Options},
         random,
     },
-    workloads::buildstream::{Auth, Credentials, Remote, Remotes},
+    workloads::{
+        buildstream::{Auth, Credentials, Remote, Remotes},
+        load::content::Digest,
+    },
 };
 
 /// A bound for a hang.
@@ -89,6 +92,16 @@ pub fn set_rules(fleet: &Fleet, rules: &str) -> Result<()> {
     let file = file.display().to_string();
     let words = [&["access", "set", &file], &admin[..]].concat();
     fleet.weir(0, &words, COMMAND_LIMIT).map(drop)
+}
+
+/// Writes access rules that let anyone push, and that define a token whose secret is its name.
+/// Returns the path of the file.
+pub fn write_rules_with_token(trial: &Trial, name: &str) -> Result<String> {
+    let hash = Digest::of(name.as_bytes()).hex();
+    let rules = format!(
+        "[[rule]]\nwho = 'anyone'\nmay = 'push'\n\n[[token]]\nname = '{name}'\nsha256 = '{hash}'\n"
+    );
+    write_file(trial, "access.toml", &rules)
 }
 
 /// The HTTP statuses of writing and then reading one value with a token.

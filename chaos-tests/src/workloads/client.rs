@@ -105,7 +105,13 @@ impl BlockingClient {
             references_directories: roots.iter().map(Digest::to_wire).collect(),
             ..Default::default()
         };
-        self.runtime.block_on(self.node.push_blob(request))
+        self.push_as(request, None)
+    }
+
+    /// Sends a push, with a client token if one is given.
+    pub fn push_as(&self, request: PushBlobRequest, token: Option<&str>) -> Answer<()> {
+        self.runtime
+            .block_on(self.node.push_blob_as(request, token))
     }
 
     /// The blob that a ref names.

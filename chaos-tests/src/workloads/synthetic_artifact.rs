@@ -3,9 +3,18 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use prost::Message;
-use weir_proto::reapi::{Directory, FileNode};
+use weir_proto::{
+    asset::PushBlobRequest,
+    reapi::{self, Directory, FileNode},
+};
 
 use crate::workloads::{client::BlockingClient, load::content::Digest};
+
+/// The start of the URIs of BuildStream 2 artifacts.
+pub const ARTIFACT_PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
+
+/// Parts of the reasons that a cluster gives when it drops a push to protect a ref.
+const DROP_REASONS: [&str; 3] = ["failed build", "immutable", "blocked"];
 
 /// A ref whose target depends on one directory of files.
 pub struct SyntheticArtifact {
@@ -13,6 +22,83 @@ pub struct SyntheticArtifact {
     pub files: Vec<Bytes>,
     target: Bytes,
     root: Bytes,
+    weak_uri: Option<String>,
+}
+
+/// The name and the cache keys of a BuildStream element in the project `synthetic`.
+pub struct Element {
+    name: String,
+    pub strong_key: String,
+    weak_key: String,
+}
+
+/// The fields of BuildStream's Artifact message that a cache needs.
+#[derive(Message)]
+struct ArtifactMessage {
+    #[prost(bool, tag = "2")]
+    build_success: bool,
+    #[prost(string, tag = "5")]
+    strong_key: String,
+    #[prost(string, tag = "6")]
+    weak_key: String,
+    #[prost(message, optional, tag = "8")]
+    files: Option<reapi::Digest>,
+}
+
+impl Element {
+    /// Derives the keys from the name. Recorded data directories contain them, so they must not change.
+    pub fn named(name: &str) -> Self {
+        let key = |kind: &str| Digest::of(format!("{kind} key of {name}").as_bytes()).hex();
+        Self {
+            name: name.to_owned(),
+            strong_key: key("strong"),
+            weak_key: key("weak"),
+        }
+    }
+
+    pub fn strong_uri(&self) -> String {
+        self.uri(&self.strong_key)
+    }
+
+    pub fn weak_uri(&self) -> String {
+        self.uri(&self.weak_key)
+    }
+
+    /// Returns a successful build, which is pushed under both keys.
+    pub fn success(&self, files: impl IntoIterator<Item = Bytes>) -> SyntheticArtifact {
+        self.build(true, files)
+    }
+
+    /// Returns a failed build, which is pushed under both keys.
+    pub fn failure(&self) -> SyntheticArtifact {
+        self.build(
+            false,
+            [Bytes::from(format!("partial output of {}", self.name))],
+        )
+    }
+
+    fn build(
+        &self,
+        build_success: bool,
+        files: impl IntoIterator<Item = Bytes>,
+    ) -> SyntheticArtifact {
+        let opaque = SyntheticArtifact::new(&self.strong_uri(), files);
+        let message = ArtifactMessage {
+            build_success,
+            strong_key: self.strong_key.clone(),
+            weak_key: self.weak_key.clone(),
+            files: Some(Digest::of(&opaque.root).to_wire()),
+        };
+        SyntheticArtifact {
+            target: message.encode_to_vec().into(),
+            weak_uri: Some(self.weak_uri()),
+            ..opaque
+        }
+    }
+
+    fn uri(&self, key: &str) -> String {
+        format!("{ARTIFACT_PREFIX}synthetic/{}/{key}", self.name)
+    }
 }
 
 impl SyntheticArtifact {
@@ -33,16 +119,46 @@ impl SyntheticArtifact {
             target: format!("{uri} has the files of {}", Digest::of(&root)).into(),
             root,
             files,
+            weak_uri: None,
         }
+    }
+
+    /// Returns the digest that the ref points to.
+    pub fn digest(&self) -> Digest {
+        Digest::of(&self.target)
     }
 
     /// Uploads the closure and pushes the ref.
     pub fn push(&self, client: &BlockingClient) -> Result<()> {
+        self.push_as(client, None)
+    }
+
+    /// Like [`push`](Self::push), with a client token if one is given. It also succeeds if the
+    /// cluster acknowledges the push and drops it to protect a ref.
+    pub fn offer(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
+        self.push_as(client, token).or_else(|error| {
+            let text = error.to_string();
+            let has_reason = DROP_REASONS.iter().any(|it| text.contains(it));
+            ensure!(text.contains("not kept") && has_reason, error);
+            Ok(())
+        })
+    }
+
+    fn push_as(&self, client: &BlockingClient, token: Option<&str>) -> Result<()> {
         for blob in self.blobs() {
             client.write(blob.clone())?;
         }
-        let (target, root) = (Digest::of(&self.target), Digest::of(&self.root));
-        Ok(client.push_with_trees(&self.uri, target, &[root])?)
+        let request = PushBlobRequest {
+            uris: [&self.uri]
+                .into_iter()
+                .chain(&self.weak_uri)
+                .cloned()
+                .collect(),
+            blob_digest: Some(self.digest().to_wire()),
+            references_directories: vec![Digest::of(&self.root).to_wire()],
+            ..PushBlobRequest::default()
+        };
+        Ok(client.push_as(request, token)?)
     }
 
     /// Fetches the ref and reads its closure.
@@ -55,7 +171,7 @@ impl SyntheticArtifact {
     pub fn fetch(&self, client: &BlockingClient) -> Result<()> {
         let found = client.fetch(&self.uri);
         let found = found.with_context(|| format!("cannot fetch {}", self.uri))?;
-        ensure!(found == Digest::of(&self.target), "{} is {found}", self.uri);
+        ensure!(found == self.digest(), "{} is {found}", self.uri);
         Ok(())
     }
 

@@ -27,11 +27,11 @@ fn check(history: &str) {
     });
 }
 
-/// Version 1.1.0 fails each of these seeds in a different way.
+/// Version 1.2.0 fails each of these seeds: it pins a failed build, or lets one replace a success.
 #[test]
 fn generated_histories_keep_every_promise() {
     std::thread::scope(|scope| {
-        for seed in [102, 109, 112] {
+        for seed in [1, 2, 4] {
             let test = std::thread::Builder::new().name(format!("history of seed {seed}"));
             let body = move || assert_passes(generate(seed, 30), |_| Ok(()));
             test.spawn_scoped(scope, body).unwrap();
@@ -124,4 +124,36 @@ fn a_truncated_pack_costs_only_the_release_at_its_end() {
 #[test]
 fn a_new_release_does_not_rely_on_damaged_bytes_of_an_old_pack() {
     check("nodes 1, grace long: archive, release a, sync, flip libc, release b, sync");
+}
+
+#[test]
+fn a_failure_replaces_no_cached_retained_or_archived_success() {
+    check(
+        "nodes 1, grace long: push-failure a, push a, push-failure a, rules archive, push b, \
+         push-failure b, archive, sync, fill, push-failure b, pin b, sync, rebuild, push-failure b",
+    );
+}
+
+#[test]
+fn a_rebuild_replaces_no_pinned_or_immutable_release() {
+    check(
+        "nodes 1, grace long: release a, push-rebuild a, push b, push-rebuild b, rules immutable, \
+         push b, push-failure c, push c, push-rebuild c, fill",
+    );
+}
+
+#[test]
+fn a_revert_restores_builds_and_blocks_the_bad_ones_across_a_recovery() {
+    check(
+        "nodes 3, grace long: rules keep, push a, push-bad a, relay-bad a, push-bad b, push-bad c, \
+         pin c, kill 1, revert, recover 2, relay-bad a, relay-bad b, lift, relay-bad b, fill",
+    );
+}
+
+#[test]
+fn the_bucket_keeps_its_build_when_an_older_state_pins_another() {
+    check(
+        "nodes 1, grace short: archive, sync, snapshot, release a, sync, rollback, push-rebuild a, \
+         pin a, collect",
+    );
 }

@@ -9,6 +9,10 @@ pub enum Kind {
     PinLost,
     /// A pinned or retained release cannot be pulled.
     ReleaseLost,
+    /// A failed build has replaced a successful one under its strong key.
+    FailureReplacedSuccess,
+    /// A strong or weak key points to another build than it should.
+    WrongBuild,
     /// The bytes of an archived release have left the bucket.
     DeletedFromBucket,
     /// A cluster that starts from the bucket does not serve an archived release.

@@ -22,7 +22,9 @@ type Feature = ([f64; 2], &'static [(&'static str, u32)]);
 const FEATURES: &[Feature] = &[
     ([1.0, 1.0], &[("release", 5), ("push", 2), ("pin", 3), ("check", 1)]),
     ([0.6, 0.5], &[("unpin", 3)]),
-    ([0.3, 0.25], &[("rules", 2)]),
+    ([0.45, 0.35], &[("rules", 3)]),
+    ([0.6, 0.5], &[("push", 2), ("push-failure", 4), ("push-rebuild", 4)]),
+    ([0.45, 0.4], &[("push", 2), ("push-bad", 4), ("relay-bad", 3), ("revert", 5), ("lift", 2)]),
     ([0.4, 0.3], &[("fill", 2)]),
     ([0.4, 0.5], &[("purge", 3)]),
     ([0.3, 0.1], &[("export", 1), ("import", 2), ("import-partial", 8)]),

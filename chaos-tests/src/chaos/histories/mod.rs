@@ -4,7 +4,7 @@
 //! ```text
 //!  generator ── draws a history from a seed
 //!  history, step ── a history and its steps, as values and as text
-//!  releases ── the releases and their files
+//!  releases ── the releases, their builds and their files
 //!  model ── which steps are possible, and what Weir has promised so far. Pure
 //!  operator ── performs the steps, and checks the promises
 //!  run ── one history in a trial; failure ── its kinds of failure

@@ -3,14 +3,20 @@
 //! The model does not predict what a cluster holds: eviction and archiving run in the background.
 //! It records promises. A command that exits with 0 makes one, and only an operator's decision or
 //! damage to a release's own bytes ends it. In doubt, the model promises nothing.
+//!
+//! [`builds`] tracks which build each key points to, and [`expectations`] says how a step may change that.
 
+mod builds;
+mod expectations;
 mod preconditions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use self::builds::{ClusterBuilds, PastBuilds};
+pub(super) use self::builds::{Key, Listing};
 use super::{
     history::History,
-    releases::{File, Release, Releases},
+    releases::{Build, File, Release, Releases},
     step::{Rules, Step},
 };
 
@@ -28,7 +34,8 @@ pub(super) struct Model {
     snapshot: Option<Cluster>,
     backup: Option<Cluster>,
     standby: Option<Cluster>,
-    exports: Releases,
+    pub(super) exports: BTreeMap<Release, Build>,
+    past: PastBuilds,
 
     pub(super) has_short_grace: bool,
     bucket_is_used: bool,
@@ -65,6 +72,7 @@ pub(super) struct Cluster {
     has_rule: bool,
     pub(super) purges: BTreeSet<File>,
     pub(super) has_archive: bool,
+    builds: ClusterBuilds,
 }
 
 /// What the operator learned from a step. The default is plain success.
@@ -76,6 +84,8 @@ pub(super) struct Outcome {
     pub(super) has_merged: bool,
     /// Releases that a restore reported as lost, or whose bytes a fault damaged.
     pub(super) lost: Releases,
+    /// The refs after the step. Without them, the model assumes the likeliest result.
+    pub(super) listing: Option<Listing>,
 }
 
 impl Model {
@@ -93,12 +103,16 @@ impl Model {
 
     pub(super) fn apply(&mut self, step: Step, outcome: &Outcome) {
         let was_whole = self.cluster.whole.clone();
+        let listing = outcome.listing.clone();
+        let listing = listing.unwrap_or_else(|| self.likely_listing(step, outcome));
+        self.follow_builds(step, outcome, &listing);
         if outcome.has_merged {
             self.merge(&self.archived.clone());
         }
         if !outcome.has_failed {
             self.change(step, &outcome.lost);
         }
+        self.adopt(listing);
         self.end_promises(&was_whole);
     }
 
@@ -106,12 +120,16 @@ impl Model {
         let cluster = &mut self.cluster;
         match step {
             Step::Check | Step::Repair | Step::ImportPartial(_) | Step::Restart(_) => {}
-            Step::Push(it) | Step::Import(it) => self.push(it),
-            Step::Pin(it) => cluster.pin(it),
-            Step::Release(it) => {
-                cluster.pin(it);
-                self.push(it);
-            }
+            // What these steps promise depends on the build that is stored: see `follow_builds`.
+            Step::Push(_)
+            | Step::PushFailure(_)
+            | Step::PushRebuild(_)
+            | Step::PushBad(_)
+            | Step::RelayBad(_)
+            | Step::Import(_)
+            | Step::Revert
+            | Step::Lift => {}
+            Step::Pin(it) | Step::Release(it) => cluster.pin(it),
             Step::Unpin(it) => {
                 cluster.pins.remove(&it);
                 self.archived.remove(&it);
@@ -120,7 +138,7 @@ impl Model {
             Step::Rules(_) => cluster.has_rule = true,
             Step::Fill => (self.was_filled, self.cached) = (true, Releases::new()),
             Step::Purge(file) => self.purge(file),
-            Step::Export(it) => self.exports.extend([it]),
+            Step::Export(it) => self.exports.extend([(it, cluster.build(it))]),
             Step::Stop(it) | Step::Kill(it) => self.down = Some(it),
             Step::Start | Step::Replace => self.down = None,
             Step::Join => cluster.members += 1,
@@ -173,7 +191,10 @@ impl Model {
             }
             Step::Sync | Step::Collect => {
                 (self.writes_bucket, self.bucket_has_backup) = (true, true);
-                self.archived.extend(&cluster.pins & &cluster.whole);
+                for release in &cluster.pins & &cluster.whole {
+                    self.archived.insert(release);
+                    self.past.archived.insert(release, cluster.build(release));
+                }
                 if !self.has_short_grace {
                     self.recoverable.extend(&self.archived);
                 }
@@ -197,9 +218,8 @@ impl Model {
         }
     }
 
-    /// An upload also heals a damaged pin.
-    fn push(&mut self, release: Release) {
-        self.pushed.insert(release);
+    /// Records that a successful build was stored with all its blobs, which also heals a damaged pin.
+    fn store(&mut self, release: Release) {
         self.cached.extend((!self.was_filled).then_some(release));
         let cluster = &mut self.cluster;
         cluster.retained.extend(cluster.has_rule.then_some(release));
@@ -219,6 +239,7 @@ impl Model {
     fn merge(&mut self, pins: &Releases) {
         pins.iter().for_each(|it| self.cluster.pin(*it));
         self.cluster.forget_rule();
+        self.cluster.builds.merge(&self.past);
     }
 
     fn restored_from_bucket(&self) -> Cluster {
@@ -227,6 +248,7 @@ impl Model {
             pins: self.archived.clone(),
             whole: self.archived.clone(),
             has_archive: true,
+            builds: ClusterBuilds::from_bucket(&self.past),
             ..Cluster::default()
         }
     }
@@ -246,13 +268,19 @@ impl Model {
         (self.cluster, self.outsiders) = (cluster, outsiders);
         (self.down, self.snapshot, self.writes_bucket) = (None, None, false);
         self.cached.clear();
+        self.past.restorable.clear();
     }
 
     /// Ends the promises that depended on those which a step has ended.
     fn end_promises(&mut self, was_whole: &Releases) {
         let protected = &self.cluster.pins | &self.cluster.retained;
         self.cluster.whole = &self.cluster.whole & &protected;
-        let sets = [&mut self.archived, &mut self.recoverable, &mut self.cached];
+        let sets = [
+            &mut self.archived,
+            &mut self.recoverable,
+            &mut self.cached,
+            &mut self.past.restorable,
+        ];
         for set in sets.into_iter().chain([&mut self.cluster.whole]) {
             *set = &*set - &self.tainted;
         }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  refs ── push, pin, rules, fill, purge, export, import
+//!  builds ── the builds that keys point to, and reverts
 //!  nodes ── outages, membership, clocks
 //!  disasters ── snapshots, backups, recovery, clusters from the bucket
 //!  archive ── the archive's commands, and the advice that they print
@@ -11,6 +12,7 @@
 //! ```
 
 mod archive;
+mod builds;
 mod buildstream;
 mod checks;
 mod damage;
@@ -27,7 +29,8 @@ use self::{buildstream::Builder, damage::Harm};
 use super::{
     history::History,
     model::{Model, Outcome},
-    step::Step,
+    releases::Build,
+    step::{Rules, Step},
 };
 use crate::{
     Trial,
@@ -109,17 +112,30 @@ impl Operator {
 
     /// Performs a step. Returns `false` if it is impossible or has had no effect.
     pub(super) fn perform(&mut self, step: Step) -> Result<bool> {
-        if !self.model.allows(step) {
+        if !self.model.allows(step) || !self.supports(step)? {
             return Ok(false);
         }
         self.steps += 1;
-        let outcome = self.act(step)?;
+        let mut outcome = self.act(step)?;
+        let listing = self.listing()?;
+        self.model.check_builds(step, &outcome, &listing)?;
+        outcome.listing = Some(listing);
         self.model.apply(step, &outcome);
         self.check_pins()?;
         if matches!(step, Step::Sync | Step::Collect | Step::Repair) {
             self.check_bucket()?;
         }
         Ok(!outcome.has_failed)
+    }
+
+    /// Returns `false` if the program under test is too old for a step. Reverts and immutable rules
+    /// were released together.
+    fn supports(&self, step: Step) -> Result<bool> {
+        let is_new = matches!(
+            step,
+            Step::Revert | Step::Lift | Step::Rules(Rules::Immutable)
+        );
+        Ok(!is_new || self.run(&["revert", "--help"])?.is_success())
     }
 
     fn act(&mut self, step: Step) -> Result<Outcome> {
@@ -136,7 +152,13 @@ impl Operator {
             Step::Flip(file) => return self.damage_pack(file, Harm::Flip),
             Step::Truncate(file) => return self.damage_pack(file, Harm::Truncate),
             Step::Delete(file) => return self.damage_pack(file, Harm::Delete),
-            Step::Push(it) => self.push(it),
+            Step::Push(it) => self.push(it, Build::Original, None),
+            Step::PushFailure(it) => self.push_failure(it),
+            Step::PushRebuild(it) => self.push(it, Build::Rebuilt, None),
+            Step::PushBad(it) => self.push_bad(it),
+            Step::RelayBad(it) => self.push(it, Build::Bad, None),
+            Step::Revert => self.revert(),
+            Step::Lift => self.lift(),
             Step::Unpin(it) => self.unpin(it),
             Step::Rules(rules) => self.set_rules(rules),
             Step::Fill => self.fill(),

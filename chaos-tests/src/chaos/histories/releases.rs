@@ -1,16 +1,23 @@
-//! The releases that histories push, and their files.
+//! The releases that histories push, their builds and their files.
 //!
 //! Releases share small files, chunks of large files, and a run of zeros. Files contain markers:
 //! random text by which `grep` finds them in a data directory or a pack. The bytes around a marker
 //! are incompressible, so compression leaves it as it is.
 
-use std::{collections::BTreeSet, fmt, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::LazyLock,
+};
 
 use bytes::Bytes;
 
 use crate::{
     harness::random,
-    workloads::{load::content::Digest, synthetic_artifact::SyntheticArtifact},
+    workloads::{
+        load::content::Digest,
+        synthetic_artifact::{ARTIFACT_PREFIX, Element, SyntheticArtifact},
+    },
 };
 
 const SMALL_BYTES: usize = 3_000;
@@ -37,6 +44,16 @@ const RELEASES: [(char, &[File]); 8] = [
     ('h', &[File("h.img")]),
 ];
 
+/// The releases that are pushed as BuildStream's Artifact messages, and have several builds.
+const ELEMENTS: [char; 4] = ['a', 'b', 'c', 'e'];
+
+/// Every listing is compared with these artifacts, so their files are hashed only once.
+static ARTIFACTS: LazyLock<BTreeMap<(Release, Build), SyntheticArtifact>> = LazyLock::new(|| {
+    let all = Release::all().flat_map(|release| release.builds().map(move |it| (release, it)));
+    all.map(|(release, build)| ((release, build), release.assemble(build)))
+        .collect()
+});
+
 static CONTENTS: LazyLock<Vec<(File, Content)>> = LazyLock::new(|| {
     let files: BTreeSet<File> = Release::all().flat_map(Release::files).collect();
     let contents = files.into_iter().map(|file| (file, Content::of(file)));
@@ -50,6 +67,17 @@ pub(super) type Releases = BTreeSet<Release>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct File(&'static str);
+
+/// One of the artifacts that are pushed under the keys of a release. Every successful build has all
+/// files of the release, and a small file of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Build {
+    Original,
+    Rebuilt,
+    /// A successful build that comes from a leaked token.
+    Bad,
+    Failed,
+}
 
 struct Content {
     bytes: Bytes,
@@ -73,16 +101,45 @@ impl Release {
         self.files().last().expect("a release has files")
     }
 
-    /// Its URI, or for [`BUILT`](Self::BUILT) the start of its URIs.
+    /// Returns its cache keys, if it is one of the [`ELEMENTS`].
+    pub(super) fn element(self) -> Option<Element> {
+        self.is_element().then(|| Element::named(&self.to_string()))
+    }
+
+    pub(super) fn is_element(self) -> bool {
+        ELEMENTS.contains(&RELEASES[self.0].0)
+    }
+
+    pub(super) fn builds(self) -> impl Iterator<Item = Build> {
+        let others = self
+            .is_element()
+            .then_some([Build::Rebuilt, Build::Bad, Build::Failed]);
+        [Build::Original]
+            .into_iter()
+            .chain(others.into_iter().flatten())
+    }
+
+    /// The URI that is pinned, or for [`BUILT`](Self::BUILT) the start of its URIs.
     pub(super) fn uri(self) -> String {
-        match self {
-            Release::BUILT => "urn:fdc:buildstream.build:2020:artifact:".into(),
-            _ => format!("urn:release:{self}"),
+        match self.element() {
+            Some(element) => element.strong_uri(),
+            None if self == Release::BUILT => format!("{ARTIFACT_PREFIX}os/"),
+            None => format!("urn:release:{self}"),
         }
     }
 
-    pub(super) fn artifact(self) -> SyntheticArtifact {
-        SyntheticArtifact::new(&self.uri(), self.files().map(File::bytes))
+    pub(super) fn artifact(self, build: Build) -> &'static SyntheticArtifact {
+        &ARTIFACTS[&(self, build)]
+    }
+
+    fn assemble(self, build: Build) -> SyntheticArtifact {
+        let files = self.files().map(File::bytes);
+        let build_id = Bytes::from(format!("{build:?} build of {self}"));
+        match self.element() {
+            None => SyntheticArtifact::new(&self.uri(), files),
+            Some(element) if build == Build::Failed => element.failure(),
+            Some(element) => element.success(files.chain([build_id])),
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::releases::{File, Release, Releases};
+use super::releases::{Build, File, Release, Releases};
 
 /// One more than the number of replicas, so that blobs move between nodes.
 pub(super) const MAX_MEMBERS: usize = 4;
@@ -14,7 +14,19 @@ const CLOCK_SECONDS: i64 = 600;
 /// earlier steps are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
+    /// Pushes the original build.
     Push(Release),
+    PushFailure(Release),
+    /// Pushes a successful build whose bytes differ from the original's.
+    PushRebuild(Release),
+    /// Pushes the bad build with a leaked token.
+    PushBad(Release),
+    /// Pushes the bad build without that token, as a sound runner does that has pulled it.
+    RelayBad(Release),
+    /// Reverts what the leaked token has changed.
+    Revert,
+    /// Allows the reverted builds to be pushed again.
+    Lift,
     Pin(Release),
     /// Pushes and pins.
     Release(Release),
@@ -98,6 +110,7 @@ pub(super) enum Rules {
     None,
     Keep,
     Archive,
+    Immutable,
 }
 
 impl Step {
@@ -105,7 +118,7 @@ impl Step {
     pub(super) fn all() -> Vec<Step> {
         use Step::*;
         let mut all = vec![
-            Fill, Check, Start, Join, Remove, Replace, Snapshot, Rollback,
+            Fill, Check, Start, Join, Remove, Replace, Snapshot, Rollback, Revert, Lift,
         ];
         all.extend([
             Backup,
@@ -125,11 +138,22 @@ impl Step {
             TruncateBackup,
             Repair,
         ]);
-        all.extend([self::Rules::None, self::Rules::Keep, self::Rules::Archive].map(Rules));
+        all.extend(
+            [
+                self::Rules::None,
+                self::Rules::Keep,
+                self::Rules::Archive,
+                self::Rules::Immutable,
+            ]
+            .map(Rules),
+        );
         all.extend([-CLOCK_SECONDS, 0, CLOCK_SECONDS].map(Clock));
         all.extend(File::SECRETS.map(Purge));
         for it in self::Release::all() {
             all.extend([Push(it), Pin(it), Release(it), Unpin(it), BringBack(it)]);
+            if it.is_element() {
+                all.extend([PushFailure(it), PushRebuild(it), PushBad(it), RelayBad(it)]);
+            }
             if it != self::Release::BUILT {
                 all.extend([Export(it), Import(it), ImportPartial(it), Rot(it)]);
             }
@@ -170,12 +194,23 @@ impl Step {
         }
     }
 
+    /// Returns the build that a client pushes in this step.
+    pub(super) fn pushed(self) -> Option<(Release, Build)> {
+        match self {
+            Step::Push(it) | Step::Release(it) => Some((it, Build::Original)),
+            Step::PushFailure(it) => Some((it, Build::Failed)),
+            Step::PushRebuild(it) => Some((it, Build::Rebuilt)),
+            Step::PushBad(it) | Step::RelayBad(it) => Some((it, Build::Bad)),
+            _ => None,
+        }
+    }
+
     fn release(self) -> Option<Release> {
         use Step::*;
         match self {
-            Push(it) | Pin(it) | Release(it) | Unpin(it) | Export(it) | Import(it)
-            | ImportPartial(it) | Rot(it) | BringBack(it) => Some(it),
-            _ => None,
+            Pin(it) | Unpin(it) | Export(it) | Import(it) | ImportPartial(it) | Rot(it)
+            | BringBack(it) => Some(it),
+            _ => self.pushed().map(|(release, _)| release),
         }
     }
 

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     Trial,
     checkers::tree::{self, Tree},
-    harness::{process::run, trial::tail},
+    harness::{process::run, tools::require, trial::tail},
 };
 
 /// One run of `bst`. A healthy one takes seconds; a remote that is down costs
@@ -49,6 +49,7 @@ pub struct Machine {
     home: PathBuf,
     runs: Cell<u32>,
     build_trees: bool,
+    max_open_files: Option<u32>,
 }
 
 impl Machine {
@@ -64,6 +65,7 @@ impl Machine {
             home,
             runs: Cell::new(0),
             build_trees: false,
+            max_open_files: None,
         };
         machine.point_at(remotes)?;
         Ok(machine)
@@ -79,6 +81,15 @@ impl Machine {
     pub fn with_build_trees(self) -> Machine {
         Machine {
             build_trees: true,
+            ..self
+        }
+    }
+
+    /// Limits the open files of its builds. A sandbox can see the limit, but no cache key depends on it.
+    #[must_use]
+    pub fn with_max_open_files(self, limit: u32) -> Machine {
+        Machine {
+            max_open_files: Some(limit),
             ..self
         }
     }
@@ -242,8 +253,15 @@ impl Machine {
     /// `true` if the last command has run without the cache, because a node without a quorum has
     /// rejected BuildStream's push probe.
     pub fn met_no_quorum(&self) -> Result<bool> {
+        Ok(self
+            .last_output()?
+            .contains("this cache cannot accept pushes now"))
+    }
+
+    /// Returns what the last command printed, even if it failed.
+    pub fn last_output(&self) -> Result<String> {
         let log = fs::read(self.log(self.runs.get()))?;
-        Ok(String::from_utf8_lossy(&log).contains("this cache cannot accept pushes now"))
+        Ok(String::from_utf8_lossy(&log).into_owned())
     }
 
     fn log(&self, run: u32) -> PathBuf {
@@ -257,6 +275,10 @@ impl Machine {
         let title = format!("{}: bst {}", self.name, words.join(" "));
         self.trial.step(&title);
         let mut command = Command::new(&self.bst.bst);
+        if let Some(limit) = self.max_open_files {
+            command = Command::new(require("prlimit", "util-linux")?);
+            command.arg(format!("--nofile={limit}")).arg(&self.bst.bst);
+        }
         command
             .args([
                 "--no-interactive",

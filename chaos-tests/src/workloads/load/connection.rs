@@ -289,9 +289,24 @@ impl Connection {
 
     /// PushBlob: points all URIs of the request at its blob. One that is answered and
     /// not kept, as there is no room, counts as refused.
-    pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
+    pub async fn push_blob(&self, request: PushBlobRequest) -> Answer<()> {
+        self.push_blob_as(request, None).await
+    }
+
+    /// Calls PushBlob with a client token, on a connection that has no credentials of its own.
+    pub async fn push_blob_as(
+        &self,
+        mut request: PushBlobRequest,
+        token: Option<&str>,
+    ) -> Answer<()> {
         self.scope.admit_push(&mut request);
         let call = async {
+            let mut request = tonic::Request::new(request);
+            if let Some(token) = token {
+                let header = format!("Bearer {token}").parse();
+                let header = header.map_err(|_| Status::invalid_argument("malformed token"))?;
+                request.metadata_mut().insert("authorization", header);
+            }
             let answer = PushClient::new(self.authorized())
                 .push_blob(request)
                 .await?;

@@ -2,7 +2,7 @@
 
 use super::{Cluster, Model, REPLICAS};
 use crate::chaos::histories::{
-    releases::Release,
+    releases::{Build, Release},
     step::{MAX_MEMBERS, Step},
 };
 
@@ -20,13 +20,17 @@ impl Model {
         let is_purged = |it: Release| it.files().any(|file| self.cluster.purges.contains(&file));
         match step {
             Step::Push(_) | Step::Rules(_) | Step::Check | Step::Backup => true,
+            Step::PushFailure(_) | Step::PushRebuild(_) | Step::PushBad(_) => true,
+            Step::RelayBad(it) => self.past.pushed.contains(&(it, Build::Bad)),
+            Step::Revert => self.past.pushed.iter().any(|(_, it)| *it == Build::Bad),
+            Step::Lift => !self.cluster.builds.blocked.is_empty(),
             Step::Fill => !self.pushed.is_empty(),
             Step::Release(it) => !is_purged(it),
             Step::Pin(it) => self.pushed.contains(&it) && !pins.contains(&it) && !is_purged(it),
             Step::Unpin(it) => pins.contains(&it),
             Step::Purge(file) => !file.releases().is_disjoint(&self.pushed),
             Step::Export(it) => whole.contains(&it),
-            Step::Import(it) | Step::ImportPartial(it) => self.exports.contains(&it),
+            Step::Import(it) | Step::ImportPartial(it) => self.exports.contains_key(&it),
             Step::Stop(it) | Step::Kill(it) | Step::Drain(it) => {
                 all_up && *members >= 3 && it <= *members
             }
@@ -46,7 +50,7 @@ impl Model {
             Step::TakeOver => self.bucket_is_used && !self.writes_bucket,
             Step::Sync | Step::Collect => *has_archive,
             Step::BringBack(it) => {
-                *has_archive && self.recoverable.contains(&it) && !pins.contains(&it)
+                *has_archive && self.recoverable.contains(&it) && !self.cluster.is_pinned(it)
             }
             Step::Standby => self.bucket_has_backup && self.standby.is_none(),
             Step::FailOver => self.standby.is_some(),

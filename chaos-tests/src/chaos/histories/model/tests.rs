@@ -48,3 +48,41 @@ fn damage_in_the_bucket_excuses_only_the_releases_that_needed_those_bytes() {
     let steps = "archive, release a, release d, sync, flip libc, release b, sync";
     assert_eq!(promises(1, steps), ["abd", "bd", "bd"]);
 }
+
+/// Returns the builds that the strong key of release `a` may point to after the last step.
+fn allowed_builds(steps: &str) -> Vec<Option<Build>> {
+    let history: History = format!("nodes 1, grace long: {steps}").parse().unwrap();
+    let (mut model, outcome) = (Model::new(&history), Outcome::default());
+    let (last, earlier) = history.steps.split_last().unwrap();
+    for step in earlier {
+        assert!(model.allows(*step), "{step}");
+        model.apply(*step, &outcome);
+    }
+    model.allowed(*last, &outcome, Release::all().next().unwrap(), Key::Strong)
+}
+
+#[test]
+fn an_intact_release_has_exactly_one_correct_build() {
+    use Build::*;
+    for (steps, expected) in [
+        ("push a, push-failure a", Some(Original)),
+        ("push-failure a", Some(Failed)),
+        ("push a, push-rebuild a", Some(Rebuilt)),
+        ("release a, push-rebuild a", Some(Original)),
+        ("rules immutable, push a, push-rebuild a", Some(Original)),
+        ("rules immutable, push-failure a, push a", Some(Original)),
+        ("push a, push-bad a, relay-bad a, revert", Some(Original)),
+        ("push-bad a, push-rebuild a, revert", Some(Rebuilt)),
+        ("push-bad a, pin a, revert", Some(Bad)),
+        ("push-bad a, revert, relay-bad a", None),
+        ("push-bad a, revert, lift, relay-bad a", Some(Bad)),
+    ] {
+        let allowed = BTreeSet::from_iter(allowed_builds(steps));
+        assert_eq!(allowed, [expected].into(), "{steps}");
+    }
+}
+
+#[test]
+fn a_failure_may_replace_a_success_that_may_be_evicted() {
+    assert!(allowed_builds("push a, fill, push-failure a").contains(&Some(Build::Failed)));
+}

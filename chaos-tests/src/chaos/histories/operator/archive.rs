@@ -4,7 +4,7 @@ use std::{thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 
-use super::{Operator, PATIENCE};
+use super::{Operator, PATIENCE, disasters::Prefer};
 use crate::{
     chaos::histories::{failure::Kind, model::Outcome, releases::Release},
     harness::wait::until,
@@ -71,7 +71,8 @@ impl Operator {
                     return Err(anyhow!("after {merges} restores").context(Kind::AdviceFails));
                 }
                 merges += 1;
-                self.restore_from(&bucket).context(Kind::AdviceFails)?;
+                self.restore_from(&bucket, Prefer::Backup)
+                    .context(Kind::AdviceFails)?;
             }
             if advises_take_over {
                 set = Some(true);

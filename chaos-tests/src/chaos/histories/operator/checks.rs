@@ -5,12 +5,13 @@ use weir_proto::cluster::RefRow;
 
 use super::{
     Operator, PATIENCE,
+    builds::build_of,
     search::{Found, search},
 };
 use crate::{
     chaos::histories::{
         failure::Kind,
-        releases::{File, Release, Releases},
+        releases::{Build, File, Release, Releases},
     },
     harness::wait::eventually,
     workloads::client::BlockingClient,
@@ -25,7 +26,7 @@ impl Operator {
         if !self.model.archived.is_empty() {
             let drill = self.start_from_bucket()?;
             for release in &self.model.archived {
-                self.wait_pull(*release, drill)
+                self.wait_pull(*release, self.model.archived_build(*release), drill)
                     .context(Kind::NotRestorable)?;
             }
         }
@@ -37,7 +38,7 @@ impl Operator {
             self.fleet.insist_running(node)?;
         }
         for release in &self.model.cluster.whole {
-            self.wait_pull(*release, self.gateway())
+            self.wait_pull(*release, self.model.cluster.build(*release), self.gateway())
                 .context(Kind::ReleaseLost)?;
         }
         for release in &self.listed(|row| row.pin.is_some())? - &self.model.cluster.whole {
@@ -96,21 +97,28 @@ impl Operator {
 
     /// `true` if there may be damage, which commands of the archive and purges may report.
     pub(super) fn has_doubtful_refs(&self) -> Result<bool> {
-        let kept = self.listed(|row| row.pin.is_some() || row.archive != 0)?;
-        Ok(self.model.bucket_is_damaged || !kept.is_subset(&self.model.cluster.whole))
+        let cluster = &self.model.cluster;
+        // A weak key is covered by a promise only if it has the same build as the strong key.
+        let is_whole = |row: &RefRow| {
+            cluster.whole.iter().any(|it| {
+                row.uri.starts_with(&it.uri()) || build_of(*it, row) == Some(cluster.build(*it))
+            })
+        };
+        let is_doubtful = |row: &RefRow| (row.pin.is_some() || row.archive != 0) && !is_whole(row);
+        Ok(self.model.bucket_is_damaged || self.rows()?.iter().any(is_doubtful))
     }
 
-    pub(super) fn wait_pull(&self, release: Release, node: usize) -> Result<()> {
+    pub(super) fn wait_pull(&self, release: Release, build: Build, node: usize) -> Result<()> {
         eventually(format!("a pull of {release}"), PATIENCE, || {
-            self.pull(release, node)
+            self.pull(release, build, node)
         })
     }
 
-    fn pull(&self, release: Release, node: usize) -> Result<()> {
+    fn pull(&self, release: Release, build: Build, node: usize) -> Result<()> {
         let node = self.fleet.node(node);
         match release {
             Release::BUILT => self.builder()?.pull(node),
-            _ => release.artifact().pull(&BlockingClient::of(node)?),
+            _ => release.artifact(build).pull(&BlockingClient::of(node)?),
         }
     }
 
@@ -118,7 +126,8 @@ impl Operator {
     /// down may have the blob, so then the commands only have to fail.
     fn check_health(&self, release: Release) -> Result<()> {
         eventually(format!("status to name {release}"), PATIENCE, || {
-            let Err(miss) = self.pull(release, self.gateway()) else {
+            let build = self.model.cluster.build(release);
+            let Err(miss) = self.pull(release, build, self.gateway()) else {
                 return Ok(());
             };
             let damaged = &self.fleet.status(self.gateway())?["damaged_refs"];
@@ -135,9 +144,13 @@ impl Operator {
         })
     }
 
+    pub(super) fn rows(&self) -> Result<Vec<RefRow>> {
+        eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))
+    }
+
     /// The releases that have a ref with this property.
     fn listed(&self, has_property: impl Fn(&RefRow) -> bool) -> Result<Releases> {
-        let mut rows = eventually("the refs", PATIENCE, || self.fleet.refs(self.gateway()))?;
+        let mut rows = self.rows()?;
         rows.retain(has_property);
         let is_listed = |it: &Release| rows.iter().any(|row| row.uri.starts_with(&it.uri()));
         Ok(Release::all().filter(is_listed).collect())

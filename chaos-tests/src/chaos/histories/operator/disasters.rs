@@ -14,6 +14,13 @@ use crate::{
     harness::wait::eventually,
 };
 
+/// The build that the operator keeps if the cluster and a backup have pinned different ones.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Prefer {
+    Cluster,
+    Backup,
+}
+
 impl Operator {
     /// The nodes are paused, so that the copies are of one instant.
     pub(super) fn snapshot(&mut self) -> Result<()> {
@@ -57,15 +64,23 @@ impl Operator {
 
     pub(super) fn restore(&self) -> Result<Outcome> {
         Ok(Outcome {
-            lost: self.restore_from(&[&self.backup_file()])?,
+            lost: self.restore_from(&[&self.backup_file()], Prefer::Cluster)?,
             ..Outcome::default()
         })
     }
 
     /// Runs `weir restore`, and returns the releases whose pins it reports as lost.
-    pub(super) fn restore_from(&self, source: &[&str]) -> Result<Releases> {
+    pub(super) fn restore_from(&self, source: &[&str], prefer: Prefer) -> Result<Releases> {
         eventually("the restore", PATIENCE, || {
-            let response = self.run(&[&["restore"], source].concat())?;
+            let words = [&["restore"], source].concat();
+            let mut response = self.run(&words)?;
+            for uri in Release::all().map(Release::uri) {
+                let advises_unpin = |line: &str| line.contains(&uri) && line.contains("ref unpin");
+                if prefer == Prefer::Backup && response.text.lines().any(advises_unpin) {
+                    self.insist(&["ref", "unpin", "--name", "*", &uri, "--allow-empty"])?;
+                    response = self.run(&words)?;
+                }
+            }
             let is_lost =
                 |it: &Release| !response.is_success() && response.text.contains(&it.uri());
             let lost: Releases = Release::all().filter(is_lost).collect();

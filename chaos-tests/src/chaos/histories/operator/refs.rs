@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use super::{CAPACITY_BYTES, Operator, PATIENCE, Response, disasters::copy};
 use crate::{
     chaos::histories::{
         failure::Kind,
         model::Outcome,
-        releases::{File, Release},
+        releases::{Build, File, Release},
         step::Rules,
     },
     harness::{
@@ -22,13 +22,13 @@ use crate::{
 const FILLER_BYTES: usize = 500_000;
 
 impl Operator {
-    pub(super) fn push(&self, release: Release) -> Result<()> {
+    pub(super) fn push(&self, release: Release, build: Build, token: Option<&str>) -> Result<()> {
         let node = self.fleet.node(self.gateway());
         if release == Release::BUILT {
             return self.builder()?.push(node);
         }
-        let (artifact, client) = (release.artifact(), BlockingClient::of(node)?);
-        let push = || match artifact.push(&client) {
+        let (artifact, client) = (release.artifact(build), BlockingClient::of(node)?);
+        let push = || match artifact.offer(&client, token) {
             Err(error) if self.model.tainted.contains(&release) => {
                 says(&error.to_string(), "purged")
             }
@@ -38,12 +38,17 @@ impl Operator {
     }
 
     pub(super) fn pin(&self, release: Release) -> Result<Outcome> {
-        self.try_pin(release, self.model.can_pin(release))
+        let outcome = self.try_pin(release, self.model.can_pin(release))?;
+        if !outcome.has_failed && self.model.cluster.build(release) == Build::Failed {
+            return Err(anyhow!("a failed build was pinned").context(Kind::FalseSuccess));
+        }
+        Ok(outcome)
     }
 
     pub(super) fn release(&self, release: Release) -> Result<Outcome> {
-        self.push(release)?;
-        self.try_pin(release, !self.model.tainted.contains(&release))
+        self.push(release, Build::Original, None)?;
+        let is_stored = self.model.must_store(release, Build::Original);
+        self.try_pin(release, is_stored || self.model.can_pin(release))
     }
 
     fn try_pin(&self, release: Release, must_succeed: bool) -> Result<Outcome> {
@@ -71,6 +76,7 @@ impl Operator {
             Rules::None => "# No rules.\n".into(),
             Rules::Keep => rule.into(),
             Rules::Archive => format!("{rule}archive = true\n"),
+            Rules::Immutable => format!("{rule}immutable = true\n"),
         };
         // A mark outlasts the pass during which it was set.
         for _ in 0..2 {
@@ -134,7 +140,7 @@ impl Operator {
     }
 
     pub(super) fn import(&self, release: Release) -> Result<Outcome> {
-        let may_fail = self.model.tainted.contains(&release);
+        let may_fail = !self.model.must_store(release, self.model.exports[&release]);
         let response = eventually("the import", PATIENCE, || {
             let response = self.run_import(&format!("export-{release}"))?;
             if !may_fail {
@@ -163,8 +169,9 @@ impl Operator {
     }
 
     fn check_import(&self, release: Release, response: &Response) -> Result<()> {
-        if response.is_success() {
-            self.wait_pull(release, self.gateway())
+        let build = self.model.exports[&release];
+        if response.is_success() && !self.model.may_keep_out(release, build) {
+            self.wait_pull(release, build, self.gateway())
                 .context(Kind::FalseSuccess)?;
         }
         Ok(())

@@ -1,0 +1,206 @@
+//! Tracks the build that each key points to.
+//!
+//! The operator lists the refs after every step. Once the listing has met the model's
+//! [expectations](super::expectations), the model adopts it. So a step with several correct results
+//! does not weaken the checks of later steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Cluster, Model, Outcome};
+use crate::chaos::histories::{
+    releases::{Build, Release, Releases},
+    step::{Rules, Step},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::chaos::histories) enum Key {
+    Strong,
+    Weak,
+}
+
+/// The refs of the releases that have several builds.
+#[derive(Clone, Default, PartialEq)]
+pub(in crate::chaos::histories) struct Listing {
+    pub(in crate::chaos::histories) builds: BTreeMap<(Release, Key), Build>,
+    /// The pinned releases. A restore can bring back pins that the model does not promise.
+    pub(in crate::chaos::histories) pinned: Releases,
+}
+
+/// The part of a cluster's state that decides what a push or a revert does.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct ClusterBuilds {
+    pub(super) listing: Listing,
+    /// The keys whose current build comes from the leaked token, and the build that each had before.
+    pub(super) poisoned: BTreeMap<(Release, Key), Option<Build>>,
+    /// The releases whose bad build is certainly blocked.
+    pub(super) blocked: Releases,
+    pub(super) may_have_blocks: bool,
+    pub(super) is_immutable: bool,
+    pub(super) may_be_immutable: bool,
+}
+
+/// What has happened to builds in any cluster of the history.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct PastBuilds {
+    pub(super) pushed: BTreeSet<(Release, Build)>,
+    pub(super) pinned: BTreeSet<(Release, Build)>,
+    /// The build that each release had when it was last archived.
+    pub(super) archived: BTreeMap<Release, Build>,
+    /// The poisoned releases whose previous build is certainly still on the nodes.
+    pub(super) restorable: Releases,
+    had_blocks: bool,
+    had_immutable_rule: bool,
+}
+
+impl Key {
+    /// Returns both keys of every release that has several builds.
+    pub(super) fn all() -> impl Iterator<Item = (Release, Key)> {
+        let elements = Release::all().filter(|it| it.is_element());
+        elements.flat_map(|it| [(it, Key::Strong), (it, Key::Weak)])
+    }
+}
+
+impl Listing {
+    pub(in crate::chaos::histories) fn get(&self, release: Release, key: Key) -> Option<Build> {
+        self.builds.get(&(release, key)).copied()
+    }
+}
+
+impl Cluster {
+    /// Returns the build that a pull of a release must get, if it is a hit.
+    pub(in crate::chaos::histories) fn build(&self, release: Release) -> Build {
+        self.held(release, Key::Strong).unwrap_or(Build::Original)
+    }
+
+    /// Returns the pinned releases that have the bad build, which a revert must leave alone.
+    pub(in crate::chaos::histories) fn pinned_bad_builds(&self) -> Releases {
+        Release::all()
+            .filter(|it| self.is_pinned(*it) && self.build(*it) == Build::Bad)
+            .collect()
+    }
+
+    /// Returns `true` if the leaked token has certainly set the strong key of a release.
+    pub(in crate::chaos::histories) fn is_poisoned(&self, release: Release) -> bool {
+        self.builds.poisoned.contains_key(&(release, Key::Strong))
+    }
+
+    pub(super) fn held(&self, release: Release, key: Key) -> Option<Build> {
+        self.builds.listing.get(release, key)
+    }
+
+    pub(super) fn is_pinned(&self, release: Release) -> bool {
+        self.pins.contains(&release) || self.builds.listing.pinned.contains(&release)
+    }
+}
+
+impl ClusterBuilds {
+    pub(super) fn from_bucket(past: &PastBuilds) -> ClusterBuilds {
+        let mut builds = ClusterBuilds::default();
+        for (release, build) in &past.archived {
+            builds
+                .listing
+                .builds
+                .insert((*release, Key::Strong), *build);
+        }
+        builds.merge(past);
+        builds
+    }
+
+    /// Records a restore, which may bring back any earlier rule or block.
+    pub(super) fn merge(&mut self, past: &PastBuilds) {
+        (self.is_immutable, self.may_be_immutable) = (false, past.had_immutable_rule);
+        self.may_have_blocks = past.had_blocks;
+    }
+}
+
+impl Model {
+    /// Returns the build that the bucket must have of an archived release.
+    pub(in crate::chaos::histories) fn archived_build(&self, release: Release) -> Build {
+        self.past.archived[&release]
+    }
+
+    /// Ends the promises about the builds that a step has replaced, and makes those about new ones.
+    pub(super) fn follow_builds(&mut self, step: Step, outcome: &Outcome, listing: &Listing) {
+        for (release, key) in Key::all() {
+            let new = listing.get(release, key);
+            if new != self.cluster.held(release, key) {
+                self.follow_key(step, release, key, new);
+            }
+        }
+        let pushed = match step {
+            Step::Import(it) => Some((it, self.exports[&it])),
+            _ => step.pushed(),
+        };
+        if let Some((release, build)) = pushed {
+            self.pushed.insert(release);
+            self.past.pushed.insert((release, build));
+            let is_stored =
+                !release.is_element() || listing.get(release, Key::Strong) == Some(build);
+            if is_stored && build != Build::Failed && !outcome.has_failed {
+                self.store(release);
+            }
+        }
+        let (builds, past) = (&mut self.cluster.builds, &mut self.past);
+        builds.listing = listing.clone();
+        match step {
+            Step::Rules(rules) => {
+                builds.is_immutable = rules == Rules::Immutable;
+                builds.may_be_immutable = builds.is_immutable;
+                past.had_immutable_rule |= builds.is_immutable;
+            }
+            Step::Revert => (builds.may_have_blocks, past.had_blocks) = (true, true),
+            Step::Lift => (builds.may_have_blocks, builds.blocked) = (false, Releases::new()),
+            Step::Fill => past.restorable.clear(),
+            Step::Rot(it) => _ = past.restorable.remove(&it),
+            _ => {}
+        }
+    }
+
+    /// Takes a listing as the state of the current cluster, which the step may have exchanged.
+    pub(super) fn adopt(&mut self, listing: Listing) {
+        let builds = &mut self.cluster.builds;
+        builds
+            .poisoned
+            .retain(|key, _| listing.builds.get(key) == Some(&Build::Bad));
+        builds.listing = listing;
+        let pinned = Release::all().filter(|it| self.cluster.is_pinned(*it));
+        self.past
+            .pinned
+            .extend(pinned.map(|it| (it, self.cluster.build(it))));
+    }
+
+    fn follow_key(&mut self, step: Step, release: Release, key: Key, new: Option<Build>) {
+        let is_poisoning = step == Step::PushBad(release) && new == Some(Build::Bad);
+        if is_poisoning {
+            let old = self.cluster.held(release, key);
+            self.cluster.builds.poisoned.insert((release, key), old);
+        }
+        // A ref that vanishes keeps its promises, so that the checks report the loss.
+        let is_reverted = step == Step::Revert && self.cluster.build(release) == Build::Bad;
+        if key == Key::Weak || (new.is_none() && !is_reverted) {
+            return;
+        }
+        if is_reverted && self.cluster.is_poisoned(release) && self.can_pin(release) {
+            self.cluster.builds.blocked.insert(release);
+        }
+        let was_restorable = self.past.restorable.remove(&release);
+        if self.cached.remove(&release) && is_poisoning {
+            self.past.restorable.insert(release);
+        }
+        self.cluster.retained.remove(&release);
+        // Nothing protects the blobs of the old build any longer, and these copies rely on them.
+        let snapshot = self.snapshot.as_mut().filter(|it| it.has_archive);
+        for cluster in snapshot
+            .into_iter()
+            .chain(&mut self.backup)
+            .chain([&mut self.cluster])
+        {
+            if cluster.held(release, key) != new {
+                cluster.whole.remove(&release);
+            }
+        }
+        if is_reverted && was_restorable {
+            self.store(release);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Failed and bad builds, reverts, and the listing that shows which build each key points to.
+
+use anyhow::{Context, Result, anyhow};
+use weir_proto::cluster::RefRow;
+
+use super::{Operator, PATIENCE};
+use crate::{
+    chaos::histories::{
+        failure::Kind,
+        model::{Key, Listing},
+        releases::{Build, Release},
+    },
+    harness::{
+        support::{says, write_rules_with_token},
+        wait::eventually,
+    },
+};
+
+const LEAKED_TOKEN: &str = "leaked";
+const LEAKED_IDENTITY: &str = "token:leaked";
+
+impl Operator {
+    /// Pushes a failed build. If that is stored, clients must be able to pull it.
+    pub(super) fn push_failure(&self, release: Release) -> Result<()> {
+        self.push(release, Build::Failed, None)?;
+        if self.model.must_store(release, Build::Failed) {
+            self.wait_pull(release, Build::Failed, self.gateway())
+                .context(Kind::WrongBuild)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn push_bad(&self, release: Release) -> Result<()> {
+        // The token is defined each time, because a disaster may have lost the access rules.
+        let rules = write_rules_with_token(self.fleet.trial(), LEAKED_TOKEN)?;
+        self.insist(&["access", "set", &rules])?;
+        self.wait_quorum()?;
+        self.push(release, Build::Bad, Some(LEAKED_TOKEN))
+    }
+
+    /// Reverts the leaked token. The command must name the pinned refs that it skips, and then fail.
+    pub(super) fn revert(&self) -> Result<()> {
+        let cluster = &self.model.cluster;
+        let pinned = cluster.pinned_bad_builds();
+        let response = eventually("the revert", PATIENCE, || {
+            let response =
+                self.run(&["revert", "--by", LEAKED_IDENTITY, "--since", "1d", "--yes"])?;
+            let names_a_pin = pinned.iter().any(|it| response.text.contains(&it.uri()));
+            if !(response.code == Some(1) && names_a_pin) {
+                response.success()?;
+            }
+            Ok(response)
+        })?;
+        for release in pinned
+            .intersection(&cluster.pins)
+            .filter(|it| cluster.is_poisoned(**it))
+        {
+            if response.is_success() {
+                return Err(
+                    anyhow!("the bad build of {release} is pinned").context(Kind::FalseSuccess)
+                );
+            }
+            says(&response.text, &release.uri())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn lift(&self) -> Result<()> {
+        self.insist(&["revert", "--by", LEAKED_IDENTITY, "--lift"])
+    }
+
+    /// Lists the refs. Unlike a fetch, that renews no lease.
+    pub(super) fn listing(&self) -> Result<Listing> {
+        let (rows, mut listing) = (self.rows()?, Listing::default());
+        for (release, element) in Release::all().filter_map(|it| Some((it, it.element()?))) {
+            for (key, uri) in [
+                (Key::Strong, element.strong_uri()),
+                (Key::Weak, element.weak_uri()),
+            ] {
+                let Some(row) = rows.iter().find(|row| row.uri == uri) else {
+                    continue;
+                };
+                let build = build_of(release, row)
+                    .with_context(|| format!("nobody has pushed {} as {uri}", row.digest))
+                    .context(Kind::WrongBuild)?;
+                listing.builds.insert((release, key), build);
+                if key == Key::Strong && row.pin.is_some() {
+                    listing.pinned.insert(release);
+                }
+            }
+        }
+        Ok(listing)
+    }
+}
+
+/// Returns the build of a release that a ref points to.
+pub(super) fn build_of(release: Release, row: &RefRow) -> Option<Build> {
+    release
+        .builds()
+        .find(|it| row.digest.contains(&release.artifact(*it).digest().hex()))
+}
