@@ -2,13 +2,7 @@
 //! fourth, each a process of its own, all on this machine.
 //!
 //! Prints one table. Pushes come at a steady pace, so that figures tell of delays
-//! and not of what the machine can do. `WEIR_REFS` says how many refs the cluster begins
-//! with: a million if it is not set. Ten million take 30 GB of disk.
-
-#![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
-
-#[path = "common/mod.rs"]
-mod common;
+//! and not of what the machine can do.
 
 use std::{
     fs, thread,
@@ -31,36 +25,36 @@ use weir_chaos_tests::{
 };
 use weir_proto::asset::PushBlobRequest;
 
-use self::common::{KEEP_ALL, cores, measure, print_head};
+use super::{
+    SNAPSHOT_ENTRIES,
+    common::{KEEP_ALL, cores, measure, print_head},
+    memory_mib, timed,
+};
 
 /// Measured time of each line that has no end of its own.
 const MEASURED: Duration = Duration::from_secs(20);
-/// Entries between snapshots: more than are pushed before the line that measures one.
-const SNAPSHOT_ENTRIES: &str = "raft.snapshot_entries=15000";
 
-/// Time limit for a node to join with all refs, and for everything.
+/// Time limit for a node to join with all refs.
 const JOIN_LIMIT: Duration = Duration::from_secs(3_600);
-const LIMIT: Duration = Duration::from_secs(20_000);
 
-fn main() {
-    Trial::run("bench-refs", LIMIT, |trial| {
-        let refs = std::env::var("WEIR_REFS").map_or(Ok(1_000_000), |refs| refs.parse())?;
-        let mut options = Options {
-            nodes: 1,
-            refs,
-            ..Options::plain()
-        };
-        options.settings.push(SNAPSHOT_ENTRIES.into());
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        println!("{refs} refs, in {} MiB at most", memory_mib(&fleet)?);
-        measure_starts(&mut fleet)?;
-        for _ in 0..2 {
-            println!("a node joined in {:.1?}", timed(|| join(&mut fleet))?.0);
-        }
-        measure_pushes(&mut fleet)?;
-        println!("memory of a node: {} MiB at most", memory_mib(&fleet)?);
-        Ok(())
-    });
+pub(super) fn run(trial: &Trial, refs: usize) -> Result<()> {
+    let mut options = Options {
+        nodes: 1,
+        refs,
+        ..Options::plain()
+    };
+    options
+        .settings
+        .push(format!("raft.snapshot_entries={SNAPSHOT_ENTRIES}"));
+    let mut fleet = Fleet::on_loopback(trial, options)?;
+    println!("{refs} refs, in {} MiB at most", memory_mib(&fleet)?);
+    measure_starts(&mut fleet)?;
+    for _ in 0..2 {
+        println!("a node joined in {:.1?}", timed(|| join(&mut fleet))?.0);
+    }
+    measure_pushes(&mut fleet)?;
+    println!("memory of a node: {} MiB at most", memory_mib(&fleet)?);
+    Ok(())
 }
 
 /// Prints how long the first node takes to serve again, however it has ended.
@@ -125,14 +119,6 @@ fn measure_pushes(fleet: &mut Fleet) -> Result<()> {
         (busy - quiet) * 100.0
     );
     Ok(())
-}
-
-/// Peak resident memory of the node that has had most.
-fn memory_mib(fleet: &Fleet) -> Result<u64> {
-    let mut nodes = fleet.healthy().into_iter();
-    nodes.try_fold(0, |most, node| {
-        Ok(most.max(fleet.usage(node)?.rss_peak_bytes >> 20))
-    })
 }
 
 /// Makes a node that joins, and waits until it has caught up.
@@ -201,10 +187,4 @@ fn is_writing_refs(fleet: &Fleet) -> bool {
     folders
         .flat_map(list)
         .any(|file| file.extension().is_some_and(|end| end == "temporary"))
-}
-
-fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<(Duration, T)> {
-    let began = Instant::now();
-    let outcome = work()?;
-    Ok((began.elapsed(), outcome))
 }

@@ -1,0 +1,119 @@
+//! Pins many releases that share their artifacts, on one node with a memory limit.
+//!
+//! Each release also has one artifact of its own. A pin is timed as the whole `weir ref pin` command.
+
+use std::{num::NonZeroUsize, process::Command, time::Duration};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use clap::Args;
+use weir_chaos_tests::{
+    Trial,
+    harness::{
+        fleet::Fleet,
+        program,
+        support::{one_node, write_file},
+    },
+    workloads::{client::BlockingClient, synthetic_artifact::Element},
+};
+
+use super::{TIMEOUT, memory_mib, timed};
+
+/// The time of a single pin is noisy, so each figure is the median of this many consecutive pins.
+const WINDOW: usize = 21;
+
+/// The number of lines that show the progress.
+const LINES: usize = 10;
+
+#[derive(Args)]
+pub(super) struct ReleasesArgs {
+    /// Releases to pin, for `releases`
+    #[arg(long, default_value = "3650")]
+    releases: NonZeroUsize,
+    /// Artifacts that all releases share
+    #[arg(long, default_value_t = 1_000)]
+    artifacts: usize,
+    /// The node's memory limit, for `releases`
+    #[arg(long, default_value_t = 256)]
+    memory_mib: u64,
+}
+
+pub(super) fn run(trial: &Trial, args: &ReleasesArgs) -> Result<()> {
+    let (releases, limit) = (args.releases.get(), args.memory_mib);
+    let mut options = one_node(false);
+    options
+        .settings
+        .push(format!("node.memory_limit={limit}MiB"));
+    let fleet = Fleet::on_loopback(trial, options)?;
+    let client = BlockingClient::of(fleet.node(0))?;
+    let shared = (0..args.artifacts).map(|number| push(&client, format!("shared-{number}")));
+    let shared_keys: String = shared.collect::<Result<_>>()?;
+
+    println!("| releases | pin, ms | peak memory, MiB |\n|--:|--:|--:|");
+    let mut times = Vec::new();
+    for number in 1..=releases {
+        let keys = push(&client, format!("image-{number}"))? + &shared_keys;
+        times.push(pin(&fleet, number, &keys)?);
+        if number % releases.div_ceil(LINES) == 0 {
+            println!(
+                "| {number} | {:.1} | {} |",
+                median_ms(times.iter().rev()),
+                memory_mib(&fleet)?
+            );
+        }
+    }
+    let (first, last) = (median_ms(times.iter()), median_ms(times.iter().rev()));
+    println!(
+        "first pins {first:.1} ms, last pins {last:.1} ms, ratio {:.2}",
+        last / first
+    );
+    println!(
+        "peak resident memory: {} MiB of {limit}",
+        memory_mib(&fleet)?
+    );
+
+    for command in [
+        "ref pins",
+        "ref verify --pin nightly-1",
+        "ref unpin --name nightly-1",
+    ] {
+        let words = Vec::from_iter(command.split(' ').chain(["--node", &fleet.node(0).admin]));
+        let (time, _) = timed(|| fleet.weir(0, &words, TIMEOUT))?;
+        println!(
+            "weir {command}: {time:.2?}, peak {} MiB",
+            memory_mib(&fleet)?
+        );
+    }
+    Ok(())
+}
+
+/// Pushes an artifact, and returns its line for `--keys`.
+fn push(client: &BlockingClient, name: String) -> Result<String> {
+    let element = Element::named(&name);
+    element.success([Bytes::from(name)]).push(client)?;
+    Ok(element.strong_key + "\n")
+}
+
+/// Pins a release, and returns the time. The fleet's own commands would each leave a log file.
+fn pin(fleet: &Fleet, number: usize, keys: &str) -> Result<Duration> {
+    let mut command = Command::new(program::weir(fleet.trial())?);
+    command
+        .args(["ref", "pin", "--node", &fleet.node(0).admin])
+        .args(["--keys", &write_file(fleet.trial(), "keys", keys)?])
+        .arg(format!("--name=nightly-{number}"))
+        .arg(format!("--note=https://ci.example/os/pipelines/{number}"));
+    let (time, output) = timed(|| Ok(command.output()?))?;
+    ensure!(
+        output.status.success(),
+        "release {number}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(time)
+}
+
+/// Returns the median of the first [`WINDOW`] times.
+fn median_ms<'a>(times: impl Iterator<Item = &'a Duration>) -> f64 {
+    let mut times = Vec::from_iter(times.take(WINDOW));
+    times.sort();
+    times[times.len() / 2].as_secs_f64() * 1e3
+}
