@@ -125,10 +125,10 @@ impl Recorder {
         let mut text = String::new();
         let _ = write!(text, "{:?}{:?}", applied.state, applied.refs);
         // The index sums up the history, which is too long to format after each transaction.
-        let index = applied
+        let history = applied
             .records
             .get(&weir_state::records::RecordKey::HistoryIndex);
-        let _ = write!(text, "{index:?}{}", applied.records.len());
+        let _ = write!(text, "{history:?}{}", applied.records.len());
         let sum = crc32c::crc32c(text.as_bytes());
         let known = self.record().applied.get(&index).copied();
         match known {

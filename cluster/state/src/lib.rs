@@ -235,4 +235,6 @@ mod member_tests;
 #[cfg(test)]
 mod outside_tests;
 #[cfg(test)]
+mod release_tests;
+#[cfg(test)]
 pub(crate) mod tests;

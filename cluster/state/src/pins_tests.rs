@@ -30,7 +30,7 @@ impl OneRef {
     }
 
     fn get(&self) -> Ref {
-        self.0.rows[&key("a")].clone()
+        self.0.expanded("a")
     }
 
     fn selected(&self) -> Vec<(RefKey, u64)> {

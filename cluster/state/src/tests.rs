@@ -45,6 +45,7 @@ pub(super) fn value(text: &str) -> RefValue {
 pub(super) struct Machine {
     pub(super) state: ClusterState,
     pub(super) rows: RefStore,
+    pub(super) records: BTreeMap<RecordKey, Record>,
     revision: u64,
 }
 
@@ -57,14 +58,26 @@ impl Machine {
 
     fn apply(&mut self, command: Command) -> Effects {
         self.revision += 1;
-        let effects = apply(&mut self.state, &self.rows, self.revision, command).unwrap();
-        for (key, row) in effects.rows.clone() {
-            match row {
-                Some(row) => self.rows.insert(key, row),
-                None => self.rows.remove(&key),
-            };
-        }
+        let (refs, records) = (
+            std::mem::take(&mut self.rows),
+            std::mem::take(&mut self.records),
+        );
+        let mut rows = records::MemoryRows { refs, records };
+        let effects = apply(&mut self.state, &rows, self.revision, command).unwrap();
+        rows.write(&effects);
+        (self.rows, self.records) = (rows.refs, rows.records);
         effects
+    }
+
+    /// A ref with its releases as inline pins.
+    pub(super) fn expanded(&self, uri: &str) -> Ref {
+        let mut found = self.rows[&key(uri)].clone();
+        for number in std::mem::take(&mut found.releases).numbers().iter() {
+            if let Record::Release(release) = &self.records[&RecordKey::Release(number)] {
+                found.set_pin(release.id.clone(), release.pin.clone());
+            }
+        }
+        found
     }
 
     pub(super) fn done(&mut self, command: Command) -> Effects {
@@ -78,7 +91,7 @@ impl Machine {
         let before = self.state.clone();
         let effects = self.apply(command.clone());
         assert_eq!(self.state, before, "a refusal changed the state");
-        assert!(effects.rows.is_empty() && !effects.changed);
+        assert!(effects.rows.is_empty() && effects.records.is_empty() && !effects.changed);
         match effects.response {
             Response::Refused { reason } => reason,
             Response::Done { .. } => panic!("{command:?} was not refused"),

@@ -66,7 +66,10 @@ impl ClusterSettings {
     pub(crate) fn pushed_names(&self, keys: Vec<RefKey>, flags: RefFlags) -> Vec<PushedName> {
         let rules = self.rules.rules();
         let name = |key| PushedName {
-            protection: rules.protection(&key),
+            // An index cannot tell weak keys and failures from what has to stay.
+            protection: rules
+                .protection(&key)
+                .filter(|_| !self.is_index_only(&key.instance)),
             key,
             flags,
             lost: None,

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status, metadata::MetadataValue};
 use weir_cluster::{
     Digest, DigestFunction,
     raft::Consensus,
-    state::{Command, ContentHash, RefKey, RefKind, Settings},
+    state::{Command, ContentHash, RefFlags, RefKey, RefKind, Settings},
 };
 use weir_node::config::ApiConfig;
 use weir_proto::{
@@ -116,6 +116,32 @@ fn key(uri: &str, qualifiers: &[(&str, &str)]) -> RefKey {
 
 fn has_ref(server: &Server, key: &RefKey) -> bool {
     server.consensus.applied_ref(key).unwrap().is_some()
+}
+
+#[tokio::test]
+async fn a_download_is_retained_only_once_a_caller_who_may_push_has_asked_for_it() {
+    let origin = Origin::start().await;
+    let (url, checksum) = (origin.file("/f", b"file"), sha256(b"file"));
+    let (server, qualifiers) = (server(&[&origin]).await, [(SRI, &*checksum)]);
+    for (token, is_retained) in [
+        ("pull", false),
+        ("store", false),
+        ("", true),
+        ("pull", true),
+    ] {
+        let response = fetch_as(&server, token, request(&[&url], &qualifiers)).await;
+        assert_serves(&response.unwrap(), b"file");
+        let found = server
+            .consensus
+            .applied_ref(&key(&url, &qualifiers))
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            !found.flags.contains(RefFlags::UNRETAINED),
+            is_retained,
+            "{token}"
+        );
+    }
 }
 
 #[tokio::test]

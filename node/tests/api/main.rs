@@ -16,6 +16,7 @@ mod digest_functions;
 mod discovery;
 mod downloads;
 mod evicted;
+mod failed_builds;
 mod grpc_encoding;
 mod gzip;
 mod hostile_names;

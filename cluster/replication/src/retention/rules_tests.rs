@@ -49,6 +49,39 @@ fn evaluate(
 }
 
 #[test]
+fn failures_have_their_own_rules_and_downloads_for_readers_have_none() {
+    let rule = |name: &str, options: &str| format!("[[rule]]\nname = '{name}'\n{options}\n");
+    let rules = [
+        rule("any", "keep = '7d'"),
+        rule("good", "keep = 'forever'\nfailed = false"),
+        rule("last", "keep_last = 1"),
+        rule("logs", "keep_last = 1\nfailed = true"),
+    ];
+    let rules = Rules::parse(&rules.concat()).unwrap();
+    for (flags, kept_by, competes) in [
+        (RefFlags::INSPECTED, "any good last", true),
+        (RefFlags::FAILED, "any logs", false),
+        (RefFlags::UNRETAINED, "", false),
+    ] {
+        let found = Ref { flags, ..pushed(1) };
+        assert_eq!(evaluate(&rules, "p/app", &found, 0, 0).0, kept_by);
+        assert_eq!(rules.rules[2].counts(&key("p/app"), &found), competes);
+    }
+    for options in ["failed = true", "older_than = '1d'"] {
+        let text = rule(
+            "r",
+            &format!("keep = 'forever'\nimmutable = true\n{options}"),
+        );
+        assert!(
+            Rules::parse(&text)
+                .unwrap_err()
+                .to_string()
+                .contains("immutable")
+        );
+    }
+}
+
+#[test]
 fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
     let rules = Rules::parse(
         r#"
@@ -197,6 +230,8 @@ fn rule() -> impl Strategy<Value = Rule> {
         .prop_map(|(keep, project, keep_last, older_than, shorter)| Rule {
             name: "a".into(),
             archive: false,
+            failed: None,
+            immutable: false,
             instance: None,
             project: project.map(|name| Glob::new(name.into())),
             element: None,

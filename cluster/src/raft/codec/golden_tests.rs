@@ -25,14 +25,16 @@ use weir_core::{
 use weir_state::{
     BlobPurges, ChunkProof, ClusterState, ClusterVersion, Command, ContentHash, Document,
     EpochPlan, JoinKey, JoinToken, Member, MemberStatus, NewPin, Pin, PinId, Purges, ReadMode, Ref,
-    RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
+    RefFlags, RefKey, RefKind, RefValue, RequestId, ResultFilter, Retention, Settings, Share,
     archive::{
         ArchiveConfig, ArchiveId, ArchiveProgress, ArchiveStep, BackupId, CredentialSource, PackId,
         ScrubPosition,
     },
     damage::Damage,
+    history::{Author, Description},
     purges::ActionHash,
-    records::Row,
+    push::{Block, Protection, Push, PushedName, Replacement},
+    records::{MemoryRows, Row},
     refs::manifest::ArtifactParts,
     retention::{Usage, UsageRow},
     testing::archive_config,
@@ -516,6 +518,86 @@ fn deletion_proofs_stay_as_they_are() {
 }
 
 #[test]
+fn releases_and_the_history_stay_as_they_are() {
+    let push = |target: &[u8], flags| {
+        let (protection, lost) = (Some(Protection::Retained), Some(3));
+        Command::Publish(Push {
+            names: vec![PushedName {
+                key: key(),
+                flags,
+                protection,
+                lost,
+            }],
+            value: RefValue {
+                digest: Digest::of(target),
+                ..value()
+            },
+            now: 0,
+            address: "a".into(),
+        })
+    };
+    let recorded = |description, command| Command::Recorded {
+        author: Author {
+            identity: "i".into(),
+            address: "a".into(),
+        },
+        at: 6,
+        description,
+        command: Box::new(command),
+    };
+    let id = PinId {
+        name: "n".into(),
+        owner: "i".into(),
+    };
+    let commands = [
+        Command::ReplaceRefs {
+            refs: vec![Replacement {
+                key: key(),
+                expected: None,
+                with: Some(Ref::new(value(), 3)),
+            }],
+            why: "w".into(),
+            now: 0,
+        },
+        push(b"good", RefFlags::empty()),
+        push(b"good", RefFlags::empty()),
+        push(b"bad", RefFlags::FAILED),
+        Command::UpgradeRefs {
+            refs: vec![(key(), 7, RefFlags::all())],
+        },
+        recorded(
+            None,
+            Command::AddPin {
+                refs: vec![(key(), 7)],
+                new: NewPin {
+                    id,
+                    pin: pin(),
+                    force: false,
+                },
+                now: 0,
+            },
+        ),
+        recorded(Some(Description::default()), Command::Note),
+        Command::BlockPushes {
+            pushes: vec![(key(), value().digest)],
+            block: Some(Block {
+                writer: "w".into(),
+                at: 6,
+            }),
+        },
+    ];
+    let (mut state, mut rows) = (snapshot_header().state, MemoryRows::default());
+    state.version = ClusterVersion::RELEASES;
+    for command in commands.clone() {
+        rows.write(&weir_state::apply(&mut state, &rows, 7, command).unwrap());
+    }
+    check("commands", &Vec::from(commands));
+    check("state", &state);
+    check("row", &rows.refs[&key()]);
+    check("records", &Vec::from_iter(rows.records));
+}
+
+#[test]
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
@@ -584,6 +666,7 @@ fn snapshot_header() -> SnapshotHeader {
         state: ClusterState {
             cluster: Some(ClusterId(1)),
             version: ClusterVersion(1),
+            blocks: 0,
             settings: settings(),
             members: BTreeMap::from([(id, member())]),
             removed: [NodeId(9)].into(),

@@ -9,7 +9,10 @@ use openraft::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use weir_core::testing::SimDisk;
-use weir_state::{Command, Document, MemberStatus, Pin, RequestId, testing::states::state_of};
+use weir_state::{
+    Command, Document, MemberStatus, NewPin, Pin, PinId, RequestId, history::Author,
+    records::MemoryRows, testing::states::state_of,
+};
 
 use super::*;
 use crate::raft::{
@@ -21,14 +24,12 @@ use crate::raft::{
 const FIRST: u64 = 10;
 const SEGMENT: &str = "log/0000000000000001.segment";
 
-type Refs = BTreeMap<RefKey, Ref>;
-
 /// A node with a snapshot of 300 refs and 60 random entries after it.
 struct Node {
     disk: SimDisk,
     state: ClusterState,
     /// The refs after the snapshot, and after each entry.
-    history: Vec<Refs>,
+    history: Vec<MemoryRows>,
 }
 
 impl Node {
@@ -37,39 +38,56 @@ impl Node {
         println!("seed {seed_number}");
         let mut rng = SmallRng::seed_from_u64(seed_number);
         let (disk, mut state) = (SimDisk::new(), (*state_of(&["a", "b", "c"], 3, 2)).clone());
-        let mut refs: Refs = (0..300).map(|n| (key(n), Ref::new(value(n), 1))).collect();
+        state.version = weir_state::ClusterVersion::NEWEST;
+        let refs: BTreeMap<_, _> = (0..300).map(|n| (key(n), Ref::new(value(n), 1))).collect();
         let (files, rows) = (Arc::new(disk.clone()), refs.clone().into_iter().map(Ok));
         seed(files.clone(), NodeId(1), FIRST, state.clone(), rows).unwrap();
         let mut log = LogStore::open(files, LogConfig::default()).unwrap();
-        let mut history = vec![refs.clone()];
+        let mut rows = MemoryRows {
+            refs,
+            ..MemoryRows::default()
+        };
+        let mut history = vec![rows.clone()];
         let mut last: Option<Proposal> = None;
         for index in FIRST + 1..=FIRST + 60 {
             let chosen = key(rng.random_range(290..310));
             let seen = vec![(
                 chosen.clone(),
-                refs.get(&chosen).map_or(0, |it| it.revision),
+                rows.refs.get(&chosen).map_or(0, |it| it.revision),
             )];
             let note = String::new();
-            let command = match rng.random_range(0..3) {
+            let command = match rng.random_range(0..4) {
                 0 => state.removal(seen, "", None),
                 1 => Command::PinRefs {
                     refs: seen,
                     pin: Some(Pin { until: None, note }),
                 },
+                2 => {
+                    let id = PinId {
+                        name: (index % 3).to_string(),
+                        owner: String::new(),
+                    };
+                    let new = NewPin {
+                        id,
+                        pin: Pin { until: None, note },
+                        force: false,
+                    };
+                    Command::AddPin {
+                        refs: seen,
+                        new,
+                        now: 0,
+                    }
+                }
                 _ => Command::SetRefs {
                     keys: vec![chosen],
                     value: value(index),
                 },
             };
+            let command = state.attributed(command, Author::default(), index);
             // A proposal that is sent again is not applied again.
             let proposal = last.take().filter(|_| index % 7 == 0).unwrap_or_else(|| {
-                let effects = weir_state::apply(&mut state, &refs, index, command.clone()).unwrap();
-                for (key, row) in effects.rows {
-                    match row {
-                        Some(row) => refs.insert(key, row),
-                        None => refs.remove(&key),
-                    };
-                }
+                let effects = weir_state::apply(&mut state, &rows, index, command.clone()).unwrap();
+                rows.write(&effects);
                 let request = RequestId(index.into());
                 Proposal { request, command }
             });
@@ -78,7 +96,7 @@ impl Node {
             let payload = EntryPayload::Normal(proposal);
             let entry = Entry { log_id, payload };
             log.blocking_append([entry]).await.unwrap();
-            history.push(refs.clone());
+            history.push(rows.clone());
         }
         assert!(log.get_log_state().await.unwrap().last_log_id.is_some());
         Self {
@@ -102,11 +120,21 @@ impl Node {
 
     fn insist_as_of_its_end(&self, salvage: Salvage) {
         let expected = &self.history[(salvage.end.index - FIRST) as usize];
-        let pinned = expected.values().filter(|it| it.pin.is_some()).count();
-        assert_eq!(salvage.counts.refs, expected.len() as u64);
+        let pinned = expected.refs.values().filter(|it| it.has_pins()).count();
+        assert_eq!(salvage.counts.refs, expected.refs.len() as u64);
         assert_eq!(salvage.counts.pinned, pinned as u64);
-        let refs: Vec<_> = salvage.into_refs().unwrap().map(Result::unwrap).collect();
-        assert!(refs.into_iter().eq(expected.clone()));
+        let MemoryRows { refs, records } = expected.clone();
+        let expected = refs
+            .into_iter()
+            .map(Row::of_ref)
+            .chain(records.into_iter().map(Row::of_record));
+        assert!(
+            salvage
+                .into_rows()
+                .unwrap()
+                .map(Result::unwrap)
+                .eq(expected)
+        );
     }
 }
 

@@ -6,7 +6,11 @@ use futures::FutureExt;
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use tempfile::TempDir;
 use weir_core::{ClusterId, background::Task, disk::RealDisk};
-use weir_state::{Command, RequestId, Settings, testing::init_cluster};
+use weir_state::{
+    Command, RequestId, Settings,
+    records::{Row, RowKey},
+    testing::init_cluster,
+};
 
 use super::*;
 use crate::raft::{
@@ -150,6 +154,37 @@ fn revisions(expected: &[(u64, u64)]) -> BTreeMap<RefKey, u64> {
 }
 
 #[tokio::test]
+async fn a_snapshot_has_the_records_as_they_were_when_it_began() {
+    async fn replace(node: &mut Node, indices: std::ops::Range<u64>) {
+        for index in indices {
+            let state = node.machine().state().borrow().clone();
+            let command = state.attributed(set(1, index), Default::default(), index);
+            node.apply(index, index.into(), command).await;
+        }
+    }
+    let records = |node: &mut Node| node.machine().records_after(None, usize::MAX).unwrap();
+    let (mut leader, mut follower) = (Node::new(), Node::new());
+    leader.found().await;
+    replace(&mut leader, 2..80).await;
+    let (before, mut builder) = (
+        records(&mut leader),
+        leader.machine().get_snapshot_builder().await,
+    );
+    replace(&mut leader, 80..90).await;
+    let snapshot = builder.build_snapshot().await.unwrap();
+    follower.install(&leader, &snapshot).await.unwrap();
+    assert_eq!(
+        before.len(),
+        78,
+        "the index, and an entry for each push but the first"
+    );
+    assert_eq!(records(&mut follower), before);
+    replace(&mut follower, 80..90).await;
+    assert_eq!(records(&mut follower), records(&mut leader));
+    assert_eq!(follower.rows(), revisions(&[(1, 89)]));
+}
+
+#[tokio::test]
 async fn a_proposal_that_is_sent_again_is_applied_once() {
     let (mut node, mut other) = (Node::new(), Node::new());
     node.found().await;
@@ -211,12 +246,15 @@ async fn only_rows_that_a_snapshot_has_not_come_to_are_noted() {
     let begun = shared.begin(true).unwrap();
     node.set(6, 1).await;
     node.set(7, 3).await;
+    let key = |number| RowKey::Ref(key(number));
+    let revision = |row| match row {
+        Row::Ref(found) => found.revision,
+        Row::Record(record) => panic!("{record:?} is not a ref"),
+    };
     let images = shared.take_before_images(begun.id, &key(2)).unwrap();
-    let revisions = |images: Vec<(RefKey, Option<Ref>)>| -> Vec<_> {
+    let revisions = |images: Vec<(RowKey, Option<Row>)>| -> Vec<_> {
         let images = images.into_iter();
-        images
-            .map(|(key, old)| (key, old.map(|old| old.revision)))
-            .collect()
+        images.map(|(key, old)| (key, old.map(revision))).collect()
     };
     assert_eq!(revisions(images), [(key(1), Some(2))]);
     for (index, number) in [(8, 1), (9, 2), (10, 4), (11, 3), (12, 5)] {

@@ -227,7 +227,9 @@ mod slow {
 
     #[tokio::test]
     async fn a_client_has_limits_that_an_operator_has_not() {
-        let cluster = Cluster::of(1, 1, 1).with_refs(&[("", "urn:a")]).await;
+        // Only inline pins have a limit for each ref.
+        let cluster = Cluster::before_finalize(weir_state::ClusterVersion::RELEASES).await;
+        let cluster = cluster.with_refs(&[("", "urn:a")]).await;
         let mut ci = Caller::client(&cluster, "ci");
         for number in 0..=MAX_CLIENT_PINS {
             let outcomes = ci.pin(pin("*", &number.to_string(), 0)).await.unwrap();

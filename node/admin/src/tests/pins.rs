@@ -1,6 +1,8 @@
 //! Protects: a pin holds what it says or tells at once that it cannot, pins of several releases
 //! are independent, and all of them survive a backup.
 
+mod releases;
+
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{ClusterId, Digest, NodeId, blob::put_bytes, clock::unix_now};
@@ -55,13 +57,13 @@ impl Cluster {
         self
     }
 
-    /// One node whose upgrade from the previous release is not finalized.
-    async fn before_finalize() -> Self {
+    /// One node whose upgrade to this version is not finalized.
+    pub(super) async fn before_finalize(version: ClusterVersion) -> Self {
         let id = NodeId(1);
         let consensus = MemoryConsensus::empty(id);
         let init = Command::InitCluster {
             cluster: ClusterId(1),
-            version: ClusterVersion(ClusterVersion::NAMED_PINS.0 - 1),
+            version: ClusterVersion(version.0 - 1),
             settings: Settings::default(),
             access: String::new(),
         };
@@ -179,7 +181,10 @@ async fn pins_are_listed_and_selected_by_name_or_else_by_note() {
 
 #[tokio::test]
 async fn the_outcome_tells_which_pin_stays_before_and_after_finalize() {
-    for cluster in [Cluster::of(1, 1, 1), Cluster::before_finalize().await] {
+    for cluster in [
+        Cluster::of(1, 1, 1),
+        Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
+    ] {
         let cluster = cluster.with_refs(&[("", "urn:a")]).await;
         // Seconds and force; then whether a longer pin stays, and whether one is replaced.
         for (seconds, force, expected) in [
@@ -204,7 +209,10 @@ async fn the_outcome_tells_which_pin_stays_before_and_after_finalize() {
 
 #[tokio::test]
 async fn what_older_nodes_cannot_read_waits_for_finalize() {
-    let (old, new) = (Cluster::before_finalize().await, Cluster::of(1, 1, 1));
+    let (old, new) = (
+        Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
+        Cluster::of(1, 1, 1),
+    );
     refused(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
     let rules = |keep| format!("[[rule]]\nname = 'a'\nkeep = '{keep}'");
     let checked = old
@@ -346,7 +354,12 @@ async fn a_restore_keeps_all_pins_or_at_least_the_longest() {
     for (cluster, rows, expected, lost) in [
         (Cluster::of(1, 1, 1), &backup, named, 0),
         (Cluster::of(1, 1, 1), &of_last_release, unnamed, 0),
-        (Cluster::before_finalize().await, &backup, unnamed, 3),
+        (
+            Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
+            &backup,
+            unnamed,
+            3,
+        ),
     ] {
         let cluster = cluster.with_refs(&[]).await;
         let rows = stream::iter(rows.clone()).map(Ok);

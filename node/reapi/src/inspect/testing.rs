@@ -114,3 +114,16 @@ impl Source for Memory {
         Ok(stream::iter(Vec::from_iter(pieces)).boxed())
     }
 }
+
+/// The message of an artifact that has this strong and weak key, and no files. `detail` tells
+/// builds of the same key apart.
+pub fn artifact_message([strong, weak]: [&str; 2], succeeded: bool, detail: &str) -> Bytes {
+    let message = ArtifactMessage {
+        build_success: succeeded,
+        build_error_details: detail.into(),
+        strong_key: strong.into(),
+        weak_key: weak.into(),
+        ..ArtifactMessage::default()
+    };
+    message.encode_to_vec().into()
+}

@@ -1,0 +1,153 @@
+//! Protects: a pin takes neither failed builds nor weak keys by accident, also among refs that an
+//! earlier release stored, and long lists of releases stay usable.
+
+use weir_reapi::inspect::testing::artifact_message;
+use weir_state::{RefFlags, RefValue};
+
+use super::*;
+
+/// A cluster with a good and a failed artifact, stored without flags.
+async fn good_and_failed() -> Cluster {
+    let cluster = Cluster::before_finalize(ClusterVersion::RELEASES).await;
+    for (element, succeeded) in [("good", true), ("broken", false)] {
+        let (names, store) = (["strong", "weak"], &cluster.stores[&NodeId(1)]);
+        let value = RefValue {
+            digest: put_bytes(store, artifact_message(names, succeeded, ""))
+                .await
+                .unwrap(),
+            manifest: None,
+            index_only: false,
+            expire_at: None,
+            pushed_at: 1,
+            pushed_by: String::new(),
+        };
+        let key = |name| {
+            RefKey::new(
+                RefKind::Blob,
+                "",
+                format!("{ARTIFACT}os/{element}/{name}"),
+                vec![],
+            )
+        };
+        cluster
+            .consensus
+            .propose(Command::SetRefs {
+                keys: names.map(key).into(),
+                value,
+            })
+            .await
+            .unwrap();
+    }
+    cluster
+}
+
+#[tokio::test]
+async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgrade() {
+    let cluster = good_and_failed().await;
+    let outcomes = cluster.pin(pin("*", "plain", 0)).await.unwrap();
+    let rejected = Vec::from_iter(
+        outcomes
+            .iter()
+            .map(|it| it.failure.contains("failed build")),
+    );
+    assert_eq!(rejected, [true, false]);
+    cluster
+        .pin(AddPinRequest {
+            allow_failed: true,
+            ..pin("*", "logs", 60)
+        })
+        .await
+        .unwrap();
+    cluster
+        .pin(pin(&format!("{ARTIFACT}os/good/weak"), "named", 0))
+        .await
+        .unwrap();
+    let expected = [
+        "broken/strong logs/",
+        "broken/weak",
+        "good/strong logs/ plain/",
+        "good/weak named/",
+    ];
+    assert_eq!(
+        cluster.pins().await,
+        expected.map(|it| format!("{ARTIFACT}os/{it}"))
+    );
+    let failed = RefFilter {
+        failed: true,
+        ..by_uri("")
+    };
+    let failed = cluster.rows(failed, Action::List).await.unwrap();
+    assert!(
+        failed.len() == 2 && failed.iter().all(|it| it.uri.contains("/broken/")),
+        "{failed:?}"
+    );
+
+    let (before, version) = (cluster.list().await, ClusterVersion::RELEASES);
+    cluster
+        .consensus
+        .propose(Command::RaiseVersion { version })
+        .await
+        .unwrap();
+    cluster.admin.refs.upgrade_page(None).await.unwrap();
+    let after = cluster
+        .list()
+        .await
+        .into_iter()
+        .map(|row| RefRow { flags: 0, ..row });
+    assert_eq!(Vec::from_iter(after), before);
+    for (key, found) in cluster.consensus.applied_refs(None, 9).await.unwrap() {
+        assert!(found.named_pins.is_empty(), "{key:?}");
+        assert_eq!(found.is_failure(), key.uri.contains("/broken/"));
+        assert_eq!(
+            found.flags.contains(RefFlags::WEAK),
+            key.uri.ends_with("/weak")
+        );
+    }
+}
+
+#[tokio::test]
+async fn more_releases_than_one_ref_could_hold_are_listed_and_removed() {
+    let cluster = Cluster::of(1, 1, 1)
+        .with_refs(&[("", "urn:a"), ("", "urn:b")])
+        .await;
+    let brief = RefFilter {
+        brief: true,
+        ..by_uri("*")
+    };
+    for night in 0..520 {
+        let request = AddPinRequest {
+            filter: Some(brief.clone()),
+            ..pin("", &format!("{night:03}"), 0)
+        };
+        let outcome = cluster.pin(request).await.unwrap().remove(0);
+        assert_eq!(
+            (&*outcome.failure, outcome.row.unwrap().pins.len()),
+            ("", 1)
+        );
+    }
+    let summaries = cluster
+        .admin
+        .refs
+        .list_pins(by_uri(""), Actor::Operator)
+        .await
+        .unwrap();
+    let summaries: Vec<_> = summaries
+        .map_ok(|it| (it.refs, it.bytes))
+        .try_collect()
+        .await
+        .unwrap();
+    assert_eq!(summaries, [(2, 5); 520]);
+    let oldest = RefFilter {
+        pin: "000".into(),
+        ..brief
+    };
+    let pins = cluster
+        .rows(oldest, Action::List)
+        .await
+        .unwrap()
+        .remove(0)
+        .pins;
+    assert!(pins[0].name == "000" && pins.len() < 20, "{pins:?}");
+    assert_eq!(cluster.unpin(unpin("1*")).await[1].removed.len(), 100);
+    assert_eq!(cluster.list().await[0].pins.len(), 420);
+}
