@@ -4,7 +4,7 @@
 use weir_cluster::{
     Digest,
     raft::Consensus,
-    state::{Command, RefKey, RefKind, refs::artifact_name::PREFIX},
+    state::{Command, refs::artifact_name::PREFIX},
 };
 use weir_reapi::inspect::testing::artifact_message;
 
@@ -96,16 +96,9 @@ async fn a_failure_replaces_an_evicted_success_unless_a_rule_retains_that() {
         let (good, _) = build(&server, "1", true, "a").await;
         server.store.inner.remove(good);
         assert_eq!(build(&server, "1", false, "b").await.1, is_replaced);
-        let key = RefKey::new(RefKind::Blob, "", uri("1"), Vec::new());
-        assert_eq!(
-            server
-                .consensus
-                .applied_ref(&key)
-                .unwrap()
-                .unwrap()
-                .is_failure(),
-            is_replaced
-        );
+        for (key, found) in server.consensus.applied_refs(None, 2).await.unwrap() {
+            assert_eq!(found.is_failure(), is_replaced, "{key:?}");
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use weir_core::{
     report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
 };
 use weir_state::{
-    ClusterState, Member, MemberStatus,
+    ClusterState, ClusterVersion, Member, MemberStatus,
     damage::MAX_DAMAGED_REFS,
     placement::{
         Placement,
@@ -123,21 +123,38 @@ fn purge_pending_on(state: &ClusterState) -> Vec<String> {
 
 /// The protections that the cluster version does not have.
 fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
-    if state.has_deletion_proofs() || state.cluster.is_none() {
-        return Vec::new();
-    }
-    let mut protections = vec![
-        "reports of damaged refs",
-        "marks of a pin on a running node that the command did not reach",
-        "erasure of purged chunks on a node that rejoins",
-    ];
-    if state.archive.is_some() {
-        protections.extend([
+    let (proofs, releases) = (ClusterVersion::DELETION_PROOFS, ClusterVersion::RELEASES);
+    let (always, with_archive) = (state.cluster.is_some(), state.archive.is_some());
+    let protections = [
+        (proofs, always, "reports of damaged refs"),
+        (
+            proofs,
+            always,
+            "marks of a pin on a running node that the command did not reach",
+        ),
+        (
+            proofs,
+            always,
+            "erasure of purged chunks on a node that rejoins",
+        ),
+        (
+            proofs,
+            with_archive,
             "the order of backups by sequence number, without which no garbage is deleted",
-            "the scrub of the archive",
-        ]);
-    }
-    protections.into_iter().map(String::from).collect()
+        ),
+        (proofs, with_archive, "the scrub of the archive"),
+        (
+            releases,
+            always,
+            "full protection of good artifacts from failed builds",
+        ),
+        (releases, always, "the history of changes"),
+        (releases, with_archive, "signed backups"),
+    ];
+    let waiting = protections
+        .into_iter()
+        .filter(|(version, applies, _)| *applies && state.version < *version);
+    waiting.map(|(.., text)| text.into()).collect()
 }
 
 /// Impact of losing each zone and each single node.
