@@ -34,6 +34,8 @@ fn verify(fleet: &Fleet, uri: &str, code: i32, state: &str) -> Result<Value> {
 fn damaged_copies_are_found_on_every_node_and_told_from_an_outage() {
     Trial::run("verify-copies", LIMIT, |trial| {
         let mut options = Options::plain();
+        // Small segments keep the search for a copy short.
+        options.settings.push("store.segment_bytes=1048576".into());
         options
             .settings
             .push("api.chunk_above_bytes=2097152".into());
