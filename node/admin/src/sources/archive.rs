@@ -1,6 +1,6 @@
 //! Admin calls for the archive.
 
-mod backups;
+pub(crate) mod backups;
 mod configure;
 mod operations;
 

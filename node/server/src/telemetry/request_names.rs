@@ -182,6 +182,17 @@ const OTHER_SERVICES: &[Service] = &[
     ),
     ("weir.cluster.v1", "Browse", &["FindArtifacts", "PeekBlobs"]),
     ("weir.cluster.v1", "Acme", &["Exchange"]),
+    (
+        "weir.cluster.v1",
+        "Backups",
+        &[
+            "WriteBackup",
+            "PrepareRestore",
+            "InspectValues",
+            "RestorePins",
+            "RestoreBlocks",
+        ],
+    ),
     ("weir.cluster.v1", "BuildLogs", &["Read", "Announce"]),
     ("weir.cluster.v1", "CaRotation", &["Inspect", "Step"]),
     ("weir.cluster.v1", "Joining", &["Join", "Identify"]),

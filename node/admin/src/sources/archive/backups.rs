@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use axum::{Router, extract::State, routing::post};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Request, Response, Status};
+use tower::ServiceExt;
 use weir_api::grpc::arguments::connection;
 use weir_archive::backups::Composer;
 use weir_auth::access::Permission;
@@ -12,7 +14,7 @@ use weir_proto::cluster::{
     BackupPart, InspectValuesRequest, InspectValuesResponse, PrepareRestoreRequest,
     PrepareRestoreResponse, RefRow, RestoreBlocksRequest, RestorePinsRequest,
     RestoreRecordsResponse, SavedValue, WriteBackupRequest,
-    backups_server::{Backups, BackupsServer},
+    backups_server::{Backups, BackupsServer, SERVICE_NAME},
     inspect_values_response,
 };
 use weir_state::{
@@ -23,25 +25,25 @@ use weir_state::{
 };
 
 use super::{Updates, failure};
-use crate::{Admin, refs::Refs, service::reject_web_pages, to_status};
+use crate::{Admin, attribution::Attributed, refs::Refs, service::reject_web_pages, to_status};
 
 /// Most bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
 
 /// Targets that are read at once to find out whether they are failed builds.
-const MAX_CONCURRENT_INSPECTIONS: usize = 16;
+const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
 /// Longest identity in a block.
 const MAX_WRITER_BYTES: usize = 4 << 10;
 
-pub struct BackupsService(Arc<Refs>);
+struct BackupsService(Arc<Refs>);
 
-impl Admin {
-    /// The service of the admin port for `weir backup` and `weir restore`.
-    #[doc(hidden)]
-    pub fn backups_service(&self) -> BackupsServer<BackupsService> {
-        BackupsServer::new(BackupsService(Arc::clone(&self.refs)))
-    }
+/// The routes of the service on the admin port.
+pub(crate) fn routes() -> Router<Arc<Admin>> {
+    let serve = |State(admin): State<Arc<Admin>>, request: axum::extract::Request| {
+        Attributed(BackupsServer::new(BackupsService(Arc::clone(&admin.refs)))).oneshot(request)
+    };
+    Router::new().route(&format!("/{SERVICE_NAME}/{{method}}"), post(serve))
 }
 
 impl BackupsService {
