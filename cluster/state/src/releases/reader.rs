@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, mem, ops::Deref};
 
 use parking_lot::Mutex;
-use weir_core::Error;
+use weir_core::{Error, blocking::in_place};
 
 use super::ReleaseSet;
 use crate::{
@@ -83,7 +83,9 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         }
         let (mut cache, mut numbers) = (self.cache.lock(), found.releases.numbers().clone());
         // A pin that was extended after the ref was read has a new number by now.
-        while !self.read(&mut cache, &numbers)? {
+        while !numbers.difference(&cache.read).is_empty()
+            && !in_place(|| self.read(&mut cache, &numbers))?
+        {
             match self.consensus.applied_ref(key)? {
                 Some(now) if now.revision == found.revision && now.releases.numbers != numbers => {
                     numbers = now.releases.numbers;

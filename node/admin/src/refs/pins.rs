@@ -4,6 +4,7 @@
 //! the applied state, so they tell what happened and not what was proposed.
 
 mod actor;
+mod add;
 mod quota;
 mod service;
 mod summary;
@@ -15,14 +16,11 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tonic::Status;
+use weir_core::blocking::in_place;
 use weir_core::types::{glob::Glob, printable::printable, units::display::time_text};
 use weir_proto::cluster::{AddPinRequest, PinOutcome, RefFilter, RemovePinsRequest};
 use weir_replication::retention::rules::PINS;
-use weir_state::{
-    Command, NewPin, Pin, PinId, Ref, RefFlags,
-    pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_NAME_BYTES, MAX_PIN_BYTES, MAX_PINS},
-    refs::rows::named_pin,
-};
+use weir_state::{Command, NewPin, Pin, PinId, Ref, pins::MAX_NAME_BYTES, refs::rows::named_pin};
 
 pub(crate) use self::{
     actor::{Actor, MAX_CONCURRENT_CLIENT_CALLS},
@@ -30,7 +28,7 @@ pub(crate) use self::{
 };
 use crate::{
     history::owners::OwnerPattern,
-    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, damage::Obstacle, selection::PinReader},
+    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, selection::PinReader},
     to_status,
 };
 
@@ -43,9 +41,6 @@ pub(crate) const MAX_CLIENT_REFS: usize = 20_000;
 
 /// Longest pattern for names or owners of pins. It is logged.
 const PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
-
-const FAILED_BUILD: &str =
-    "it is a failed build; rebuild it with `bst build --retry-failed`, or add --allow-failed";
 
 /// Nothing is done before the stream is read, nor after it is dropped.
 pub(crate) type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
@@ -172,101 +167,6 @@ impl Refs {
         Ok(pages.try_flatten().boxed())
     }
 
-    pub(crate) async fn pin_page(
-        &self,
-        mut selected: Vec<Selected>,
-        new: &NewPin,
-        allows_failures: bool,
-        selection: &Selection,
-    ) -> Result<Outcomes, Status> {
-        let (reader, now) = (
-            PinReader::new(Arc::clone(&self.cluster.consensus)),
-            selection.filter.now,
-        );
-        let pin_of = |found: &Ref| reader.pin_by_id(found, &new.id).map_err(to_status);
-        self.inspect_selected(&mut selected).await;
-        let (mut page, mut previous, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
-        for one in selected {
-            let before = pin_of(&one.found)?.filter(|pin| pin.holds_at(now));
-            // A pin would freeze a key that is meant to move. One that has it already is extended.
-            if one.found.flags.contains(RefFlags::WEAK)
-                && before.is_none()
-                && !selection.filter.names_key_of(&one.key)
-            {
-                continue;
-            }
-            if one.found.is_failure() && !allows_failures {
-                outcomes.push((one, failure(FAILED_BUILD.into()), None));
-                continue;
-            }
-            page.push(one);
-            previous.push(before);
-        }
-        let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
-        let pass = state.borrow().retention.next_pass();
-        let lacks = self.keep(&page, actor).await?;
-        let mut complete = Vec::new();
-        for (one, _) in page.iter().zip(&lacks).filter(|(_, blob)| blob.is_none()) {
-            complete.push(one);
-        }
-        for chunk in complete.chunks(REF_BATCH_SIZE) {
-            // Read again: before `weir finalize`, nothing else protects a pin that was set since.
-            let mut refs = Vec::new();
-            for one in chunk {
-                refs.push((one.key.clone(), self.unchanged(one)?));
-            }
-            let commands = state.borrow().pinning(refs, new, self.cluster.now());
-            for command in commands {
-                self.cluster.propose(command).await?;
-            }
-        }
-        if pass != state.borrow().retention.next_pass() {
-            // A retention pass has ended meanwhile, and the next one may come to them late.
-            self.keep(&page, actor).await?;
-        }
-        for ((one, lacks), before) in page.into_iter().zip(lacks).zip(previous) {
-            if let Some(obstacle) = lacks {
-                // Commands of earlier releases recognize a failure only by this blob.
-                let blob = match obstacle {
-                    Obstacle::Lost(blob) => blob,
-                    Obstacle::Hidden(_) => one.found.value.digest,
-                };
-                outcomes.push((one, failure(obstacle.to_string()), Some(blob)));
-                continue;
-            }
-            let mut after = self.unchanged(&one)?;
-            let (set, mut outcome) = (pin_of(&after)?, PinOutcome::default());
-            match &set {
-                Some(set) if set.end() == new.pin.end() => {
-                    let replaced = before.filter(|before| before != set);
-                    outcome.removed = Vec::from_iter(replaced.map(|pin| named_pin(&new.id, &pin)));
-                }
-                Some(set) if set.end() > new.pin.end() && !new.force => {
-                    outcome.longer = Some(named_pin(&new.id, set));
-                }
-                _ if state.borrow().has_releases() => {
-                    outcome.failure = "its pins were changed meanwhile".into()
-                }
-                _ => outcome.failure = no_space(actor),
-            }
-            // Reading the other releases of the ref would make each pin slower than the last.
-            if let Some(set) = set.filter(|_| selection.filter.is_brief) {
-                after = after.without_pins();
-                after.set_pin(new.id.clone(), set);
-            }
-            outcomes.push((updated(one, after, now), outcome, None));
-        }
-        let outcomes = outcomes.into_iter().map(|(one, outcome, lacks)| {
-            let mut row = one.into_row()?;
-            row.lacks = lacks.map(|blob| blob.to_string()).unwrap_or_default();
-            Ok(PinOutcome {
-                row: Some(row),
-                ..outcome
-            })
-        });
-        Ok(stream::iter(outcomes).boxed())
-    }
-
     async fn unpin_page(
         &self,
         page: Vec<Selected>,
@@ -296,21 +196,17 @@ impl Refs {
             // Releases the blobs soon, and not at the next daily pass.
             self.cluster.propose(Command::RequestPass).await?;
         }
-        let (cluster, removal, now) = (
-            self.cluster.clone(),
-            Arc::clone(removal),
-            selection.filter.now,
-        );
-        let outcomes = page.into_iter().map(move |one| {
+        let applied = page.iter().map(|one| self.cluster.applied(&one.key));
+        let applied = in_place(|| applied.collect::<Result<Vec<_>, _>>())?;
+        let (removal, now) = (Arc::clone(removal), selection.filter.now);
+        let outcomes = page.into_iter().zip(applied).map(move |(one, after)| {
             // The reader still knows the releases that are deleted by now.
             let removed = removal
                 .of(&one)?
                 .pins()
                 .map(|(id, pin)| named_pin(id, pin))
                 .collect();
-            let after = cluster
-                .applied(&one.key)?
-                .unwrap_or_else(|| one.found.without_pins());
+            let after = after.unwrap_or_else(|| one.found.without_pins());
             let mut row =
                 updated(one, after, now).into_row_with(|id, _| !by_pin.contains_key(id))?;
             if removal.is_preview
@@ -328,35 +224,6 @@ impl Refs {
             })
         });
         Ok(stream::iter(outcomes).boxed())
-    }
-
-    /// The ref as it is now; fails if it is not the one that was selected.
-    fn unchanged(&self, one: &Selected) -> Result<Ref, Status> {
-        let now = self.cluster.applied(&one.key)?;
-        let same = now.filter(|now| now.revision == one.found.revision);
-        same.ok_or_else(|| {
-            Status::aborted(format!(
-                "{} was removed or pushed again before it was pinned; try again",
-                one.key.uri
-            ))
-        })
-    }
-
-    /// Has all nodes keep what refs need; returns for each why it cannot be pinned, if so.
-    async fn keep(
-        &self,
-        refs: &[Selected],
-        actor: &Actor,
-    ) -> Result<Vec<Option<Obstacle>>, Status> {
-        let (checker, mut marks) = (&self.checker(), Vec::new());
-        for one in refs {
-            marks.push(async move {
-                let _turn = self.client_permit(actor).await;
-                checker.prepare_pin(&one.key, &one.found).await
-            });
-        }
-        let marks = stream::iter(marks).buffered(CLOSURE_BATCH_SIZE);
-        marks.try_collect().await
     }
 }
 
@@ -378,25 +245,6 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
             time_text(now)
         )),
     }
-}
-
-fn failure(failure: String) -> PinOutcome {
-    PinOutcome {
-        failure,
-        ..PinOutcome::default()
-    }
-}
-
-fn no_space(actor: &Actor) -> String {
-    let (pins, bytes) = match actor.is_client() {
-        true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
-        false => (MAX_PINS, MAX_PIN_BYTES),
-    };
-    format!(
-        "it has reached the limit of {pins} pins or {} KiB of names and notes, which `weir finalize` \
-         lifts, or its pins were changed meanwhile",
-        bytes >> 10
-    )
 }
 
 /// A selected ref after its pins were changed.

@@ -1,0 +1,219 @@
+//! Pins one page of selected refs.
+//!
+//! Refs are read in batches under one [`in_place`]. A call for each ref would start threads faster
+//! than they become idle, and every thread holds on to some memory.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::Status;
+use weir_core::{Digest, blocking::in_place};
+use weir_proto::cluster::PinOutcome;
+use weir_state::{
+    NewPin, Pin, Ref, RefFlags, RefKey,
+    pins::{MAX_CLIENT_PIN_BYTES, MAX_CLIENT_PINS, MAX_PIN_BYTES, MAX_PINS},
+    refs::rows::named_pin,
+    releases::ReleaseReader,
+};
+
+use super::{Actor, CLOSURE_BATCH_SIZE, Outcomes, updated};
+use crate::{
+    refs::{REF_BATCH_SIZE, Refs, Selected, Selection, damage::Obstacle},
+    to_status,
+};
+
+const FAILED_BUILD: &str =
+    "it is a failed build; rebuild it with `bst build --retry-failed`, or add --allow-failed";
+
+/// A ref that is to be pinned.
+struct Candidate {
+    selected: Selected,
+    /// Its active pin with the same name and owner.
+    previous: Option<Pin>,
+}
+
+/// What became of a ref. Its row is made only when it is sent.
+struct Report {
+    selected: Selected,
+    outcome: PinOutcome,
+    /// Commands of earlier releases recognize a failure only by this blob.
+    lacks: Option<Digest>,
+}
+
+impl Refs {
+    pub(crate) async fn pin_page(
+        &self,
+        mut page: Vec<Selected>,
+        new: &NewPin,
+        allows_failures: bool,
+        selection: &Selection,
+    ) -> Result<Outcomes, Status> {
+        self.inspect_selected(&mut page).await;
+        let mut candidates = in_place(|| self.candidates(page, new, selection))?;
+        let failures =
+            candidates.extract_if(.., |it| it.selected.found.is_failure() && !allows_failures);
+        let mut reports = Vec::from_iter(failures.map(|it| it.rejected(FAILED_BUILD.into(), None)));
+
+        let (state, actor) = (self.cluster.consensus.state(), &selection.actor);
+        let pass = state.borrow().retention.next_pass();
+        let obstacles = self.keep(&candidates, actor).await?;
+        let pairs = candidates.iter().zip(&obstacles);
+        let complete = Vec::from_iter(
+            pairs
+                .filter(|(_, obstacle)| obstacle.is_none())
+                .map(|(it, _)| &it.selected),
+        );
+        for batch in complete.chunks(REF_BATCH_SIZE) {
+            // Read again: before named pins, nothing else protects a pin that was set since.
+            let refs = in_place(|| {
+                batch
+                    .iter()
+                    .map(|it| self.unchanged(it))
+                    .collect::<Result<_, _>>()
+            })?;
+            let commands = state.borrow().pinning(refs, new, self.cluster.now());
+            for command in commands {
+                self.cluster.propose(command).await?;
+            }
+        }
+        if pass != state.borrow().retention.next_pass() {
+            // A retention pass has ended meanwhile, and the next one may come to them late.
+            self.keep(&candidates, actor).await?;
+        }
+
+        let others = candidates
+            .into_iter()
+            .zip(obstacles)
+            .map(|(candidate, obstacle)| match obstacle {
+                None => self.confirm(candidate, new, selection),
+                Some(lost @ Obstacle::Lost(blob)) => {
+                    Ok(candidate.rejected(lost.to_string(), Some(blob)))
+                }
+                Some(hidden) => Ok(candidate.rejected(hidden.to_string(), None)),
+            });
+        reports.extend(in_place(|| others.collect::<Result<Vec<_>, _>>())?);
+        Ok(stream::iter(reports).map(Report::into_outcome).boxed())
+    }
+
+    /// Leaves out the weak keys that the selection does not name, because they are meant to move.
+    /// One that has this pin already stays, so that the pin can be extended.
+    fn candidates(
+        &self,
+        page: Vec<Selected>,
+        new: &NewPin,
+        selection: &Selection,
+    ) -> Result<Vec<Candidate>, Status> {
+        let (filter, mut candidates) = (&selection.filter, Vec::new());
+        for selected in page {
+            let previous = self
+                .pin_of(&selected.found, new)?
+                .filter(|pin| pin.holds_at(filter.now));
+            let is_weak = selected.found.flags.contains(RefFlags::WEAK);
+            if !is_weak || previous.is_some() || filter.names_key_of(&selected.key) {
+                candidates.push(Candidate { selected, previous });
+            }
+        }
+        Ok(candidates)
+    }
+
+    /// Has all nodes keep what refs need; returns for each why it cannot be pinned, if so.
+    async fn keep(
+        &self,
+        refs: &[Candidate],
+        actor: &Actor,
+    ) -> Result<Vec<Option<Obstacle>>, Status> {
+        let (checker, mut marks) = (&self.checker(), Vec::new());
+        for Candidate { selected: one, .. } in refs {
+            marks.push(async move {
+                let _turn = self.client_permit(actor).await;
+                checker.prepare_pin(&one.key, &one.found).await
+            });
+        }
+        let marks = stream::iter(marks).buffered(CLOSURE_BATCH_SIZE);
+        marks.try_collect().await
+    }
+
+    /// Reads from the applied state what the proposal has done to a ref.
+    fn confirm(
+        &self,
+        candidate: Candidate,
+        new: &NewPin,
+        selection: &Selection,
+    ) -> Result<Report, Status> {
+        let (_, mut after) = self.unchanged(&candidate.selected)?;
+        let (set, mut outcome) = (self.pin_of(&after, new)?, PinOutcome::default());
+        match &set {
+            Some(set) if set.end() == new.pin.end() => {
+                let replaced = candidate.previous.filter(|previous| previous != set);
+                outcome.removed = Vec::from_iter(replaced.map(|pin| named_pin(&new.id, &pin)));
+            }
+            Some(set) if set.end() > new.pin.end() && !new.force => {
+                outcome.longer = Some(named_pin(&new.id, set))
+            }
+            _ if self.cluster.consensus.state().borrow().has_releases() => {
+                outcome.failure = "its pins were changed meanwhile".into()
+            }
+            _ => outcome.failure = no_space(&selection.actor),
+        }
+        // Reading the other releases of the ref would make each pin slower than the last.
+        if let Some(set) = set.filter(|_| selection.filter.is_brief) {
+            after = after.without_pins();
+            after.set_pin(new.id.clone(), set);
+        }
+        Ok(Report {
+            selected: updated(candidate.selected, after, selection.filter.now),
+            outcome,
+            lacks: None,
+        })
+    }
+
+    fn pin_of(&self, found: &Ref, new: &NewPin) -> Result<Option<Pin>, Status> {
+        let reader = ReleaseReader::new(&*self.cluster.consensus);
+        reader.pin_by_id(found, &new.id).map_err(to_status)
+    }
+
+    /// The ref as it is now; fails if it is not the one that was selected.
+    fn unchanged(&self, one: &Selected) -> Result<(RefKey, Ref), Status> {
+        match self.cluster.applied(&one.key)? {
+            Some(now) if now.revision == one.found.revision => Ok((one.key.clone(), now)),
+            _ => Err(Status::aborted(format!(
+                "{} was removed or pushed again before it was pinned; try again",
+                one.key.uri
+            ))),
+        }
+    }
+}
+
+impl Candidate {
+    fn rejected(self, failure: String, lost: Option<Digest>) -> Report {
+        Report {
+            lacks: lost.or(Some(self.selected.found.value.digest)),
+            selected: self.selected,
+            outcome: PinOutcome {
+                failure,
+                ..PinOutcome::default()
+            },
+        }
+    }
+}
+
+impl Report {
+    fn into_outcome(self) -> Result<PinOutcome, Status> {
+        let mut row = self.selected.into_row()?;
+        row.lacks = self.lacks.map(|blob| blob.to_string()).unwrap_or_default();
+        Ok(PinOutcome {
+            row: Some(row),
+            ..self.outcome
+        })
+    }
+}
+
+fn no_space(actor: &Actor) -> String {
+    let (pins, bytes) = match actor.is_client() {
+        true => (MAX_CLIENT_PINS, MAX_CLIENT_PIN_BYTES),
+        false => (MAX_PINS, MAX_PIN_BYTES),
+    };
+    format!(
+        "it has reached the limit of {pins} pins or {} KiB of names and notes, which `weir finalize` \
+         lifts, or its pins were changed meanwhile",
+        bytes >> 10
+    )
+}
