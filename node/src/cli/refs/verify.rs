@@ -52,6 +52,7 @@ impl Verify {
     pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
         let selection = Selection::from(self.reading);
         let mut tally = selection.begin(false).await?;
+        tally.filter.brief = !selection.json;
         let allows_failed = self.allow_failed || tally.filter.failed;
         let mut admin = admin_client::connect(&selection.node).await?;
         let request = VerifyRefsRequest {
@@ -75,7 +76,8 @@ impl Verify {
                 let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
                 let verdict = Verdict::of(&verified, is_failure && !allows_failed);
                 progress.end();
-                tally.count(&row.uri);
+                tally.check_row(&row)?;
+                tally.count_row(&row);
                 say(match selection.json {
                     true => document(&row, &verified, &verdict),
                     false => line(&row, &verified, &verdict),
