@@ -125,5 +125,6 @@ nav:
     - adr/0038-the-allocator-is-told-to-return-memory.md
     - adr/0039-hashing-in-lanes.md
     - adr/0040-acme-without-raft.md
+    - adr/0041-releases-and-push-rules.md
     - adr/0042-reverts-are-derived-from-the-history.md
     - adr/0043-signed-backups.md
