@@ -1,12 +1,14 @@
 //! Creates the key that signs backups, and decides which earlier backups stay trusted.
 
 use anyhow::Context;
+use weir_core::task::REQUESTER;
 use weir_state::{
     Command,
     archive::{
         ArchiveStep, NO_ARCHIVE,
         signing::{Fingerprint, Signing, Trust},
     },
+    history::Author,
 };
 
 use crate::{
@@ -82,10 +84,16 @@ impl Archive {
         Ok(fingerprint)
     }
 
+    /// Proposes a change in the name of the operator who requested it, if one did.
     pub(super) async fn change_signing(&self, signing: Signing) -> anyhow::Result<()> {
         let signing = Box::new(signing);
         let step = ArchiveStep::ChangeSigning { signing };
-        propose(self, Command::ChangeArchive { step }).await?;
+        let author = REQUESTER.try_with(|requester| Author {
+            identity: requester.identity.clone(),
+            address: requester.address.clone(),
+        });
+        let (command, author) = (Command::ChangeArchive { step }, author.unwrap_or_default());
+        propose(self, self.state().attributed(command, author, self.now())).await?;
         Ok(())
     }
 }

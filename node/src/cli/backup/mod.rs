@@ -156,21 +156,23 @@ impl Backup {
             "this node has not received the cluster's state yet; use another node"
         );
         let mut backups = BackupsClient::new(self.node.connect().await?);
-        let parts = match backups
-            .write_backup(WriteBackupRequest { stale: is_stale })
-            .await
-        {
+        // A node without the service may say so only in place of the first message.
+        let first = async {
+            let request = WriteBackupRequest { stale: is_stale };
+            let mut parts = backups.write_backup(request).await?.into_inner();
+            Ok::<_, tonic::Status>((parts.message().await?, parts))
+        };
+        let parts = match first.await {
             Err(error) if error.code() == Code::Unimplemented => {
                 let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
                 return Ok(Saved { counts, is_stale });
             }
             parts => parts.map_err(admin_client::explain),
         };
-        let mut parts = parts
-            .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?
-            .into_inner();
+        let (mut next, mut parts) = parts
+            .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?;
         let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
-        while let Some(part) = parts.message().await.map_err(admin_client::explain)? {
+        while let Some(part) = next {
             out.write_all(&part.data)
                 .context("cannot write the backup")?;
             counts = RefCounts {
@@ -179,6 +181,7 @@ impl Backup {
                 newest_push: part.newest_push,
             };
             show_progress(&mut progress, counts);
+            next = parts.message().await.map_err(admin_client::explain)?;
         }
         out.flush().context("cannot write the backup")?;
         Ok(Saved { counts, is_stale })
