@@ -77,7 +77,21 @@ impl Memberships {
         (!self.is_empty()).then_some(self.last_end)
     }
 
-    pub(crate) fn add(&mut self, number: u64, end: u64) {
+    /// Adds releases, each with its number and its end.
+    pub(crate) fn add_all(&mut self, releases: impl IntoIterator<Item = (u64, u64)>) {
+        let mut numbers = Vec::new();
+        for (number, end) in releases {
+            match self.is_empty() {
+                true => self.add(number, end),
+                false => numbers.push(number),
+            }
+            self.first_end = self.first_end.min(end);
+            self.last_end = self.last_end.max(end);
+        }
+        self.numbers.insert_all(&numbers);
+    }
+
+    fn add(&mut self, number: u64, end: u64) {
         self.first_end = if self.is_empty() {
             end
         } else {

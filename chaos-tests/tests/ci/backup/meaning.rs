@@ -100,7 +100,8 @@ fn releases_blocks_and_history_come_back_from_a_file() {
             ensure!(pins(&new)? == restored, "the pins differ");
             says(&ask(&new, 0, &["history", "urn:bad", "--json"])?, &history)?;
             let client = BlockingClient::of(new.node(0))?;
-            client.push("urn:bad", client.upload(sample(1, 100))?)?;
+            let pushed = client.push("urn:bad", client.upload(sample(1, 100))?);
+            says(&format!("{pushed:?}"), "is blocked")?;
             ensure!(client.fetch("urn:bad").is_err(), "the block is lost");
         }
         Ok(())

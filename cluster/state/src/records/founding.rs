@@ -40,11 +40,8 @@ impl Founding {
         for (id, pin) in table.iter().skip(numbers.len()) {
             numbers.push(rows.find_or_create_release(id.clone(), pin.clone())?);
         }
-        for at in positions.map(|position| position as usize) {
-            if let Some((number, (_, pin))) = numbers.get(at).zip(table.get(at)) {
-                found.releases.add(*number, pin.end());
-            }
-        }
+        let release = |at: u32| Some((*numbers.get(at as usize)?, table.get(at as usize)?.1.end()));
+        found.releases.add_all(positions.filter_map(release));
         self.0.count_memberships(None, Some(found));
         Ok(())
     }

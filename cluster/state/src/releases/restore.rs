@@ -90,11 +90,11 @@ impl Transaction<'_> {
         }
         for (key, indexes) in rows {
             let Some(old) = self.get(key)? else { continue };
-            let mut row = old.clone();
+            let (mut row, mut joined) = (old.clone(), Vec::new());
             let own = indexes.iter().filter_map(|index| pins.get(*index as usize));
             for (new, number, namesakes) in own.filter(|(new, ..)| new.pin.holds_at(now)) {
                 if namesakes.is_empty() {
-                    row.releases.add(*number, new.pin.end());
+                    joined.push((*number, new.pin.end()));
                     continue;
                 }
                 self.inline_pin(&mut row, &new.id)?;
@@ -102,6 +102,7 @@ impl Transaction<'_> {
                     row.add_pin(new, now);
                 }
             }
+            row.releases.add_all(joined);
             row.pinned = self.revision;
             self.write(key.clone(), Some(&old), Some(row))?;
         }

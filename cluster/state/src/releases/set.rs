@@ -42,6 +42,19 @@ impl ReleaseSet {
         *self = self.combine(&Self::single(number), |own, other| own | other);
     }
 
+    /// Inserts many numbers. Neighbours in one word cost as much as a single number.
+    pub fn insert_all(&mut self, numbers: &[u64]) {
+        for numbers in numbers.chunk_by(|one, next| one / WORD_BITS == next / WORD_BITS) {
+            let mut word = Self::single(numbers[0]);
+            if let Some((_, bits)) = word.0.last_mut() {
+                numbers
+                    .iter()
+                    .for_each(|number| *bits |= 1 << (number % WORD_BITS));
+            }
+            *self = self.combine(&word, |own, other| own | other);
+        }
+    }
+
     pub fn remove(&mut self, number: u64) {
         *self = self.difference(&Self::single(number));
     }
@@ -92,7 +105,7 @@ impl ReleaseSet {
 impl FromIterator<u64> for ReleaseSet {
     fn from_iter<I: IntoIterator<Item = u64>>(numbers: I) -> Self {
         let mut set = Self::default();
-        numbers.into_iter().for_each(|number| set.insert(number));
+        set.insert_all(&Vec::from_iter(numbers));
         set
     }
 }
