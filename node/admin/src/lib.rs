@@ -42,6 +42,7 @@ use tonic::{
     Request, Status,
     service::{Routes, interceptor::InterceptedService},
 };
+use tower::layer::layer_fn;
 use weir_api::browse::builds::BuildLogs;
 use weir_archive::Archive;
 use weir_auth::tls::NodeCa;
@@ -267,10 +268,12 @@ impl Admin {
         let service = AdminService::new(Arc::clone(self));
         let service = AdminServer::with_interceptor(service, service::admit);
         let history = HistoryServer::with_interceptor(self.history.clone(), service::admit);
-        Routes::from(http)
-            .add_service(Attributed(service))
-            .add_service(Attributed(history))
-            .add_service(self.pins_service())
+        let routes = Routes::from(http)
+            .add_service(service)
+            .add_service(history)
+            .add_service(self.pins_service());
+        // The layer covers all routes, so a new service cannot omit it.
+        Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))
     }
 
     /// The one service of operators that client ports have too.
