@@ -273,6 +273,7 @@ impl Model {
 
     /// Ends the promises that depended on those which a step has ended.
     fn end_promises(&mut self, was_whole: &Releases) {
+        self.forget_blocked_builds();
         let protected = &self.cluster.pins | &self.cluster.retained;
         self.cluster.whole = &self.cluster.whole & &protected;
         let sets = [

@@ -48,7 +48,7 @@ pub(super) struct PastBuilds {
     pub(super) archived: BTreeMap<Release, Build>,
     /// The poisoned releases whose previous build is certainly still on the nodes.
     pub(super) restorable: Releases,
-    had_blocks: bool,
+    pub(super) had_blocks: bool,
     had_immutable_rule: bool,
 }
 
@@ -167,6 +167,21 @@ impl Model {
         self.past
             .pinned
             .extend(pinned.map(|it| (it, self.cluster.build(it))));
+    }
+
+    /// Ends the bucket's promises about bad builds that a revert may have blocked, because no
+    /// restore brings those back. A build that the cluster has pinned keeps its promises.
+    pub(super) fn forget_blocked_builds(&mut self) {
+        if !self.cluster.builds.may_have_blocks {
+            return;
+        }
+        let pinned = self.cluster.pinned_bad_builds();
+        for (release, build) in &self.past.archived {
+            if *build == Build::Bad && !pinned.contains(release) {
+                self.archived.remove(release);
+                self.recoverable.remove(release);
+            }
+        }
     }
 
     fn follow_key(&mut self, step: Step, release: Release, key: Key, new: Option<Build>) {

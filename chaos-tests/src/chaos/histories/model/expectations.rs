@@ -151,6 +151,12 @@ impl Model {
 
     fn after_revert(&self, release: Release, key: Key) -> Allowed {
         let is_strong = key == Key::Strong;
+        if self.past.had_blocks && self.cluster.held(release, key).is_none() {
+            // An earlier revert may have removed the ref while its previous build was incomplete.
+            let mut allowed = [vec![None], builds_of(&self.past.pushed, release)].concat();
+            allowed.retain(|it| *it != Some(Build::Bad));
+            return allowed;
+        }
         if self.cluster.held(release, key) != Some(Build::Bad)
             || (is_strong && self.cluster.is_pinned(release))
         {
