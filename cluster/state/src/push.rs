@@ -164,8 +164,6 @@ impl PushedName {
 }
 
 impl DropReason {
-    pub const ALL: [Self; 3] = [Self::Failed, Self::Immutable, Self::Blocked];
-
     /// The name in metrics and JSON.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -48,7 +48,7 @@ use weir_archive::Archive;
 use weir_auth::tls::NodeCa;
 use weir_core::{ClusterId, Error, NodeId, background, disk::Disk, report::Report};
 use weir_proto::cluster::{
-    admin_server::AdminServer, build_logs_server::BuildLogsServer,
+    admin_server::AdminServer, backups_server::BackupsServer, build_logs_server::BuildLogsServer,
     ca_rotation_server::CaRotationServer, history_server::HistoryServer, pins_server::PinsServer,
 };
 use weir_replication::{
@@ -83,7 +83,7 @@ use crate::{
     refs::{Refs, pins::PinsService},
     results::Results,
     service::AdminService,
-    sources::Sources,
+    sources::{Sources, archive::backups::BackupsService},
     status::ClusterStatus,
 };
 
@@ -233,8 +233,11 @@ impl Admin {
                 monitor::build_logs::announce_starts(weak(), log, task)
             });
         }
-        background::spawn("ref-upgrade", |task| {
-            refs::upgrade::upgrade_in_background(Arc::downgrade(&refs), task)
+        background::spawn("hidden-pins", |task| {
+            monitor::hidden_pins::search_in_background(weak(), task)
+        });
+        background::spawn("ref-sweeps", |task| {
+            refs::sweeps::run(Arc::downgrade(&refs), task)
         });
         background::spawn("replaced-refs", |task| {
             refs::replaced::keep_in_background(Arc::downgrade(&refs), task)
@@ -267,10 +270,13 @@ impl Admin {
         let http = http.merge(self.readiness.routes());
         let service = AdminService::new(Arc::clone(self));
         let service = AdminServer::with_interceptor(service, service::admit);
+        let backups = BackupsService(Arc::clone(&self.refs));
+        let backups = BackupsServer::with_interceptor(backups, service::admit);
         let history = HistoryServer::with_interceptor(self.history.clone(), service::admit);
         let routes = Routes::from(http)
             .add_service(service)
             .add_service(history)
+            .add_service(backups)
             .add_service(self.pins_service());
         // The layer covers all routes, so a new service cannot omit it.
         Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))

@@ -22,7 +22,6 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
         .route("/metrics", get(metrics_page))
         .route_layer(middleware::from_fn(check_pull))
         .merge(dashboard::routes())
-        .merge(crate::sources::archive::backups::routes())
         .route("/healthz", get(|| async { "ok\n" }))
 }
 

@@ -189,6 +189,7 @@ impl Archive {
         let (consensus, key, saved) = (&self.parts.consensus, &saved.key, &saved.found);
         let block = RecordKey::Block(key.clone(), saved.value.digest);
         if consensus.applied_record(&block)?.is_some() {
+            tracing::warn!(uri = ?key.uri, "a ref of a later backup is blocked, and is not merged");
             return Ok(true);
         }
         if let Some(found) = consensus.applied_ref(key)?

@@ -29,6 +29,7 @@ use weir_state::{
     archive::{
         ArchiveConfig, ArchiveId, ArchiveProgress, ArchiveStep, BackupId, CredentialSource, PackId,
         ScrubPosition,
+        signing::{Signing, SigningKey, Trust},
     },
     damage::Damage,
     history::{Author, Description},
@@ -36,6 +37,7 @@ use weir_state::{
     push::{Block, Protection, Push, PushedName, Replacement},
     records::{MemoryRows, Row},
     refs::manifest::ArtifactParts,
+    releases::PinBatch,
     retention::{Usage, UsageRow},
     testing::archive_config,
     upstreams::Upstream,
@@ -55,7 +57,8 @@ use crate::raft::{
 fn check<T: Codec + Debug>(name: &str, value: &T) {
     let bytes = encode(value);
     let line = format!("{name}: {}", bytes.escape_ascii());
-    let mut kept = include_str!("golden.txt").lines();
+    let golden = std::fs::read_to_string("src/raft/codec/golden.txt").unwrap();
+    let mut kept = golden.lines();
     assert!(
         kept.any(|kept| kept == line),
         "golden.txt does not have this line:\n{line}"
@@ -594,6 +597,22 @@ fn releases_and_the_history_stay_as_they_are() {
     check("commands", &Vec::from(commands));
     check("state", &state);
     check("row", &rows.refs[&key()]);
+    let batch = PinBatch {
+        pins: vec![(PinId::default(), pin())],
+        refs: vec![(key(), 7, vec![0])],
+    };
+    check("command", &Command::RestorePins { batch, now: 6 });
+    let mut trust = Trust::only([1; 32].into());
+    trust.add_former(&[2; 32].into(), 3);
+    trust.add_unsigned("n", "c");
+    let signing = Box::new(Signing {
+        key: Some(SigningKey([0xcd; 32])),
+        trust,
+        rejected: BTreeMap::from([("r".into(), true)]),
+        revision: 4,
+    });
+    let step = ArchiveStep::ChangeSigning { signing };
+    check("command", &Command::ChangeArchive { step });
     check("records", &Vec::from_iter(rows.records));
 }
 

@@ -153,6 +153,18 @@ fn archive_step(state: &ClusterState, step: &ArchiveStep) -> Option<Description>
         )
     };
     match step {
+        ArchiveStep::Configure { config }
+            if state
+                .archive
+                .as_ref()
+                .is_some_and(|it| it.config == **config) =>
+        {
+            change(
+                "archive",
+                "",
+                "set again or taken over, with the same options",
+            )
+        }
         ArchiveStep::Configure { config } => diff("archive", old(), archive_options(config)),
         ArchiveStep::Remove { .. } => diff("archive", old(), Vec::new()),
         ArchiveStep::ChangeSigning { signing } => signing.description(state),

@@ -98,7 +98,7 @@ fn may_hide_more(old: &ClusterState, new: &ClusterState) -> bool {
 }
 
 /// Keeps the monitor's list current. Ends when the listener is dropped.
-pub(super) async fn search_in_background(weak: Weak<Monitor>, task: Task) {
+pub(crate) async fn search_in_background(weak: Weak<Monitor>, task: Task) {
     // The state in which a search last found nothing. Otherwise the search is repeated, since pins
     // end without a change of the state.
     let mut clean: Option<Arc<ClusterState>> = None;

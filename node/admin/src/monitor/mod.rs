@@ -26,7 +26,7 @@ use std::{
 use parking_lot::Mutex;
 use weir_auth::tls::NodeCa;
 use weir_core::{
-    background::{self, Task},
+    background::Task,
     clock::unix_now,
     disk::Disk,
     report::Report,
@@ -176,9 +176,6 @@ impl Monitor {
 }
 
 pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
-    background::spawn("hidden-pins", |task| {
-        hidden_pins::search_in_background(weak.clone(), task)
-    });
     let (started, mut saved) = (Instant::now(), Instant::now());
     while let Some(job) = weak.upgrade() {
         let run = task.begin();

@@ -9,19 +9,12 @@ use tokio::{
 use tonic::Status;
 use weir_archive::Snapshot;
 use weir_auth::access::Access;
-use weir_core::{
-    Digest,
-    background::{self, Task},
-    throttle::DutyCycle,
-};
+use weir_core::{Digest, background::Task, throttle::DutyCycle};
 use weir_replication::retention::{RulesSource, report_damage};
 use weir_service::refs::visibility::{Hidden, Viewpoint, matches_checksum};
 use weir_state::{ClusterState, Command, Ref, RefKey, archive::ArchiveStep, damage::Damage};
 
-use crate::{
-    refs::{Refs, unpushed},
-    to_status,
-};
+use crate::{refs::Refs, to_status};
 
 /// Of the checks of damaged refs.
 const CHECKS: DutyCycle =
@@ -256,9 +249,6 @@ pub(crate) fn unreadable(error: anyhow::Error) -> Status {
 
 /// Checks the damaged refs while this node leads. Ends when the listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
-    background::spawn("unlisted-blobs", |task| {
-        unpushed::keep_in_background(weak.clone(), task)
-    });
     let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;

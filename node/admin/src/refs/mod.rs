@@ -8,6 +8,7 @@ pub(crate) mod read_blobs;
 pub(crate) mod replaced;
 pub(crate) mod restore;
 mod selection;
+pub(crate) mod sweeps;
 pub(crate) mod unpushed;
 pub(crate) mod upgrade;
 pub(crate) mod verify;

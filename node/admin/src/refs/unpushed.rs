@@ -3,15 +3,13 @@
 //! A manifest lists only what the push referred to, and only what was present then. Retention
 //! passes know nothing of the other blobs, so those of pinned refs are marked here after each pass.
 
-use std::{collections::BTreeSet, num::NonZeroUsize, sync::Weak, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use lru::LruCache;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weir_core::{
     Digest, Error,
-    background::Task,
     blob::{SMALL_BLOB_BYTES, batches_by_size},
-    memory,
     throttle::{DutyCycle, Pacer},
 };
 use weir_reapi::{
@@ -40,13 +38,6 @@ const LIMITS: ClosureLimits = ClosureLimits {
 
 /// The pause after each step of a sweep over the pinned refs.
 const SWEEP: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(5));
-
-/// The interval at which the leader checks whether a sweep is due, and its pause after a failed one.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_secs(60);
-
-/// The number of closures that are remembered as fully listed, so that they are walked once: 8 MB.
-const REMEMBERED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// The blobs that a pull needs beyond the closure of a ref.
 #[derive(Default)]
@@ -114,7 +105,10 @@ impl Refs {
     }
 
     /// Marks the unlisted blobs of all pinned refs. A ref that fails does not stop the sweep.
-    async fn sweep_pinned(&self, fully_listed: &mut LruCache<ClosureId, ()>) -> Result<(), Error> {
+    pub(super) async fn sweep_pinned(
+        &self,
+        fully_listed: &mut LruCache<ClosureId, ()>,
+    ) -> Result<(), Error> {
         let (mut after, mut outcome) = (None, Ok(()));
         let mut pacer = Pacer::new(SWEEP, Instant::now());
         loop {
@@ -158,28 +152,5 @@ impl Refs {
             report_damage(&*self.cluster.consensus, vec![(key.clone(), damage)]).await?;
         }
         Ok(unlisted.blobs.is_empty() && !unlisted.is_partial)
-    }
-}
-
-/// Sweeps the pinned refs after each retention pass while this node leads. A mark outlasts the next
-/// pass, so a sweep has that long to finish. Ends when the listener is dropped.
-pub(super) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
-    let mut fully_listed = LruCache::sparse(memory::scaled_entries(REMEMBERED_CLOSURES));
-    let (mut swept, mut pause) = (None, POLL_INTERVAL);
-    loop {
-        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
-        let Some(job) = weak.upgrade() else { return };
-        let state = job.cluster.consensus.state().borrow().clone();
-        let pass = Some(state.retention.next_pass());
-        let is_leader = job.cluster.consensus.roles().leader == Some(job.cluster.me);
-        if is_leader && state.may_have_pins() && swept != pass {
-            match task.run(job.sweep_pinned(&mut fully_listed)).await {
-                Ok(()) => swept = pass,
-                Err(error) => {
-                    tracing::debug!(%error, "cannot mark the unlisted blobs of pinned refs");
-                    pause = RETRY_PAUSE;
-                }
-            }
-        }
     }
 }

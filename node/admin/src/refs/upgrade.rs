@@ -3,18 +3,16 @@
 //!
 //! Nothing waits for this. Pushes and commands inspect a ref themselves when they need its flags.
 
-use std::{sync::Weak, time::Duration};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use tokio::time::sleep;
+use tokio::time::Instant;
 use tonic::Status;
-use weir_core::{background::Task, throttle::DutyCycle};
+use weir_core::throttle::{DutyCycle, Pacer};
 use weir_state::{Command, Ref, RefFlags, RefKey};
 
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
 use crate::to_status;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The upgrade pauses for as long as it has worked.
 const PACE: DutyCycle = DutyCycle::new(1.0, Duration::from_secs(10));
@@ -48,11 +46,17 @@ impl Refs {
             .await;
     }
 
+    pub(crate) async fn upgrade_all(&self) -> Result<(), Status> {
+        let (mut after, mut pacer) = (None, Pacer::new(PACE, Instant::now()));
+        while let Some(last) = self.upgrade_page(after.as_ref()).await? {
+            after = Some(last);
+            pacer.pause().await;
+        }
+        Ok(())
+    }
+
     /// Upgrades the page of refs behind a key. Returns its last key, unless it is empty.
-    pub(crate) async fn upgrade_page(
-        &self,
-        after: Option<&RefKey>,
-    ) -> Result<Option<RefKey>, Status> {
+    async fn upgrade_page(&self, after: Option<&RefKey>) -> Result<Option<RefKey>, Status> {
         let page = self.cluster.consensus.applied_refs(after, PAGE_REFS).await;
         let mut page = page.map_err(to_status)?;
         let last = page.last().map(|(key, _)| key.clone());
@@ -68,31 +72,5 @@ impl Refs {
             self.cluster.propose(Command::UpgradeRefs { refs }).await?;
         }
         Ok(last)
-    }
-}
-
-/// Goes through all refs when this node begins to lead, and after each retention pass: a restore
-/// can bring old refs back at any time. Ends when the listener is dropped.
-pub(crate) async fn upgrade_in_background(weak: Weak<Refs>, task: Task) {
-    let (mut finished, mut after) = (None, None);
-    while let Some(job) = weak.upgrade() {
-        let (state, roles) = (
-            job.cluster.consensus.state().borrow().clone(),
-            job.cluster.consensus.roles(),
-        );
-        let round = Some((roles.term, state.retention.pass));
-        if roles.leader == Some(job.cluster.me) && state.has_releases() && finished != round {
-            match task.run(job.upgrade_page(after.as_ref())).await {
-                Ok(last) => {
-                    (finished, after) = (round.filter(|_| last.is_none()), last);
-                    drop(job);
-                    task.pause(PACE).await;
-                    continue;
-                }
-                Err(status) => tracing::debug!(%status, "cannot upgrade refs; will retry"),
-            }
-        }
-        drop(job);
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -13,6 +13,7 @@ use weir_server::{
         requests::{Callers, RequestLayer},
     },
 };
+use weir_state::push::DropReason;
 use weir_state::{
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
     upstreams::Upstream,
@@ -120,10 +121,17 @@ async fn with_sources() -> Cluster {
     cluster
 }
 
-/// With the metrics of the client port's memory and callers.
+/// With the metrics of the client port's memory, callers and dropped pushes.
 fn with_load(cluster: Cluster) -> Cluster {
     let (config, load) = (ApiConfig::default(), &cluster.admin.monitor.metrics.load);
     load.watch(config.memory_shares(), Limits::new(&config), Box::new(|| 0));
+    for reason in [
+        DropReason::Failed,
+        DropReason::Immutable,
+        DropReason::Blocked,
+    ] {
+        cluster.admin.monitor.metrics.dropped_pushes.count(reason);
+    }
     cluster
 }
 

@@ -79,7 +79,13 @@ impl<W: Write> Writer<W> {
             }
         }
         mem::take(&mut found.releases);
-        self.add_row(row_of_ref(key, found), positions)
+        // A row shows only the displayed identities, and a revert needs their aliases too.
+        let row = RefRow {
+            pushed_by: found.value.pushed_by.clone(),
+            first_pushed_by: found.first_push.iter().map(|first| &*first.by).collect(),
+            ..row_of_ref(key, found)
+        };
+        self.add_row(row, positions)
     }
 
     /// Adds a block or a part of the history. A restore derives all other records from the refs.

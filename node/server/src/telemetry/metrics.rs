@@ -256,18 +256,8 @@ impl From<Lookup> for Outcome {
 }
 
 /// The number of pushes that were dropped to protect a ref, by reason. Clones share it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct DroppedPushes(Family<[(&'static str, &'static str); 1], Counter>);
-
-impl Default for DroppedPushes {
-    fn default() -> Self {
-        let counters = Family::default();
-        for reason in DropReason::ALL {
-            drop(counters.get_or_create(&[("reason", reason.name())]));
-        }
-        Self(counters)
-    }
-}
 
 impl DroppedPushes {
     pub fn count(&self, reason: DropReason) {

@@ -180,7 +180,16 @@ const OTHER_SERVICES: &[Service] = &[
         "Pins",
         &["AddPin", "RemovePins", "PreviewRemovePins", "ListPins"],
     ),
-    ("weir.cluster.v1", "Browse", &["FindArtifacts", "PeekBlobs"]),
+    (
+        "weir.cluster.v1",
+        "Browse",
+        &["FindArtifacts", "FindPrevious", "PeekBlobs"],
+    ),
+    (
+        "weir.cluster.v1",
+        "History",
+        &["ListHistory", "Revert", "Blocks"],
+    ),
     ("weir.cluster.v1", "Acme", &["Exchange"]),
     (
         "weir.cluster.v1",

@@ -67,7 +67,8 @@ impl FoundRef {
             saved: SavedRef::exported(&listed)?,
             objects: BlobDirectory::of_cache(dir),
             qualifiers: qualifiers.collect(),
-            expire_at: (listed.expire_at > 0).then(|| Timestamp {
+            // A pin overrides the expiry, and an import does not bring the pin along.
+            expire_at: (listed.expire_at > 0 && listed.pin.is_none()).then(|| Timestamp {
                 seconds: listed.expire_at.try_into().unwrap_or(i64::MAX),
                 nanos: 0,
             }),

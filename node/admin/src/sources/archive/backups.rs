@@ -2,19 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::{Router, extract::State, routing::post};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Request, Response, Status};
-use tower::ServiceExt;
 use weir_api::grpc::arguments::connection;
 use weir_archive::backups::Composer;
 use weir_auth::access::Permission;
 use weir_proto::cluster::{
     BackupPart, InspectValuesRequest, InspectValuesResponse, PrepareRestoreRequest,
     PrepareRestoreResponse, RefRow, RestoreBlocksRequest, RestorePinsRequest,
-    RestoreRecordsResponse, SavedValue, WriteBackupRequest,
-    backups_server::{Backups, BackupsServer, SERVICE_NAME},
+    RestoreRecordsResponse, SavedValue, WriteBackupRequest, backups_server::Backups,
     inspect_values_response,
 };
 use weir_state::{
@@ -25,7 +22,7 @@ use weir_state::{
 };
 
 use super::{Updates, failure};
-use crate::{Admin, attribution::Attributed, refs::Refs, service::reject_web_pages, to_status};
+use crate::{refs::Refs, to_status};
 
 /// Most bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
@@ -34,27 +31,16 @@ const PART_BYTES: usize = 256 << 10;
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
 /// Longest identity in a block.
-const MAX_WRITER_BYTES: usize = 4 << 10;
+const MAX_WRITER_BYTES: usize = weir_state::identity::MAX_STORED_BYTES;
 
-struct BackupsService(Arc<Refs>);
-
-/// The routes of the service on the admin port.
-pub(crate) fn routes() -> Router<Arc<Admin>> {
-    let serve = |State(admin): State<Arc<Admin>>, request: axum::extract::Request| {
-        Attributed(BackupsServer::new(BackupsService(Arc::clone(&admin.refs)))).oneshot(request)
-    };
-    Router::new().route(&format!("/{SERVICE_NAME}/{{method}}"), post(serve))
-}
+pub(crate) struct BackupsService(pub(crate) Arc<Refs>);
 
 impl BackupsService {
     /// Returns the message of an administrator, once this node's refs can be read.
     async fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
-        let (metadata, extensions, message) = request.into_parts();
-        let head = Request::from_parts(metadata, extensions, ());
-        reject_web_pages(&head)?;
-        connection(head.extensions())?.check_operator(Permission::Admin)?;
+        connection(request.extensions())?.check_operator(Permission::Admin)?;
         self.0.cluster.consensus.opened().await.map_err(to_status)?;
-        Ok(message)
+        Ok(request.into_inner())
     }
 }
 

@@ -88,7 +88,7 @@ async fn failures_and_weak_keys_are_pinned_only_on_request_and_survive_the_upgra
         .propose(Command::RaiseVersion { version })
         .await
         .unwrap();
-    cluster.admin.refs.upgrade_page(None).await.unwrap();
+    cluster.admin.refs.upgrade_all().await.unwrap();
     let after = cluster
         .list()
         .await

@@ -1,0 +1,57 @@
+//! The leader's scans of all refs, which follow each retention pass and each election.
+
+use std::{num::NonZeroUsize, sync::Weak, time::Duration};
+
+use lru::LruCache;
+use tokio::time::sleep;
+use weir_core::{background::Task, memory};
+
+use super::Refs;
+use crate::to_status;
+
+/// The interval at which the leader checks whether a sweep is due, and its pause after a failed one.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// The number of closures that are remembered as fully listed, so that they are walked once: 8 MB.
+const REMEMBERED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+
+/// Marks the unlisted blobs of pinned refs, and upgrades old refs, which a restore can bring back at
+/// any time. A mark outlasts the next pass, so a sweep has that long to finish. Ends when the
+/// listener is dropped.
+pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
+    let mut fully_listed = LruCache::sparse(memory::scaled_entries(REMEMBERED_CLOSURES));
+    let (mut swept, mut pause) = (None, POLL_INTERVAL);
+    loop {
+        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
+        let Some(job) = weak.upgrade() else { return };
+        let consensus = &job.cluster.consensus;
+        let (state, roles) = (consensus.state().borrow().clone(), consensus.roles());
+        let round = Some((
+            roles.term,
+            state.version,
+            state.retention.pass,
+            state.may_have_pins(),
+        ));
+        if roles.leader != Some(job.cluster.me) || swept == round {
+            continue;
+        }
+        let sweep = async {
+            let marked = match state.may_have_pins() {
+                true => job.sweep_pinned(&mut fully_listed).await,
+                false => Ok(()),
+            };
+            if state.has_releases() {
+                job.upgrade_all().await?;
+            }
+            marked.map_err(to_status)
+        };
+        match task.run(sweep).await {
+            Ok(()) => swept = round,
+            Err(status) => {
+                tracing::debug!(%status, "cannot sweep the refs; will retry");
+                pause = RETRY_PAUSE;
+            }
+        }
+    }
+}
