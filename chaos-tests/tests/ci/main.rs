@@ -35,6 +35,7 @@ mod process;
 mod purge;
 mod purge_chunks;
 mod recovery;
+mod replaced_values;
 mod rot;
 mod routes;
 mod status;

@@ -81,6 +81,8 @@ fn pins_of_version_11_migrate_and_its_failures_are_recognised() {
         fleet.start_all(&[0])?;
         ensure_same_pins(&fleet)?;
         ensure!(fleet.status(0)?["cluster_version"] == 11);
+        // Until the upgrade is finalized, the node that receives a failure drops it.
+        ensure_success_stays(&fleet)?;
 
         eventually("the upgrade", COMMAND_TIMEOUT, || {
             ask(&fleet, 0, &["finalize"])
