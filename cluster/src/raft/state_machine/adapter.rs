@@ -52,7 +52,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.wait_for_space().await;
             let machine = self.clone();
             // Raft's threads send heartbeats: none of them waits for the disk.
-            let applied = blocking::run(move || machine.apply_batch(applying)).await;
+            let apply = move || machine.apply_batch(applying);
+            let applied = self.shared.apply_thread.run(apply).await;
             let responses = match applied.map_err(io::Error::other)? {
                 Ok(responses) => responses,
                 Err(error) => {

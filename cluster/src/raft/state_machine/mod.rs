@@ -14,6 +14,7 @@
 
 mod adapter;
 mod applied;
+mod apply_thread;
 mod compaction;
 mod dedup;
 mod rebuild;
@@ -25,6 +26,7 @@ mod trail;
 use std::{io, path::Path, sync::Arc};
 
 use applied::EntryReader;
+use apply_thread::ApplyThread;
 use openraft::EntryPayload;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rebuild::{being_rebuilt, warn_of_lost_rows};
@@ -66,6 +68,7 @@ pub(crate) struct MachineState {
     stores: Arc<dyn RowStores>,
     pub(crate) snapshots: Snapshots,
     entries: EntryReader,
+    apply_thread: ApplyThread,
     /// Current rows, for readers; none while they are being rebuilt. A blocking lock:
     /// held to clone or store it.
     rows: RwLock<Option<Arc<dyn RowStore>>>,
@@ -129,6 +132,7 @@ impl StateMachine {
             stores,
             snapshots,
             entries: history.entries,
+            apply_thread: ApplyThread::new()?,
             rows: RwLock::new(Some(Arc::clone(&applied.rows))),
             before_images: Mutex::new(None),
             compaction_due: Notify::new(),
