@@ -1,6 +1,7 @@
 //! Pins many releases that share their artifacts, on one node with a memory limit.
 //!
-//! Each release also has one artifact of its own. A pin is timed as the whole `weir ref pin` command.
+//! A pin is timed as the whole `weir ref pin` command. That includes a scan of all refs, so artifacts
+//! that belong to only one release make later pins slower.
 
 use std::{num::NonZeroUsize, process::Command, time::Duration};
 
@@ -33,6 +34,9 @@ pub(super) struct ReleasesArgs {
     /// Artifacts that all releases share
     #[arg(long, default_value_t = 1_000)]
     artifacts: usize,
+    /// Further artifacts that each release has for itself
+    #[arg(long, default_value_t = 1)]
+    own_artifacts: usize,
     /// The node's memory limit, for `releases`
     #[arg(long, default_value_t = 256)]
     memory_mib: u64,
@@ -52,7 +56,8 @@ pub(super) fn run(trial: &Trial, args: &ReleasesArgs) -> Result<()> {
     println!("| releases | pin, ms | peak memory, MiB |\n|--:|--:|--:|");
     let mut times = Vec::new();
     for number in 1..=releases {
-        let keys = push(&client, format!("image-{number}"))? + &shared_keys;
+        let own = (0..args.own_artifacts).map(|it| push(&client, format!("image-{number}-{it}")));
+        let keys = own.collect::<Result<String>>()? + &shared_keys;
         times.push(pin(&fleet, number, &keys)?);
         if number % releases.div_ceil(LINES) == 0 {
             println!(

@@ -57,8 +57,7 @@ use crate::raft::{
 fn check<T: Codec + Debug>(name: &str, value: &T) {
     let bytes = encode(value);
     let line = format!("{name}: {}", bytes.escape_ascii());
-    let golden = std::fs::read_to_string("src/raft/codec/golden.txt").unwrap();
-    let mut kept = golden.lines();
+    let mut kept = include_str!("golden.txt").lines();
     assert!(
         kept.any(|kept| kept == line),
         "golden.txt does not have this line:\n{line}"

@@ -34,7 +34,7 @@ impl Instances {
             .iter()
             .map(|(name, it)| format!("{name:?} ({} refs)", it.refs));
         let mut warnings = vec![format!(
-            "the selection spans {} instances: {}; select one with --instance",
+            "the selection spans {} instances: {}; narrow it with --instance or --by",
             self.0.len(),
             list(counts.collect())
         )];
