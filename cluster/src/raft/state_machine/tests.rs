@@ -154,6 +154,41 @@ fn revisions(expected: &[(u64, u64)]) -> BTreeMap<RefKey, u64> {
 }
 
 #[tokio::test]
+async fn the_history_of_large_pins_makes_no_page_that_sled_could_leak() {
+    let mut node = Node::new();
+    node.found().await;
+    let long_key = |number| RefKey {
+        uri: format!("{number:0120}"),
+        ..key(0)
+    };
+    let keys = Vec::from_iter((0..128).map(long_key));
+    node.apply(
+        2,
+        2,
+        Command::SetRefs {
+            keys: keys.clone(),
+            value: value(2),
+        },
+    )
+    .await;
+    for index in 3..23 {
+        let refs = keys.iter().map(|key| (key.clone(), 2)).collect();
+        let pin = Some(weir_state::Pin {
+            until: None,
+            note: format!("{index:0256}"),
+        });
+        let state = node.machine().state().borrow().clone();
+        let command = state.attributed(Command::PinRefs { refs, pin }, Default::default(), index);
+        node.apply(index, index.into(), command).await;
+    }
+    assert!(node.machine().records_after(None, 99).unwrap().len() > 20);
+    let databases = std::fs::read_dir(node.dir.path().join("state")).unwrap();
+    let large_pages =
+        databases.filter_map(|it| std::fs::read_dir(it.unwrap().path().join("blobs")).ok());
+    assert_eq!(Vec::from_iter(large_pages.map(Iterator::count)), [0]);
+}
+
+#[tokio::test]
 async fn a_snapshot_has_the_records_as_they_were_when_it_began() {
     async fn replace(node: &mut Node, indices: std::ops::Range<u64>) {
         for index in indices {

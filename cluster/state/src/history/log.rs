@@ -15,8 +15,10 @@ const ENTRY_BYTES: usize = 120;
 const VALUE_BYTES: usize = 160;
 const TARGET_BYTES: usize = 70;
 
-/// A change of more pins than fit into this many bytes is split over several entries.
-const MAX_PINS_ENTRY_BYTES: usize = 32 << 10;
+/// A change of more pins than fit into this many bytes is split over several entries. Seventeen of
+/// them have to fit into 128 KiB: sled keeps a larger page in a file of its own, and can fail to
+/// delete that file when the page is replaced.
+const MAX_PINS_ENTRY_BYTES: usize = 6 << 10;
 
 impl Transaction<'_> {
     /// Adds an entry for the current command, if that has an author.
