@@ -15,11 +15,12 @@ use super::{ClusterState, ClusterVersion, Command, Ref, RefKey};
 /// Longest name of a pin, in bytes: enough for a branch name and a commit hash.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// Longest note of a pin, in bytes.
+/// The maximum length of a pin's note, in bytes.
 pub const MAX_NOTE_BYTES: usize = 256;
 
-/// Most inline pins on a ref beside [`Ref::pin`], and most bytes of their names, owners and notes. Refs
-/// are read in pages of 2,000, and written to snapshots in frames of 256.
+/// The maximum number of inline pins on a ref besides [`Ref::pin`], and the maximum size of their
+/// names, owners and notes. Refs are read in pages of 2,000, and written to snapshots in frames
+/// of 256.
 pub const MAX_PINS: usize = 400;
 pub const MAX_PIN_BYTES: usize = 32 << 10;
 

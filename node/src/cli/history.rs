@@ -20,7 +20,7 @@ use super::{
     times::Moment,
 };
 
-/// The interval at which `--follow` asks for new entries. Each request is authorized anew, so a
+/// The interval at which `--follow` asks for new entries. Each request is authorized again, so a
 /// revoked token stops receiving them.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

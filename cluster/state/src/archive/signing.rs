@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use super::Archive;
 use crate::{ClusterState, history::Description};
 
-/// Most former keys. Each take-over adds one, which is dropped with its last backup.
+/// The maximum number of former keys. Each take-over adds one, which is dropped with its last
+/// backup.
 pub const MAX_FORMER_KEYS: usize = 64;
 
-/// Most entries of [`Trust::unsigned`] and of [`Signing::rejected`]: 200 KB of state for each.
+/// The maximum number of entries in [`Trust::unsigned`] and in [`Signing::rejected`]. Each of them
+/// then takes 200 KB of state.
 pub const MAX_NAMED_BACKUPS: usize = 1_000;
 
-/// Longest name of a backup. Weir's own names have about 70 bytes.
+/// The maximum length of a backup's name. Weir's own names have about 70 bytes.
 pub const MAX_BACKUP_NAME_BYTES: usize = 128;
 
 /// The seed of an Ed25519 key. It is deliberately left out of `Debug` output.

@@ -229,7 +229,7 @@ impl Refs {
         if self.cluster.applied(key)?.map(|it| it.revision) != expected {
             return Ok(());
         }
-        // Its pins have ended, but may have held at the time of the saved push.
+        // The ref's pins have ended, but may have held at the time of the saved push.
         if let Some(present) = present {
             let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
             for id in ended {

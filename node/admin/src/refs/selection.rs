@@ -27,9 +27,9 @@ pub(crate) struct Selection {
 /// The pins that the actor may see. A filter is applied to these alone, or it would reveal others.
 struct VisiblePins {
     all: PinReader,
-    /// Those that have not ended.
+    /// The pins that have not ended.
     active: PinReader,
-    /// Those that the filter names, if it names any.
+    /// The pins that the filter names, if it names any.
     named: Option<PinReader>,
     is_brief: bool,
 }

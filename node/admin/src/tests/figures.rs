@@ -121,7 +121,7 @@ async fn with_sources() -> Cluster {
     cluster
 }
 
-/// With the metrics of the client port's memory, callers and dropped pushes.
+/// Adds the metrics of the client port's memory, callers and dropped pushes.
 fn with_load(cluster: Cluster) -> Cluster {
     let (config, load) = (ApiConfig::default(), &cluster.admin.monitor.metrics.load);
     load.watch(config.memory_shares(), Limits::new(&config), Box::new(|| 0));

@@ -10,8 +10,8 @@ use weir_state::{
     refs::rows::{named_pin, pins_of_row},
 };
 
-/// Most releases in a backup: ten times what a cluster may create, since earlier versions had no
-/// limit.
+/// The maximum number of releases in a backup. It is ten times what a cluster may create, since
+/// earlier versions had no limit.
 const MAX_SAVED_RELEASES: usize = 500_000;
 
 /// The named or owned pins of a backup, in the order of their first use.

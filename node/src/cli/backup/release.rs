@@ -20,7 +20,7 @@ use crate::cli::terminal::note;
 /// Most pin names in the error for an unknown one.
 const LISTED_NAMES: usize = 200;
 
-/// Most values of one ref that are considered, from the newest on.
+/// The maximum number of values of one ref that are considered, newest first.
 const MAX_VALUES: usize = 128;
 
 /// The values that the refs of a release have had.

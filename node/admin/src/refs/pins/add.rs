@@ -26,7 +26,7 @@ const FAILED_BUILD: &str =
 /// A ref that is to be pinned.
 struct Candidate {
     selected: Selected,
-    /// Its active pin with the same name and owner.
+    /// The ref's active pin that has the same name and owner as the new one.
     previous: Option<Pin>,
 }
 

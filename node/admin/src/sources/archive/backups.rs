@@ -24,13 +24,13 @@ use weir_state::{
 use super::{Updates, failure};
 use crate::{refs::Refs, to_status};
 
-/// Most bytes of a backup in one message.
+/// The maximum size of the part of a backup that one message carries.
 const PART_BYTES: usize = 256 << 10;
 
 /// Targets that are read at once to find out whether they are failed builds.
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
-/// Longest identity in a block.
+/// The maximum length of the identity in a block.
 const MAX_WRITER_BYTES: usize = weir_state::identity::MAX_STORED_BYTES;
 
 pub(crate) struct BackupsService(pub(crate) Arc<Refs>);
