@@ -21,6 +21,7 @@ pub(crate) mod browsing;
 mod client_port;
 mod cluster;
 mod full_stores;
+mod notices;
 mod peer_bytes;
 mod peer_port;
 mod raft_files;

@@ -81,6 +81,8 @@ pub(crate) const PURGES: &str = "purges";
 /// Directory of the keys that were fetched from issuers of tokens.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
 pub(crate) const ACME_FILE: &str = "acme.json";
+/// File with the push token of a new cluster, on the node that created both.
+pub(crate) const INITIAL_TOKEN_FILE: &str = "push.token";
 /// Directory with what a node knew of clusters that it has left.
 const LEFT: &str = "left";
 
@@ -148,7 +150,7 @@ impl DataDir {
             "ca.new",
             CA_FILE,
             "node.json.tmp",
-            "push.token",
+            INITIAL_TOKEN_FILE,
             replacement::UNFINISHED,
             BLOBS,
             ISSUER_KEYS,

@@ -7,7 +7,7 @@ use axum::{
 };
 use tonic::{Status, service::Routes};
 use weir_admin::joining::limit::{Joins, limit};
-use weir_auth::access::Identity;
+use weir_auth::{access::Identity, tls::NodeTls};
 use weir_core::NodeId;
 use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
 use weir_server::listen::caller::Connection;
@@ -44,6 +44,22 @@ pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services:
     };
     let router = services.into_axum_router();
     Routes::from(router.layer(middleware::from_fn(notice))).prepare()
+}
+
+/// Records the calls of other clusters that arrive without TLS. The handshake records the others.
+pub(super) fn with_claims(tls: &NodeTls, services: Routes) -> Routes {
+    if !tls.accepts_plain() {
+        return services;
+    }
+    let claims = tls.claims();
+    let record = move |request: Request| {
+        if let Some(Ok(cluster)) = request.headers().get(CLUSTER_KEY).map(|it| it.to_str()) {
+            claims.record(cluster);
+        }
+        std::future::ready(request)
+    };
+    let router = services.into_axum_router();
+    Routes::from(router.layer(middleware::map_request(record))).prepare()
 }
 
 async fn check_node(joins: State<Joins>, request: Request, next: Next) -> Response {

@@ -255,10 +255,11 @@ async fn announce(
     }
     info!("the cluster knows of this start and this node's addresses");
     if let Some(known) = consensus.state().borrow().members.get(&me)
-        && (known.zone != member.zone || known.host != member.host || known.weight != member.weight)
+        && (&known.name, &known.zone, &known.host, known.weight)
+            != (&member.name, &member.zone, &member.host, member.weight)
     {
         warn!(
-            "zone, host or weight in weir.toml differ from the node table, which takes precedence"
+            "name, zone, host or weight in weir.toml differ from the node table, which takes precedence"
         );
     }
     Ok(())

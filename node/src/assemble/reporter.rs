@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use weir_auth::tls::{Tls, acme::Acme};
+use weir_auth::tls::{Claims, Tls, acme::Acme};
 use weir_cluster::raft::DeferredConsensus;
 use weir_core::{clock::unix_now, report::Report, shortage};
 use weir_replication::{
@@ -17,8 +17,13 @@ use weir_replication::{
 use weir_server::telemetry::metrics::Metrics;
 use weir_state::ClusterVersion;
 
-use super::{cluster::Cluster, raft_files::RaftFiles};
-use crate::{store::LocalStore, telemetry};
+use super::{cluster::Cluster, notices, raft_files::RaftFiles};
+use crate::{
+    config::Config,
+    data_dir::{DataDir, Origin},
+    store::LocalStore,
+    telemetry,
+};
 
 /// Collects a [`Report`] from the components of a node.
 pub(super) struct Reporter {
@@ -34,11 +39,17 @@ pub(super) struct Reporter {
     dropped_pushes: Arc<AtomicU64>,
     client_tls: Option<Arc<Tls>>,
     acme: Arc<Acme>,
+    notices: tokio::sync::watch::Receiver<Vec<String>>,
+    is_private: bool,
+    /// None on a node that has joined its cluster, and so cannot have created one by mistake.
+    claims: Option<Arc<Claims>>,
     started: Instant,
 }
 
 impl Reporter {
     pub(super) fn new(
+        config: &Config,
+        data: &DataDir,
         cluster: &Cluster,
         metrics: Metrics,
         dropped_pushes: Arc<AtomicU64>,
@@ -56,6 +67,9 @@ impl Reporter {
             dropped_pushes,
             client_tls,
             acme: Arc::clone(&cluster.acme),
+            notices: notices::watch(&config.start, data, cluster.enforced.clone()),
+            is_private: config.start.is_private(data.identity()),
+            claims: (data.identity().origin != Origin::Joined).then(|| cluster.peer_tls.claims()),
             started: Instant::now(),
         }
     }
@@ -75,6 +89,9 @@ impl Reporter {
             state_reloads: self.raft_files.replaced(),
             raft_trouble: self.consensus.trouble().unwrap_or_default(),
             marks_trouble: self.marks_trouble.borrow().clone(),
+            notices: self.notices.borrow().clone(),
+            private: self.is_private,
+            claimed_by: self.claims.as_ref().and_then(|claims| claims.current()),
             shortage: shortage::lasting(),
             dropped_log_lines: telemetry::dropped_log_lines(),
             unkept_pushes: self.dropped_pushes.load(Relaxed),

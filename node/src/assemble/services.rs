@@ -65,7 +65,8 @@ impl Services {
             consensus, view, ..
         } = cluster;
         let key_cache = data.path().join(ISSUER_KEYS);
-        let access = AccessSource::follow_with_key_cache(cluster.enforced.clone(), Some(key_cache));
+        let is_private = config.start.is_private(data.identity());
+        let access = AccessSource::of_node(cluster.enforced.clone(), Some(key_cache), is_private);
         let history = Arc::new(RealDisk::new(data.subfolder(HISTORY)?));
         let load_builds = || Arc::new(BuildLog::load(&*history));
         let mut metrics = Metrics {
@@ -103,7 +104,14 @@ impl Services {
 
         let has_client_tls = client_tls.is_some();
         let retention = RetentionAdmin::new(Arc::clone(&cluster.blobs), consensus.state());
-        let reporter = Reporter::new(cluster, metrics.clone(), client.unkept, client_tls);
+        let reporter = Reporter::new(
+            config,
+            data,
+            cluster,
+            metrics.clone(),
+            client.unkept,
+            client_tls,
+        );
         let admin = Admin::start(AdminParts {
             me: cluster.me,
             cluster: data.identity().cluster,
@@ -216,6 +224,7 @@ fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Ro
         .add_service(admin.build_logs_service())
         .add_service(joining.into_server());
     let services = cluster.peer_meter.routes(services);
+    let services = peer_port::with_claims(&cluster.peer_tls, services);
     peer_port::with_notice_of_recovery(identity, peer_port::for_nodes(services))
 }
 

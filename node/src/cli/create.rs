@@ -3,6 +3,7 @@
 
 mod first_rules;
 mod introduction;
+mod waiting;
 
 use std::{
     fs,
@@ -11,14 +12,17 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use weir_core::NodeId;
 use weir_state::Settings;
 
-pub(super) use self::first_rules::{FirstRules, PushToken};
-use weir_admin::joining::{Bootstrap, Invitation};
+pub(super) use self::{
+    first_rules::{FirstRules, PushToken},
+    waiting::start_hint,
+};
+use weir_admin::joining::{Bootstrap, Invitation, check_domains_are_free};
 use weir_auth::tls::ClusterCa;
 use weir_server::listen::{Listener, PortSettings};
 
@@ -31,7 +35,7 @@ use super::{
     terminal::note,
 };
 use crate::{
-    config::Config,
+    config::{Config, StartOptions},
     data_dir::{DataDir, Founding},
 };
 
@@ -46,9 +50,17 @@ pub(super) struct Create {
     ///
     /// Creates a new cluster, unless --peers or --join-token is given. Anyone may pull
     /// from it, and pushes need the token that `weir client-token initial` prints; --private
-    /// and --access replace these rules.
+    /// and --access replace these rules. If a cluster already responds under acme.domains, the
+    /// node waits to be joined instead.
     #[arg(long, env = "WEIR_CREATE")]
     create: bool,
+
+    /// Never create a cluster, even with --create
+    ///
+    /// If the data directory is empty, the node joins with --join-token. Without a valid token, it
+    /// prints what to do, and waits until `weir init` or `weir join` has created it.
+    #[arg(long, env = waiting::VARIABLE)]
+    join_only: bool,
 
     /// Peer addresses of the nodes that bootstrap a cluster together, as host:port
     ///
@@ -89,8 +101,10 @@ pub(super) struct Create {
     #[arg(long, env = "WEIR_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
 
-    /// Let nobody pull from a new cluster, or push to it, without a token from `weir client-token
-    /// create`
+    /// Let nobody pull or push without credentials, such as a token from `weir client-token create`
+    ///
+    /// If this option creates the cluster, it becomes the first access rules. Any other node denies
+    /// anonymous clients, whatever the rules say.
     #[arg(long, env = "WEIR_PRIVATE")]
     private: bool,
 
@@ -108,15 +122,51 @@ pub(super) struct Create {
 }
 
 impl Create {
-    /// Creates the node, if that is wanted and there is none.
-    pub(super) fn run(&self, config: &Config) -> anyhow::Result<()> {
-        let data = &config.node.data;
-        if !self.create {
-            return Ok(());
+    /// The options that the running node enforces, or compares with its cluster.
+    pub(super) fn start_options(&self) -> StartOptions {
+        StartOptions {
+            private: self.private,
+            join_only: self.join_only,
+            has_join_token: self.join_token().is_some(),
+            settings: self.settings().cloned().collect(),
+            access: self.access.clone(),
         }
+    }
+
+    /// The given options that only matter while the node is created, and that leave nothing to compare.
+    pub(super) fn one_time_options(&self) -> Vec<&'static str> {
+        let options = [
+            ("--join-token", self.join_token().is_some()),
+            ("--peers", !self.peers.is_empty()),
+            ("--join-secret", self.secret.is_given()),
+            ("--print-token", self.print_token),
+        ];
+        let given = options.into_iter().filter(|(_, is_given)| *is_given);
+        given.map(|(name, _)| name).collect()
+    }
+
+    fn join_token(&self) -> Option<&str> {
+        self.join_token.as_deref().filter(|text| !text.is_empty())
+    }
+
+    fn settings(&self) -> impl Iterator<Item = &String> {
+        self.settings.iter().filter(|text| !text.is_empty())
+    }
+
+    /// Creates the node, if that is wanted and there is none. Returns `true` if the node is new.
+    pub(super) fn run(&self, config: &Config) -> anyhow::Result<bool> {
+        let data = &config.node.data;
+        if !self.create && !self.join_only {
+            return Ok(false);
+        }
+        ensure!(
+            !(self.join_only && self.secret.is_given()),
+            "--join-only joins with --join-token, and cannot be combined with --join-secret"
+        );
         let mark = self.mark.as_deref().filter(|path| *path != Path::new(""));
-        if !DataDir::holds_node(data)? {
-            if let Some(mark) = mark.filter(|mark| mark.exists()) {
+        let is_new = !DataDir::holds_node(data)?;
+        if is_new {
+            if let Some(mark) = mark.filter(|mark| mark.exists() && !self.join_only) {
                 bail!(
                     "{} is empty, but this machine has had a node: is its volume mounted? To \
                      start over anyway, delete {}, or the container that has it",
@@ -124,13 +174,16 @@ impl Create {
                     mark.display()
                 );
             }
-            DataDir::prepare(data)?;
+            // With --join-only, `weir init` may be at work in the directory already.
+            if !self.join_only {
+                DataDir::prepare(data)?;
+            }
             block_on(self.create_unless_stopped(config))??;
         }
-        match mark {
-            Some(mark) => note_creation(mark, data),
-            None => Ok(()),
+        if let Some(mark) = mark {
+            note_creation(mark, data)?;
         }
+        Ok(is_new)
     }
 
     /// The first process of a container is not ended by signals that it does not take.
@@ -145,10 +198,11 @@ impl Create {
     }
 
     async fn create(&self, config: &Config) -> anyhow::Result<()> {
-        if let Some(text) = self.join_token.as_deref().filter(|text| !text.is_empty()) {
-            let invitation = join::parse_token(text)?;
-            join::join(config, &invitation, new_id(), JoinWait::Endless).await?;
-            return Ok(());
+        if self.join_only {
+            return waiting::join_or_wait(config, self.join_token()).await;
+        }
+        if let Some(token) = self.join_token() {
+            return join_with(config, token).await;
         }
         let secret = self.secret.read()?;
         let peers: Vec<_> = self.peers.iter().map(|peer| peer.trim()).collect();
@@ -158,7 +212,7 @@ impl Create {
             .filter(|peer| **peer != own && !peer.is_empty());
         let others: Vec<String> = others.map(|peer| (*peer).to_owned()).collect();
         let Some(secret) = secret.filter(|_| !others.is_empty()) else {
-            return self.found(config, 1);
+            return self.found(config, 1).await;
         };
         let invitation = Invitation {
             secret,
@@ -169,18 +223,21 @@ impl Create {
             return Ok(());
         }
         match gather(config, &invitation).await? {
-            PeerState::NoCluster => self.found(config, peers.len()),
+            PeerState::NoCluster => self.found(config, peers.len()).await,
             PeerState::Joined => Ok(()),
         }
     }
 
     /// Creates the first node of a new cluster, and says how to use it.
-    fn found(&self, config: &Config, nodes: usize) -> anyhow::Result<()> {
+    async fn found(&self, config: &Config, nodes: usize) -> anyhow::Result<()> {
+        if let Err(in_use) = check_domains_are_free(&config.acme.domains).await {
+            return waiting::instead_of_founding(config, &in_use).await;
+        }
         let mut settings = Settings {
             initial_nodes: nodes.try_into()?,
             ..Settings::default()
         };
-        for text in self.settings.iter().filter(|text| !text.is_empty()) {
+        for text in self.settings() {
             apply_setting(&mut settings, text)?;
         }
         super::settings::warn(&self.settings);
@@ -211,6 +268,12 @@ impl Create {
         ));
         Ok(())
     }
+}
+
+async fn join_with(config: &Config, token: &str) -> anyhow::Result<()> {
+    let invitation = join::parse_token(token)?;
+    join::join(config, &invitation, new_id(), JoinWait::Endless).await?;
+    Ok(())
 }
 
 /// State of the other nodes, as a first node has found it.

@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
-use weir_admin::joining::JoinSecret;
+use weir_admin::joining::{JoinSecret, check_domains_are_free};
 use weir_auth::tls::ClusterCa;
 use weir_core::{ClusterId, NodeId, clock::unix_now};
 use weir_net::outbound::{Outbound, OutboundConfig};
@@ -14,7 +14,8 @@ use super::{
     ConfigArgs, Output,
     archive::BucketArgs,
     backup::{Restorable, Source},
-    create::FirstRules,
+    block_on,
+    create::{FirstRules, start_hint},
     create_files_for_owner_alone, duration,
     join::read_secret,
     terminal::note,
@@ -28,7 +29,8 @@ use crate::{
 /// Create a new cluster with this machine as its first node
 ///
 /// Run it once per cluster; all other nodes use `weir join`. It only creates the
-/// data directory: start the node with `weir serve`.
+/// data directory: start the node with `weir serve`. It is rejected if a cluster already
+/// responds under acme.domains.
 ///
 /// Examples:
 ///   weir init --config /etc/weir/weir.toml --secure
@@ -128,6 +130,10 @@ pub(super) struct JoinSecretArgs {
 }
 
 impl JoinSecretArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.join_secret.is_some()
+    }
+
     pub(super) fn read(&self) -> anyhow::Result<Option<JoinSecret>> {
         self.join_secret.as_deref().map(read_secret).transpose()
     }
@@ -147,6 +153,15 @@ impl Init {
             Outbound::of_node(&config.outbound)?.install();
         }
         create_files_for_owner_alone();
+        // A repeated command gets the error that says that the node exists.
+        if (self.keep_blobs || !DataDir::holds_node(&config.node.data)?)
+            && let Err(in_use) = block_on(check_domains_are_free(&config.acme.domains))?
+        {
+            bail!(
+                "{in_use}. Add this machine to it with a token from `weir join-token create`. To \
+                 replace that cluster, stop its nodes first; for a separate one, change acme.domains"
+            );
+        }
         let backup = self.backup()?;
         let mut settings = match &backup {
             Some(backup) => backup.settings(self.keep_blobs)?,
@@ -209,7 +224,7 @@ impl Init {
                 ));
             }
         }
-        lines.push(format!("Start it: weir serve --config {file}"));
+        lines.push(start_hint(&self.config));
         if let Some(hints) = archive_hints.filter(|hints| !hints.is_empty()) {
             lines.push(
                 "To add nodes, run `weir join-token create` here, and `weir join` on each".into(),

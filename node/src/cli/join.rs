@@ -18,8 +18,8 @@ use weir_proto::cluster::JoinRequest;
 use weir_server::listen::{Listener, PortSettings};
 
 use super::{
-    ConfigArgs, NodeArgs, Output, block_on, create_files_for_owner_alone, init::id_for,
-    terminal::ProgressLine, token,
+    ConfigArgs, NodeArgs, Output, block_on, create::start_hint, create_files_for_owner_alone,
+    init::id_for, terminal::ProgressLine, token,
 };
 use crate::{
     config::Config,
@@ -131,8 +131,8 @@ impl Join {
         let node = block_on(join(&config, &invitation, id, JoinWait::Short))??;
         let data = config.node.data.display().to_string();
         let text = format!(
-            "{data} is node {node} of the cluster.\nStart it: weir serve --config {}",
-            self.config.config.display()
+            "{data} is node {node} of the cluster.\n{}",
+            start_hint(&self.config)
         );
         let document = serde_json::json!({ "node": node.to_string(), "data": data });
         self.output.report(text, &document);

@@ -46,9 +46,10 @@ pub(super) struct Serve {
 
 impl Serve {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let config = self.config.load_quietly()?;
+        let mut config = self.config.load_quietly()?;
+        config.start = self.create.start_options();
         create_files_for_owner_alone();
-        self.create.run(&config)?;
+        let is_new = self.create.run(&config)?;
         if self.stop_with_parent {
             let signal = Some(rustix::process::Signal::INT);
             rustix::process::set_parent_process_death_signal(signal)?;
@@ -67,6 +68,13 @@ impl Serve {
         let warnings = config.warnings.iter().map(ToString::to_string);
         for warning in warnings.chain(variables::misspelt()) {
             tracing::warn!("{}", printable(&warning));
+        }
+        let options = self.create.one_time_options().join(", ");
+        if !is_new && !options.is_empty() {
+            tracing::info!(
+                options,
+                "ignoring options that apply only while a node is created"
+            );
         }
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();

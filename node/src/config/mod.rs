@@ -12,6 +12,7 @@ mod advertise;
 mod capacity;
 mod correct;
 mod read;
+mod start;
 mod trace;
 
 use std::{
@@ -27,6 +28,9 @@ pub use advertise::{Addresses, AdvertiseConfig};
 pub(crate) use correct::log_filter;
 use read::Override;
 pub use read::{ConfigError, Fault};
+pub(crate) use start::PRIVATE_RULES;
+#[doc(hidden)]
+pub use start::StartOptions;
 pub use trace::TraceConfig;
 pub use weir_auth::tls::{PeerTlsMode, TlsConfig, acme::AcmeConfig};
 pub use weir_net::outbound::OutboundConfig;
@@ -61,6 +65,9 @@ pub struct Config {
     /// Values that were corrected, or that will not do what their author meant.
     #[serde(skip)]
     pub warnings: Vec<Fault>,
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub start: StartOptions,
 }
 
 /// `[node]`: identity and labels of this node.

@@ -78,6 +78,12 @@ pub struct Report {
     /// Reason why its certificate from an ACME CA is missing or not renewed. Empty if all is well,
     /// and none if it uses no such CA.
     pub acme_trouble: Option<String>,
+    /// Facts about the node that an operator should know, and that degrade no guarantee.
+    pub notices: Vec<String>,
+    /// `true` if the node denies anonymous clients, whatever the access rules say.
+    pub private: bool,
+    /// Another cluster whose nodes call this node as one of their members.
+    pub claimed_by: Option<crate::ClusterId>,
 }
 
 impl Report {

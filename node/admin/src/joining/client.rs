@@ -1,6 +1,6 @@
 //! The new node's side of joining.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use hmac::Mac;
@@ -25,6 +25,9 @@ use weir_proto::cluster::{JoinRequest, joining_client::JoiningClient};
 use weir_state::ClusterVersion;
 
 use super::{JoinSecret, Prover, mac, token_name};
+
+/// The server name for a node whose cluster is not known yet.
+pub(super) const ANY_NODE: &str = "node.weir";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a node waits for a leader, and tries to reach the new node.
@@ -86,9 +89,17 @@ fn refusal(status: Status) -> JoinError {
 pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
     // Outside the deadline: the resolver has its own, and one silent name server takes as long.
     let found = dial::resolve(address).await?;
-    let connected = timeout(CONNECT_TIMEOUT, dial::tcp(&found)).await;
+    connect_as(&found, ANY_NODE).await
+}
+
+/// Like [`connect`], to one of these addresses and with a server name.
+pub(super) async fn connect_as(
+    addresses: &[SocketAddr],
+    name: &str,
+) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
+    let connected = timeout(CONNECT_TIMEOUT, dial::tcp(addresses)).await;
     let stream = connected.context("no response")??;
-    let shaken = timeout(CONNECT_TIMEOUT, shake_hands(stream)).await;
+    let shaken = timeout(CONNECT_TIMEOUT, shake_hands(stream, name)).await;
     let stream = shaken.context("no TLS handshake")?.context(
         "no TLS handshake; is this the peer address of a node, with port 8981 unless listen.peer \
          says otherwise?",
@@ -105,7 +116,10 @@ pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, Certifica
     Ok((channel, certificate))
 }
 
-pub(super) async fn shake_hands(stream: TcpStream) -> anyhow::Result<TlsStream<TcpStream>> {
+pub(super) async fn shake_hands(
+    stream: TcpStream,
+    name: &str,
+) -> anyhow::Result<TlsStream<TcpStream>> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&TLS13])?
@@ -113,7 +127,7 @@ pub(super) async fn shake_hands(stream: TcpStream) -> anyhow::Result<TlsStream<T
         .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let name = ServerName::try_from("node.weir")?;
+    let name = ServerName::try_from(name.to_owned())?;
     let connector = TlsConnector::from(Arc::new(config));
     Ok(connector.connect(name, stream).await?)
 }

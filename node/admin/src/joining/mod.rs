@@ -15,6 +15,7 @@
 
 mod bootstrap;
 pub mod client;
+mod domain;
 pub mod limit;
 mod reachability;
 mod service;
@@ -30,6 +31,7 @@ use sha2::{Digest, Sha256};
 use weir_state::{JoinKey, JoinToken};
 
 pub use bootstrap::Bootstrap;
+pub use domain::{DomainInUse, check_domains_are_free};
 pub use service::JoiningService;
 
 use weir_auth::tls::NodeTls;

@@ -19,7 +19,7 @@ use weir_state::{Command, consensus::Consensus};
 
 use super::{
     Invitation, JoinSecret, JoiningService,
-    client::{JoinError, Joined, join, shake_hands},
+    client::{ANY_NODE, JoinError, Joined, join, shake_hands},
     token_name,
 };
 use crate::tests::Cluster;
@@ -167,7 +167,7 @@ async fn whoever_is_in_between_can_pass_no_proof_on() {
             .await
             .unwrap();
         let stream = TcpStream::connect(server).await.unwrap();
-        let mut server = shake_hands(stream).await.unwrap();
+        let mut server = shake_hands(stream, ANY_NODE).await.unwrap();
         let _ = copy_bidirectional(&mut client, &mut server).await;
     });
     let rejected = scene.join_at(address, &secret, 20).await.err().unwrap();

@@ -31,6 +31,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
         let members = reports.by_node.keys();
         members.filter_map(move |id| check(reports, *id))
     };
+    weaker.extend(each(claimed));
     weaker.extend(no_leader(reports));
     weaker.extend(former_voters(reports));
     weaker.extend(too_few_zones(reports));
@@ -51,6 +52,17 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(acme_trouble(reports));
     weaker.extend(clocks::wrong_clocks(reports));
     weaker
+}
+
+/// A node that has created a cluster at the address of another cluster's member.
+fn claimed(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let (other, name) = (reports.report(id)?.claimed_by?, reports.name(id));
+    let what = format!(
+        "the nodes of another cluster, {other}, call {name} as their member: it may have lost its \
+         volume, and created this cluster by mistake"
+    );
+    let until = format!("{name} rejoins them, or they remove it or stop");
+    Some(Degraded::new(format!("claimed:{id}"), "P9", what, until))
 }
 
 /// The lack of a leader that this node can reach, which says little of the cluster on a node

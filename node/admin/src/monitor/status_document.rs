@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weir_auth::access::{Access, AnonymousAccess, Permission};
 use weir_core::{
     NodeId, background,
     report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
@@ -22,8 +23,9 @@ use crate::{
         member_reports::MemberReports, safe_to_stop,
     },
     status::{
-        ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus, NodeLoss,
-        NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss, guarantees_text,
+        AnonymousStatus, ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus,
+        NodeLoss, NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss,
+        guarantees_text,
     },
 };
 
@@ -71,6 +73,7 @@ pub(crate) fn document(
     let hidden = reports.hidden_pins.named.iter().map(|(it, _)| it.clone());
     ClusterStatus {
         tasks: background::list(),
+        anonymous: Some(anonymous(reports)),
         cluster: cluster.id.to_string(),
         seen_by: reports.name(cluster.me),
         leader: leader.and_then(|id| Some(members.get(&id)?.name.clone())),
@@ -104,6 +107,20 @@ pub(crate) fn document(
         damaged_refs: damaged.chain(hidden).take(MAX_DAMAGED_REFS).collect(),
         waiting_for_finalize: waiting_for_finalize(view.state()),
         purge_pending_on: purge_pending_on(view.state()),
+    }
+}
+
+/// The rules decide unless every node is private. A node without readable rules denies everything.
+fn anonymous(reports: &MemberReports) -> AnonymousStatus {
+    let state = reports.view.state();
+    let follows_rules = reports.by_node.values().flatten().any(|it| !it.private);
+    let AnonymousAccess { may, text } = match Access::parse(&state.access.text) {
+        Ok(access) if follows_rules && state.cluster.is_some() => AnonymousAccess::of(&access),
+        _ => AnonymousAccess::everywhere(None),
+    };
+    AnonymousStatus {
+        may: may.map_or("nothing", Permission::name).into(),
+        text: format!("anonymous clients may {text}"),
     }
 }
 
@@ -248,6 +265,7 @@ fn row(
         acme_trouble: report.acme_trouble,
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
+        notices: report.notices,
         name: member.name.clone(),
         id: id.to_string(),
         zone: member.zone.clone(),

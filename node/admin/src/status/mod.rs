@@ -118,6 +118,18 @@ pub struct ClusterStatus {
     /// The background tasks of the node that responds.
     #[serde(default)]
     pub tasks: Vec<TaskStatus>,
+    /// What clients without credentials may do. Older nodes do not report it.
+    #[serde(default)]
+    pub anonymous: Option<AnonymousStatus>,
+}
+
+/// What clients without credentials may do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnonymousStatus {
+    /// The highest permission on any running node and in any instance, or `nothing`.
+    pub may: String,
+    /// A sentence that also names the instances and ports.
+    pub text: String,
 }
 
 /// A pinned or archived ref that is a miss for clients.
@@ -240,6 +252,9 @@ pub struct NodeStatus {
     /// Log lines that it dropped since its start, because standard error was blocked.
     #[serde(default)]
     pub dropped_log_lines: u64,
+    /// Facts about the node that degrade no guarantee, such as a start option without effect.
+    #[serde(default)]
+    pub notices: Vec<String>,
 }
 
 /// Backlog and progress of repair on a node.

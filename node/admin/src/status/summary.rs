@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weir_auth::access::ISSUER_KEYS_TASK;
-use weir_core::types::units::display::names_text;
+use weir_core::types::{printable::printable, units::display::names_text};
 
 use super::{
     ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
@@ -41,7 +41,7 @@ impl Health {
 }
 
 impl ClusterStatus {
-    /// Four lines for a healthy cluster of three nodes. Savings, the archive, each upstream and
+    /// Five lines for a healthy cluster of three nodes. Savings, the archive, each upstream and
     /// each trouble have a line more.
     #[must_use]
     pub fn to_text(&self) -> String {
@@ -54,6 +54,7 @@ impl ClusterStatus {
         let upstreams = self.upstreams.iter();
         lines.extend(upstreams.map(|it| format!("upstream {} {}", it.name, it.url)));
         lines.extend(self.node_lines());
+        lines.extend(self.anonymous.iter().map(|it| it.text.clone()));
         lines.push(self.versions_text());
         if !self.waiting_for_finalize.is_empty() {
             let protections = self.waiting_for_finalize.join("; ");
@@ -158,6 +159,7 @@ impl ClusterStatus {
         let is_new = |text: &String| !self.weaker.iter().any(|line| line.starts_with(text));
         lines.extend(expiries.filter(is_new));
         lines.extend(self.nodes.iter().flat_map(incidents));
+        lines.extend(self.notices());
         lines.extend(self.ca_text());
         lines.extend(self.purge_text());
         lines.extend(self.issuer_keys_text());
@@ -170,6 +172,18 @@ impl ClusterStatus {
             lines.extend(losses);
         }
         lines
+    }
+
+    /// One line for each notice, with the nodes that report it.
+    fn notices(&self) -> impl Iterator<Item = String> {
+        let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for node in &self.nodes {
+            for notice in &node.notices {
+                nodes.entry(notice).or_default().push(node.name.clone());
+            }
+        }
+        let line = |(notice, names)| format!("on {}, {}", names_text(names), printable(notice));
+        nodes.into_iter().map(line)
     }
 
     fn archive_troubles(&self) -> Vec<String> {

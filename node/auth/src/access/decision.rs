@@ -59,9 +59,10 @@ impl Access {
     /// Decides the right of a caller in an instance, on a port of the node.
     #[doc(hidden)]
     pub fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
-        if self.rules.is_empty() {
+        let is_excluded = self.excludes(identity);
+        if is_excluded || self.rules.is_empty() {
             return Verdict {
-                may: Some(Permission::Admin),
+                may: (!is_excluded).then_some(Permission::Admin),
                 rule: None,
                 skips: false,
                 limits: CallerLimits::default(),
@@ -92,12 +93,20 @@ impl Access {
     /// `true` without rules, when everybody may do everything.
     #[doc(hidden)]
     pub fn is_open(&self) -> bool {
-        self.rules.is_empty()
+        self.rules.is_empty() && !self.denies_anonymous
+    }
+
+    /// `true` if the caller is denied before any rule is tried. An expired token counts as none.
+    fn excludes(&self, identity: &Identity) -> bool {
+        self.denies_anonymous && matches!(identity, Identity::Anonymous | Identity::Expired)
     }
 
     /// The highest right that a rule gives a caller, in whichever instance.
     #[doc(hidden)]
     pub fn highest_right(&self, identity: &Identity, port: u16) -> Option<Permission> {
+        if self.excludes(identity) {
+            return None;
+        }
         let mut highest = self.rules.is_empty().then_some(Permission::Admin);
         for rule in self.rules.iter().filter(|rule| rule.is_for(identity, port)) {
             highest = highest.max(rule.may);

@@ -30,6 +30,8 @@ pub struct Access {
     pub(super) issuers: Vec<Issuer>,
     /// Instances that say whether their blobs are shared.
     pub(super) instances: Vec<Instance>,
+    /// `true` on a node that denies callers without credentials, whatever the rules say.
+    pub(super) denies_anonymous: bool,
     /// The first key or spelling that nodes before cluster version 6 would reject.
     #[doc(hidden)]
     pub newer_syntax: Option<String>,
@@ -184,6 +186,7 @@ impl Access {
             tokens,
             issuers,
             instances,
+            denies_anonymous: false,
             newer_syntax,
         })
     }
@@ -224,6 +227,12 @@ impl Access {
     #[doc(hidden)]
     pub fn token_names(&self) -> impl Iterator<Item = &str> {
         self.tokens.values().map(String::as_str)
+    }
+
+    /// `true` if this secret is that of one of the document's tokens.
+    #[doc(hidden)]
+    pub fn has_secret(&self, token: &str) -> bool {
+        self.tokens.contains_key(&sha256(token))
     }
 
     /// The name of a token; or why it is not accepted.

@@ -8,6 +8,7 @@
 //! - arguments are checked before rights, and rights before anything is done;
 //! - an upload or push needs a connection that nobody can change on its way.
 
+mod anonymous;
 mod changes;
 mod credentials;
 mod decision;
@@ -26,6 +27,7 @@ mod warnings;
 use document::is_label;
 use serde::Deserialize;
 
+pub use anonymous::AnonymousAccess;
 pub use changes::AccessChanges;
 pub use decision::{CallerLimits, Denied, Permit, Verdict};
 pub use document::{Access, DocumentError, token_hash};
@@ -81,6 +83,9 @@ impl Permission {
         }
     }
 }
+
+/// The name of the token with which a new cluster accepts pushes.
+pub const INITIAL_TOKEN: &str = "push";
 
 /// The name of the background tasks that fetch the keys of issuers.
 pub const ISSUER_KEYS_TASK: &str = "issuer-keys";

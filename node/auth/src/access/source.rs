@@ -58,13 +58,25 @@ impl AccessSource {
     /// they are known after a restart while an issuer is down.
     #[must_use]
     pub fn follow_with_key_cache(
+        states: watch::Receiver<Arc<ClusterState>>,
+        cache: Option<PathBuf>,
+    ) -> Self {
+        Self::of_node(states, cache, false)
+    }
+
+    /// Like [`Self::follow_with_key_cache`]. A private node denies anonymous callers under any rules.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_node(
         mut states: watch::Receiver<Arc<ClusterState>>,
         cache: Option<PathBuf>,
+        is_private: bool,
     ) -> Self {
         let first = states.borrow_and_update().clone();
         // Not its revision: after a reload from the leader, that may have another text.
         let mut document = first.access.clone();
-        let (sender, receiver) = watch::channel(read(&first, &Rules::Unknown, cache.as_deref()));
+        let (sender, receiver) =
+            watch::channel(read(&first, &Rules::Unknown, cache.as_deref(), is_private));
         spawn(async move {
             while states.changed().await.is_ok() {
                 let state = states.borrow_and_update().clone();
@@ -74,7 +86,7 @@ impl AccessSource {
                 }
                 document = state.access.clone();
                 let previous = sender.borrow().clone();
-                sender.send_replace(read(&state, &previous, cache.as_deref()));
+                sender.send_replace(read(&state, &previous, cache.as_deref(), is_private));
             }
         });
         Self::new(receiver)
@@ -113,7 +125,7 @@ impl AccessSource {
     }
 }
 
-fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>) -> Rules {
+fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>, is_private: bool) -> Rules {
     if state.cluster.is_none() {
         return Rules::Unknown;
     }
@@ -124,6 +136,7 @@ fn read(state: &ClusterState, previous: &Rules, cache: Option<&Path>) -> Rules {
                 Rules::Unknown | Rules::Unreadable => None,
             };
             access.follow_keys(previous, cache);
+            access.denies_anonymous = is_private;
             Rules::Known(Arc::new(access))
         }
         Err(error) => {

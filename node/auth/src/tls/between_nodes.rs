@@ -35,6 +35,7 @@ use super::{
     CertificateNames, ClusterCa, Revocation,
     any_time::{FixedTime, OneNode, VALID_AT},
     authority::Issued,
+    claims::{Claims, RecordingResolver},
     provider,
 };
 use crate::tls::PeerTlsMode;
@@ -48,6 +49,9 @@ const RECORD_BYTES: usize = (16 << 10) - 192;
 /// messages until they vote in its place.
 const LEAVE_TIME: Duration = Duration::from_secs(5);
 
+/// The server name of a node is its cluster's id with this suffix.
+pub(super) const SERVER_NAME_SUFFIX: &str = ".weir";
+
 /// TLS of one node towards the others.
 pub struct NodeTls {
     mode: PeerTlsMode,
@@ -55,6 +59,7 @@ pub struct NodeTls {
     /// Clusters from which this node has recovered its own.
     recovered: Vec<ClusterId>,
     current: watch::Sender<Arc<Configuration>>,
+    claims: Arc<Claims>,
     outgoing: Renewal,
     /// The certificates of the nodes that have a connection to this one.
     incoming: Mutex<Vec<Weak<CertificateDer<'static>>>>,
@@ -96,13 +101,15 @@ impl NodeTls {
         recovered: &[ClusterId],
         state: watch::Receiver<Arc<ClusterState>>,
     ) -> anyhow::Result<Arc<Self>> {
-        let configuration = Configuration::new(ca.clone(), ids, recovered, None);
+        let claims = Claims::new([&[ids.0], recovered].concat());
+        let configuration = Configuration::new(ca.clone(), ids, recovered, &claims, None);
         let configuration = configuration.context("the cluster's CA cannot be used")?;
         Ok(Arc::new(Self {
             mode,
             ids,
             recovered: recovered.to_vec(),
             current: watch::Sender::new(Arc::new(configuration)),
+            claims,
             outgoing: Renewal::default(),
             incoming: Mutex::default(),
             state,
@@ -112,7 +119,7 @@ impl NodeTls {
     /// Switches to another content of `ca.pem`. Calls must not overlap.
     pub fn install(&self, ca: ClusterCa) -> anyhow::Result<()> {
         let before = self.current.borrow().clone();
-        let after = Configuration::new(ca, self.ids, &self.recovered, Some(&before))?;
+        let after = Configuration::new(ca, self.ids, &self.recovered, &self.claims, Some(&before))?;
         self.current.send_replace(Arc::new(after));
         self.outgoing.renew();
         Ok(())
@@ -121,6 +128,12 @@ impl NodeTls {
     /// The content of `ca.pem` that is in use.
     pub fn ca(&self) -> ClusterCa {
         self.current.borrow().ca.clone()
+    }
+
+    /// The calls of other clusters that expect one of their members at this node's address.
+    #[doc(hidden)]
+    pub fn claims(&self) -> Arc<Claims> {
+        Arc::clone(&self.claims)
     }
 
     /// Opens connections to other nodes.
@@ -235,6 +248,7 @@ impl Configuration {
         ca: ClusterCa,
         (cluster, node): (ClusterId, NodeId),
         recovered: &[ClusterId],
+        claims: &Arc<Claims>,
         before: Option<&Self>,
     ) -> anyhow::Result<Self> {
         let (issued, former) = match before {
@@ -269,6 +283,10 @@ impl Configuration {
                     vec![certificate.clone()],
                     PrivateKeyDer::from_pem_slice(issued.key.as_bytes())?,
                 )?;
+        server.cert_resolver = Arc::new(RecordingResolver {
+            inner: Arc::clone(&server.cert_resolver),
+            claims: Arc::clone(claims),
+        });
         server.alpn_protocols = vec![b"h2".to_vec()];
         let mut client = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))
             .with_protocol_versions(&[&TLS13])?
@@ -335,7 +353,7 @@ fn issue(
 
 /// Host name in the certificates of all nodes, whatever their addresses.
 fn server_name(cluster: ClusterId) -> String {
-    format!("{cluster}.weir")
+    format!("{cluster}{SERVER_NAME_SUFFIX}")
 }
 
 /// The URI in a node's certificate.

@@ -14,6 +14,7 @@ mod any_time;
 pub mod authority;
 mod between_nodes;
 pub mod check;
+mod claims;
 pub mod cluster_ca;
 mod config;
 #[cfg(test)]
@@ -53,6 +54,7 @@ use weir_core::{clock::unix_now, report::CertificateReport};
 
 pub use between_nodes::NodeTls;
 pub use check::{TlsFindings, check};
+pub use claims::Claims;
 pub use cluster_ca::ClusterCa;
 pub use identity::read_identity;
 pub use names::CertificateNames;

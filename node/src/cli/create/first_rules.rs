@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, bail};
 use clap::Args;
 use weir_auth::{
-    access::{Access, Identity, Permission},
+    access::{Access, INITIAL_TOKEN, Identity, Permission},
     tls::authority::{self, PRIVATE},
 };
 use weir_core::text_file;
@@ -23,14 +23,9 @@ use crate::{
         access::{new_token, token_entry},
         terminal::note,
     },
-    config::Config,
+    config::{Config, PRIVATE_RULES},
+    data_dir::INITIAL_TOKEN_FILE,
 };
-
-/// Name of the token with which a new cluster takes pushes.
-const PUSH: &str = "push";
-
-/// Its file in the data directory.
-const TOKEN_FILE: &str = "push.token";
 
 /// The access rules of a new cluster.
 pub(in crate::cli) struct FirstRules {
@@ -44,9 +39,9 @@ impl FirstRules {
     pub(in crate::cli) fn with_new_token() -> Self {
         let token = new_token();
         let rule = |who: &str, may: &str| format!("[[rule]]\nwho = {who:?}\nmay = {may:?}\n\n");
-        let push = rule(&format!("token:{PUSH}"), "push");
+        let push = rule(&format!("token:{INITIAL_TOKEN}"), "push");
         Self {
-            text: push + &rule("anyone", "pull") + token_entry(PUSH, &token).trim_start(),
+            text: push + &rule("anyone", "pull") + token_entry(INITIAL_TOKEN, &token).trim_start(),
             token: Some(token),
         }
     }
@@ -54,7 +49,7 @@ impl FirstRules {
     /// Nobody may do anything, until an operator creates tokens.
     pub(in crate::cli) fn private() -> Self {
         Self {
-            text: "[[rule]]\nwho = \"anyone\"\nmay = \"nothing\"\n".into(),
+            text: PRIVATE_RULES.into(),
             token: None,
         }
     }
@@ -77,7 +72,7 @@ impl FirstRules {
         let Some(token) = &self.token else {
             return Ok(None);
         };
-        let file = data.join(TOKEN_FILE);
+        let file = data.join(INITIAL_TOKEN_FILE);
         authority::write(&file, &format!("{token}\n"), PRIVATE)?;
         Ok(Some(file))
     }
@@ -93,8 +88,8 @@ impl FirstRules {
 /// Print the push token with which the cluster was created
 ///
 /// `weir serve --create` and `weir init --secure` store it as push.token in the data
-/// directory of the first node. Run this command there. Deleting the file does not
-/// revoke the token.
+/// directory of the first node. Run this command there, and then delete the file, which
+/// does not revoke the token. `weir status` reports the file for as long as it works.
 ///
 /// Example:
 ///   docker exec cache weir client-token initial > ci.token
@@ -109,7 +104,7 @@ pub(in crate::cli) struct PushToken {
 
 impl PushToken {
     pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
-        let file = self.config.load()?.node.data.join(TOKEN_FILE);
+        let file = self.config.load()?.node.data.join(INITIAL_TOKEN_FILE);
         match text_file::read(&file) {
             Ok(token) => {
                 let token = token.trim();

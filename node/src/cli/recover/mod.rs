@@ -18,8 +18,8 @@ use weir_state::{
 
 use self::survey::Survey;
 use super::{
-    ConfigArgs, Output, backup::age_text, block_on, create_files_for_owner_alone, say,
-    terminal::note,
+    ConfigArgs, Output, backup::age_text, block_on, create::start_hint,
+    create_files_for_owner_alone, say, terminal::note,
 };
 use crate::{
     config::Config,
@@ -135,8 +135,7 @@ impl Recover {
     }
 
     fn next_steps(&self, survivors: &[String]) -> String {
-        let config = self.config.config.display();
-        let mut text = format!("Start it: weir serve --config {config}\n");
+        let mut text = start_hint(&self.config) + "\n";
         text += "Then create a join token here for each other node: weir join-token create\n";
         if !survivors.is_empty() {
             let names = names_text(survivors.to_vec());

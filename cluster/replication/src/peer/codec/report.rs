@@ -58,6 +58,12 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         acme_trouble: report.acme_trouble,
         marks_trouble: report.marks_trouble,
         shortage: report.shortage,
+        notices: report.notices,
+        private: report.private,
+        claimed_by: report
+            .claimed_by
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
         rejects_over_share: report.rejects_over_share,
         leaderless: report.leaderless,
         unreachable: unreachable
@@ -155,6 +161,9 @@ pub fn report_of(message: ReportResponse) -> Report {
         acme_trouble: message.acme_trouble,
         marks_trouble: message.marks_trouble,
         shortage: message.shortage,
+        notices: message.notices,
+        private: message.private,
+        claimed_by: message.claimed_by.parse().ok(),
         rejects_over_share: message.rejects_over_share,
         leaderless: message.leaderless,
         unreachable: unreachable

@@ -1,0 +1,50 @@
+//! Finds out whether a cluster already responds under the domain of a node that would create one.
+//!
+//! The request has no credentials, and the certificate is not verified: a cluster counts even if its
+//! certificate has expired, or comes from a CA that this machine does not trust.
+
+use std::{net::SocketAddr, time::Duration};
+
+use futures::future::try_join_all;
+use tokio::time::timeout;
+use weir_api::grpc::capabilities::CALLER_KEY;
+use weir_net::dial;
+use weir_reapi::client::Client;
+
+use super::client::connect_as;
+
+/// Every name with an ACME certificate leads to a client port here.
+const PORT: u16 = 443;
+
+/// An address that has not responded within this time counts as free.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A node responds under a domain.
+#[derive(Debug, thiserror::Error)]
+#[error("a cluster already responds under {domain}, at {address}")]
+pub struct DomainInUse {
+    domain: String,
+    address: SocketAddr,
+}
+
+/// Checks every address of these domains. A name that does not resolve is free.
+pub async fn check_domains_are_free(domains: &[String]) -> Result<(), DomainInUse> {
+    let checks = domains.iter().map(async |domain| {
+        let addresses = dial::resolve((&**domain, PORT)).await.unwrap_or_default();
+        try_join_all(addresses.into_iter().map(|it| check(domain, it))).await
+    });
+    try_join_all(checks).await.map(drop)
+}
+
+async fn check(domain: &str, address: SocketAddr) -> Result<(), DomainInUse> {
+    let is_node = async {
+        let (channel, _) = connect_as(&[address], domain).await?;
+        let response = Client::new(channel, "").capabilities().await?;
+        anyhow::Ok(response.metadata().contains_key(CALLER_KEY))
+    };
+    if let Ok(Ok(true)) = timeout(TIMEOUT, is_node).await {
+        let domain = domain.into();
+        return Err(DomainInUse { domain, address });
+    }
+    Ok(())
+}

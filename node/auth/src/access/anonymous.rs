@@ -1,0 +1,138 @@
+//! Summarizes what the access rules allow clients without credentials.
+
+use super::{Access, Identity, Permission, document::Rule, identity::Who};
+
+/// The number of rules for single instances or ports that a summary names.
+const MAX_NAMED_RULES: usize = 5;
+
+/// What clients without credentials may do.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AnonymousAccess {
+    /// The highest permission in any instance and on any port.
+    pub may: Option<Permission>,
+    /// The end of the sentence "anonymous clients may".
+    pub text: String,
+}
+
+impl AnonymousAccess {
+    /// The same permission in every instance and on every port.
+    #[must_use]
+    pub fn everywhere(may: Option<Permission>) -> Self {
+        let text = verb(may).into();
+        Self { may, text }
+    }
+
+    /// Summarizes the rules that match anonymous clients, apart from those that others shadow.
+    #[must_use]
+    pub fn of(access: &Access) -> Self {
+        let decide = |port, instance| access.decide(&Identity::Anonymous, port, instance);
+        let mut specific = Vec::new();
+        // No instance has this name, and no port this number.
+        let general = decide(0, "*");
+        for (number, rule) in (1..).zip(&access.rules) {
+            let (port, instance) = (rule.port.unwrap_or(0), rule.instance.as_deref());
+            if rule.who.contains(&Who::Anyone)
+                && general.rule != Some(number)
+                && decide(port, instance.unwrap_or("*")).rule == Some(number)
+            {
+                specific.push(rule);
+            }
+        }
+        if specific.iter().all(|rule| rule.may == general.may) {
+            return Self::everywhere(general.may);
+        }
+        let named = specific.iter().copied().take(MAX_NAMED_RULES);
+        let mut parts: Vec<_> = named.map(describe).collect();
+        if specific.len() > MAX_NAMED_RULES {
+            parts.push("do what further rules allow".into());
+        }
+        Self {
+            may: specific.iter().map(|it| it.may).fold(general.may, Ord::max),
+            text: format!("{}, and otherwise {}", parts.join(", "), verb(general.may)),
+        }
+    }
+}
+
+fn describe(rule: &Rule) -> String {
+    let mut text = verb(rule.may).to_owned();
+    if let Some(instance) = &rule.instance {
+        text += &format!(" in instance {instance:?}");
+    }
+    if let Some(port) = rule.port {
+        text += &format!(" on port {port}");
+    }
+    text
+}
+
+fn verb(may: Option<Permission>) -> &'static str {
+    match may {
+        None => "do nothing",
+        Some(Permission::Admin) => "do everything",
+        Some(permission) => permission.name(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn access(rules: &[&str]) -> Access {
+        let rules = rules
+            .iter()
+            .map(|it| format!("{{ who = 'anyone', {it} }},"));
+        Access::parse(&format!("rule = [{}]", String::from_iter(rules))).unwrap()
+    }
+
+    #[test]
+    fn the_summary_has_every_rule_that_decides_for_anonymous_clients() {
+        let (public, secret) = (
+            "instance = 'a', may = 'pull'",
+            "instance = 'a', may = 'nothing'",
+        );
+        for (rules, may, text) in [
+            (&[][..], "admin", "do everything"),
+            (&["may = 'pull'"], "pull", "pull"),
+            (&["may = 'nothing'", public], "nothing", "do nothing"),
+            (
+                &[public],
+                "pull",
+                "pull in instance \"a\", and otherwise do nothing",
+            ),
+            (
+                &[secret, "may = 'pull'"],
+                "pull",
+                "do nothing in instance \"a\", and otherwise pull",
+            ),
+            (
+                &["port = 81, may = 'push'", "may = 'pull'"],
+                "push",
+                "push on port 81, and otherwise pull",
+            ),
+        ] {
+            let summary = AnonymousAccess::of(&access(rules));
+            assert_eq!(
+                (Ok(summary.may), &*summary.text),
+                (Permission::parse(may), text)
+            );
+        }
+    }
+
+    #[test]
+    fn a_private_node_overrides_the_rules_only_for_callers_without_valid_credentials() {
+        for rules in [&[][..], &["may = 'push', denied = 'skip'"]] {
+            let access = Access {
+                denies_anonymous: true,
+                ..access(rules)
+            };
+            for identity in [Identity::Anonymous, Identity::Expired] {
+                let verdict = access.decide(&identity, 80, "");
+                for permission in [Permission::Pull, Permission::Push] {
+                    assert!(verdict.check(permission, &identity, "").is_err());
+                }
+                assert_eq!(access.highest_right(&identity, 80), None);
+            }
+            let known = access.decide(&Identity::Token("ci".into()), 80, "");
+            assert!(known.may >= Some(Permission::Push));
+        }
+    }
+}

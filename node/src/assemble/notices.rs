@@ -1,0 +1,139 @@
+//! Notices for the log and the status: start options that the cluster does not match, and a secret
+//! that is still on the volume.
+
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+use weir_auth::access::{Access, AnonymousAccess, INITIAL_TOKEN};
+use weir_core::{
+    task::{spawn, spawn_blocking},
+    text_file,
+    types::printable::printable,
+};
+use weir_state::{ClusterState, Settings};
+
+use crate::{
+    config::StartOptions,
+    data_dir::{DataDir, Founding, INITIAL_TOKEN_FILE, Origin},
+};
+
+/// The longest time until a notice reflects a file that was edited or deleted.
+const FILE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Keeps the notices of this node up to date, and logs each when it appears.
+pub(super) fn watch(
+    options: &StartOptions,
+    data: &DataDir,
+    mut states: watch::Receiver<Arc<ClusterState>>,
+) -> watch::Receiver<Vec<String>> {
+    let checks = Arc::new(Checks {
+        options: options.clone(),
+        is_private: options.is_private(data.identity()),
+        founding: match &data.identity().origin {
+            Origin::Founder(founding) => Some(founding.clone()),
+            Origin::Joined => None,
+        },
+        token_file: data.path().join(INITIAL_TOKEN_FILE),
+    });
+    let (sender, receiver) = watch::channel(Vec::new());
+    spawn(async move {
+        while !sender.is_closed() {
+            let known = states.wait_for(|state| state.cluster.is_some());
+            let state = Arc::clone(&*known.await.ok()?);
+            let (checks, checked) = (Arc::clone(&checks), Arc::clone(&state));
+            let notices = spawn_blocking(move || checks.run(&checked)).await.ok()?;
+            let before = sender.send_replace(notices.clone());
+            for notice in notices.iter().filter(|it| !before.contains(it)) {
+                tracing::warn!("{}", printable(notice));
+            }
+            let changed =
+                states.wait_for(|now| now.access != state.access || now.settings != state.settings);
+            if let Ok(Err(_)) = tokio::time::timeout(FILE_INTERVAL, changed).await {
+                break;
+            }
+        }
+        Some(())
+    });
+    receiver
+}
+
+struct Checks {
+    options: StartOptions,
+    is_private: bool,
+    /// What this node created its cluster with. An option that matches it has had its effect.
+    founding: Option<Founding>,
+    token_file: PathBuf,
+}
+
+impl Checks {
+    /// Returns the notices for a state of the cluster. This reads files, and so may block.
+    fn run(&self, state: &ClusterState) -> Vec<String> {
+        let mut notices = Vec::new();
+        if let Ok(access) = Access::parse(&state.access.text) {
+            notices.extend(self.private(&access));
+            notices.extend(self.initial_token(&access));
+        }
+        notices.extend(self.access_file(&state.access.text));
+        let settings = self.options.settings.iter();
+        notices.extend(settings.filter_map(|text| self.setting(text, &state.settings)));
+        if self.options.has_join_token && self.founding.is_some() {
+            notices.push(
+                "WEIR_JOIN_TOKEN has no effect, because this volume holds the node that created \
+                 this cluster; joining needs an empty volume"
+                    .into(),
+            );
+        }
+        notices
+    }
+
+    fn private(&self, access: &Access) -> Option<String> {
+        let AnonymousAccess { may, text } = AnonymousAccess::of(access);
+        (self.options.private && may.is_some()).then(|| match self.is_private {
+            true => format!(
+                "WEIR_PRIVATE denies anonymous clients, although the access rules let them {text}; \
+                 change the rules, or set it to false"
+            ),
+            false => format!(
+                "WEIR_PRIVATE only chose the first access rules, and the present ones let anonymous \
+                 clients {text}"
+            ),
+        })
+    }
+
+    fn initial_token(&self, access: &Access) -> Option<String> {
+        let token = fs::read_to_string(&self.token_file).ok()?;
+        access.has_secret(token.trim()).then(|| {
+            format!(
+                "the initial token is on the volume in plain text; delete {INITIAL_TOKEN_FILE} \
+                 there, or replace the token: weir client-token create {INITIAL_TOKEN} --replace"
+            )
+        })
+    }
+
+    fn access_file(&self, current: &str) -> Option<String> {
+        let is_applied = text_file::read(self.options.access.as_ref()?).is_ok_and(|text| {
+            let first = self.founding.as_ref().map(|it| it.access.trim());
+            [Some(current.trim()), first].contains(&Some(text.trim()))
+        });
+        (!is_applied).then(|| {
+            "WEIR_ACCESS applies only to a new cluster, and the access rules differ from that \
+             file; change them with `weir access set`"
+                .into()
+        })
+    }
+
+    fn setting(&self, text: &str, current: &Settings) -> Option<String> {
+        let (name, value) = text.split_once('=').unwrap_or((text, ""));
+        let has_it = |settings: &Settings| {
+            let mut changed = settings.clone();
+            changed.set(name, value).is_ok() && changed == *settings
+        };
+        let is_applied = has_it(current) || self.founding.iter().any(|it| has_it(&it.settings));
+        (!is_applied).then(|| {
+            format!(
+                "WEIR_SETTINGS applies only to a new cluster, and this one does not have {text}; \
+                 change it with `weir settings set`"
+            )
+        })
+    }
+}
