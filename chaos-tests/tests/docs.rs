@@ -6,26 +6,36 @@
 //!
 //! ```text
 //! <!-- on: cache-2 cache-3               the machines, in this order
-//! before: stop KILL cache-3              a setup command; docs/scripts.rs has helpers
-//! shows: was removed                     text that the output must contain -->
+//! for: cache-2 cache-3                   run it for each name, in place of the first
+//! before: lose-volume cache-3            a setup command; see docs/scripts.rs and docs/deployment/
+//! shows: was removed                     text that the output must contain
+//! after: await-healthy -->               a check, or a step that the page describes in prose
 //!
 //! <!-- not run: it takes an hour -->     required if the block cannot run
 //! <!-- file: weir.toml -->               write the block to a file instead
 //! ```
 //!
-//! The Docker and deployment pages need root and have their own tests. Inline commands and blocks that do not run
-//! are checked for arguments that `weir`, `chaos` or cargo would reject.
+//! A `text` block directly after a block is its sample output. Each of its lines must resemble a
+//! printed one; `--nocapture` shows what was printed.
+//!
+//! The operations pages run in `first_year`, which has three more notes. It needs root, as the Docker
+//! page does. Inline commands and blocks that do not run are checked for arguments that `weir`,
+//! `chaos` or cargo would reject.
 
 #[path = "docs/blocks.rs"]
 mod blocks;
 #[path = "docs/deployment.rs"]
 mod deployment;
+#[path = "docs/first_year.rs"]
+mod first_year;
 #[path = "docs/kubernetes/mod.rs"]
 mod kubernetes;
 #[path = "docs/machines.rs"]
 mod machines;
 #[path = "docs/manifests.rs"]
 mod manifests;
+#[path = "docs/runner.rs"]
+mod runner;
 #[path = "docs/samples.rs"]
 mod samples;
 #[path = "docs/scripts.rs"]
@@ -34,6 +44,8 @@ mod scripts;
 mod source_map;
 #[path = "docs/spelling.rs"]
 mod spelling;
+#[path = "docs/start_options.rs"]
+mod start_options;
 
 use std::{
     collections::BTreeSet,
@@ -46,13 +58,15 @@ use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial, builds,
     buildstream::{BuildStream, Release},
-    docker, program,
+    docker::Docker,
+    program,
     skip::skip,
 };
 
 use self::{
-    blocks::{Block, Page},
-    machines::{DOCKER, LAPTOP, Machines},
+    blocks::Page,
+    machines::{DockerHost, LAPTOP, Machines},
+    runner::Runner,
     spelling::Programs,
 };
 
@@ -60,17 +74,15 @@ const LIMIT: Duration = Duration::from_secs(1_200);
 
 /// Pages that run first, in this order, with their default machine. They start `weir dev` and
 /// create the cluster. All other pages follow in alphabetical order, on [`FIRST_NODE`].
-const FIRST_PAGES: [(&str, &str); 6] = [
+const FIRST_PAGES: [(&str, &str); 3] = [
     ("README.md", LAPTOP),
     ("docs/getting-started.md", LAPTOP),
-    ("docs/operations/machines.md", FIRST_NODE),
-    ("docs/operations/tls.md", FIRST_NODE),
-    ("docs/operations/access.md", FIRST_NODE),
-    ("docs/operations/cluster.md", FIRST_NODE),
+    (SYSTEMD_PAGE, FIRST_NODE),
 ];
 
 const FIRST_NODE: &str = "cache-1";
 
+const SYSTEMD_PAGE: &str = "docs/operations/machines.md";
 const DOCKER_PAGE: &str = "docs/operations/docker.md";
 
 /// The BuildStream project that the pages build.
@@ -83,17 +95,20 @@ fn commands_in_the_documents_work() {
         .is_ok();
     Trial::run("docs", LIMIT, move |trial| {
         let bst = has_bst.then(|| BuildStream::install(trial, Release::Two));
-        let machines = Machines::new(trial, bst.transpose()?)?;
-        copy_from_checkout(EXAMPLE, &machines.home(LAPTOP)?)?;
-        let has_own_test = |path: &str| [DOCKER_PAGE, deployment::PAGE].contains(&path);
+        let runner = Runner::new(trial, Machines::new(trial)?, bst.transpose()?.as_ref())?;
+        copy_from_checkout(EXAMPLE, &runner.home(LAPTOP)?)?;
+        let has_own_test = |path: &str| path == DOCKER_PAGE || describes_deployment(path);
         for (path, page) in pages()?.iter().filter(|(path, _)| !has_own_test(path)) {
             let first = FIRST_PAGES.iter().find(|(first, _)| first == path);
             let default = first.map_or(FIRST_NODE, |(_, machine)| machine);
             for block in &page.blocks {
-                let on = block.notes("on").next().unwrap_or(default);
-                if has_bst || on != LAPTOP {
-                    run(&machines, on, block)?;
+                if has_bst || block.notes("on").next().unwrap_or(default) != LAPTOP {
+                    runner.run_block(default, block)?;
                 }
+            }
+            if path == SYSTEMD_PAGE {
+                let open = "await 'healthy · 3 nodes'; open-cluster cache-1 cache-2 cache-3; await-healthy";
+                runner.run(FIRST_NODE, open)?;
             }
         }
         Ok(())
@@ -102,45 +117,26 @@ fn commands_in_the_documents_work() {
 
 #[test]
 fn docker_page_commands_work() {
+    const MACHINE: &str = "docker-host";
     Trial::run("docs-docker", LIMIT, |trial| {
-        docker::available()?;
+        let docker = Docker::start(trial)?;
         let bst = BuildStream::install(trial, Release::Two)?;
-        let machines = Machines::new(trial, Some(bst))?;
+        let (dir, engine) = (trial.dir().into(), docker.host());
+        let runner = Runner::new(trial, DockerHost { dir, engine }, Some(&bst))?;
         for directory in [EXAMPLE, "deploy/docker"] {
-            copy_from_checkout(directory, &machines.home(DOCKER)?)?;
+            copy_from_checkout(directory, &runner.home(MACHINE)?)?;
         }
+        let _network = docker.enter()?;
         for block in &read_page(DOCKER_PAGE)?.blocks {
-            run(&machines, DOCKER, block)?;
+            runner.run_block(MACHINE, block)?;
         }
         Ok(())
     });
 }
 
-/// Runs a block, or writes it to its file, on each of the machines in `on`.
-fn run(machines: &Machines, on: &str, block: &Block) -> Result<()> {
-    if block.is_excused() {
-        return Ok(());
-    }
-    let place = &block.place;
-    for machine in on.split_whitespace() {
-        if let Some(file) = block.notes("file").next() {
-            machines.write(machine, file, &block.text)?;
-        }
-        for line in block.notes("before") {
-            machines.run(machine, place, line)?;
-        }
-        if block.is_shell {
-            let output = squeeze(&machines.run(machine, place, &block.text)?);
-            for text in block.notes("shows") {
-                let text = machines.translate(machine, text)?;
-                ensure!(
-                    output.contains(&text),
-                    "{place} does not print {text:?}: {output}"
-                );
-            }
-        }
-    }
-    Ok(())
+/// `true` for the pages whose commands are for the deployment of the guide.
+fn describes_deployment(path: &str) -> bool {
+    path.starts_with("docs/operations/") && ![SYSTEMD_PAGE, DOCKER_PAGE].contains(&path)
 }
 
 /// Copies a directory of the repository to the same relative path in `home`.
@@ -156,11 +152,6 @@ fn copy_from_checkout(directory: &str, home: &Path) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Collapses each run of whitespace into one space.
-fn squeeze(text: &str) -> String {
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]

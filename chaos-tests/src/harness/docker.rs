@@ -105,20 +105,19 @@ impl Docker {
             docker.daemon.still_runs()?;
             Ok(docker.run(&["info"], START_LIMIT).ok())
         })?;
-        docker.build_image(&dir.join("files"))?;
+        docker.build_image("weir", &program::weir(trial)?)?;
         docker.import_haproxy(&dir.join("haproxy"))?;
         Ok(docker)
     }
 
     /// Builds the image by its Dockerfile, from a first stage that has the program already.
-    fn build_image(&self, files: &Path) -> Result<()> {
+    pub fn build_image(&self, tag: &str, program: &Path) -> Result<()> {
+        let files = &self.trial.dir().join("docker").join(tag.replace(':', "-"));
         let busybox = require("busybox", "busybox-static")?;
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
         let mut collect = Command::new("sh");
         collect.arg(sources.join("docker/image-files"));
-        collect
-            .arg(program::weir(&self.trial)?)
-            .arg(files.join("image"));
+        collect.arg(program).arg(files.join("image"));
         self.finish("image-files", collect, BUILD_LIMIT)?;
         fs::create_dir(files.join("bin"))?;
         fs::copy(busybox, files.join("bin/busybox"))?;
@@ -132,13 +131,7 @@ impl Docker {
         let archive = archive.display().to_string();
         self.run(&["import", &archive, "weir-files"], BUILD_LIMIT)?;
         let recipe = sources.join("docker/Dockerfile").display().to_string();
-        let words = [
-            "build",
-            "--build-arg",
-            "BUILDER=weir-files",
-            "--tag",
-            "weir",
-        ];
+        let words = ["build", "--build-arg", "BUILDER=weir-files", "--tag", tag];
         let sources = sources.display().to_string();
         let words = [&words[..], &["--file", &recipe, &sources]].concat();
         self.run(&words, BUILD_LIMIT).map(drop)

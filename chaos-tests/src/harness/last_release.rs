@@ -1,12 +1,17 @@
 //! Releases of `weir`, built from the history of this repository.
 
-use std::{env, fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 
 use crate::{
     Trial,
-    harness::{process::run, program},
+    harness::{process::run, program, tools::require},
 };
 
 /// The commit of the last release. Raise it after each.
@@ -66,8 +71,25 @@ fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
         "--target-dir",
         "target",
     ]);
+    if commit == LAST {
+        reuse_dependencies(&mut cargo, &dir)?;
+    }
     run(trial, "cargo build", cargo, &log, BUILD_LIMIT)?;
     fs::rename(dir.join("target/debug/weir"), &weir)?;
     fs::remove_dir_all(&dir)?;
     Ok(weir)
+}
+
+/// Lets a build use the dependencies that today's tests have compiled, which is most of its work.
+/// Cargo before version 1.91 ignores the build directory, and compiles them again.
+fn reuse_dependencies(cargo: &mut Command, sources: &Path) -> Result<()> {
+    cargo.env("CARGO_BUILD_BUILD_DIR", program::target_dir()?);
+    // The path of a wrapper is part of the file names of the workspace's own crates, so the old
+    // crates do not replace today's. This wrapper only runs the compiler.
+    let wrapper = sources.join("env");
+    fs::copy(require("env", "coreutils")?, &wrapper)?;
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", wrapper);
+    // A benchmark gives the dependencies the features that they have in tests. This is the smallest.
+    cargo.args(["--workspace", "--bench", "sha256"]);
+    Ok(())
 }

@@ -8,7 +8,9 @@ use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 const NOT_SH: &[&str] = &["", "bash", "console", "shell", "zsh"];
 
 /// Keys of a comment above a block, which has `key: value`, one a line.
-const KEYS: &[&str] = &["not run", "on", "before", "shows", "file"];
+const KEYS: &[&str] = &[
+    "not run", "on", "for", "before", "after", "shows", "file", "again", "dns", "down",
+];
 
 /// A page of the documents.
 pub(crate) struct Page {
@@ -21,9 +23,13 @@ pub(crate) struct Page {
 pub(crate) struct Block {
     /// `README.md:16`.
     pub(crate) place: String,
+    /// The heading above the block.
+    pub(crate) section: String,
     pub(crate) language: String,
     pub(crate) is_shell: bool,
     pub(crate) text: String,
+    /// The `text` block directly after a shell block, which shows its output.
+    pub(crate) output: String,
     notes: Vec<(String, String)>,
 }
 
@@ -34,10 +40,14 @@ impl Page {
             spans: Vec::new(),
         };
         let mut comment = String::new();
-        let mut is_in_block = false;
+        let (mut section, mut last_end) = ("", 0);
+        let (mut is_in_block, mut is_output) = (false, false);
         for (event, range) in Parser::new(text).into_offset_iter() {
             match event {
                 Event::Start(Tag::HtmlBlock) => comment.clear(),
+                Event::Start(Tag::Heading { .. }) => {
+                    section = text[range].trim_start_matches('#').trim();
+                }
                 Event::Html(line) => comment += &line,
                 Event::End(TagEnd::HtmlBlock) => {}
                 Event::Start(Tag::CodeBlock(kind)) => {
@@ -52,18 +62,29 @@ impl Page {
                         "{place}: a block begins with ```sh if it has commands, and with \
                          another language, e.g. ```text, if it has none"
                     );
+                    is_output = &*language == "text"
+                        && page.blocks.last().is_some_and(|last| last.is_shell)
+                        && text[last_end..range.start].trim().is_empty();
+                    (is_in_block, last_end) = (true, range.end);
+                    if is_output {
+                        continue;
+                    }
                     page.blocks.push(Block {
+                        section: section.into(),
+                        output: String::new(),
                         language: language.to_string(),
                         is_shell: &*language == "sh",
                         text: String::new(),
                         notes: notes(&comment).with_context(|| place.clone())?,
                         place,
                     });
-                    is_in_block = true;
                 }
                 Event::Text(more) if is_in_block => {
                     let block = page.blocks.last_mut().context("text is in a block")?;
-                    block.text += &more;
+                    match is_output {
+                        true => block.output += &more,
+                        false => block.text += &more,
+                    }
                 }
                 Event::Code(span) => page.spans.push(span.into_string()),
                 _ => {
@@ -108,6 +129,7 @@ fn notes(comment: &str) -> Result<Vec<(String, String)>> {
 #[test]
 fn blocks_are_found_with_their_notes() {
     let text = "Text with `weir\nstatus`.\n\n<!-- on: a b\nshows: x: y -->\n```sh\none\ntwo\n```\n\
+                \n```text\nprinted\n```\n\
                 <!-- not run: too long -->\n\n- in a list:\n\n  ```sh\n  three\n  ```\n";
     let page = Page::parse("page", text).unwrap();
     assert_eq!(page.spans, ["weir status"]);
@@ -118,6 +140,7 @@ fn blocks_are_found_with_their_notes() {
         (&*first.place, &*first.text, first.is_shell),
         ("page:6", "one\ntwo\n", true)
     );
+    assert_eq!(first.output, "printed\n");
     assert_eq!(first.notes("on").collect::<Vec<_>>(), ["a b"]);
     assert_eq!(first.notes("shows").collect::<Vec<_>>(), ["x: y"]);
     assert!(!second.is_excused(), "the comment stands above a list");

@@ -1,21 +1,18 @@
-//! Protects: "Deploy a secure cache" leads to three zones in few commands and without downtime, and
-//! no step opens the cache or exposes a secret.
+//! The site of "Deploy a secure cache": machines, a workstation, a CA, a name server and a bucket.
 //!
-//! The machines share one network with the CA. `docker` and `ssh` are the scripts in `deployment/`,
-//! which run Weir as plain processes with the image's configuration, or on one real engine.
+//! All share one private network. `docker` and `ssh` are the scripts in `deployment/`. They run the
+//! guide's Compose file as processes with a read-only root, or on one real engine.
 
 use std::{
-    env, fs,
+    fs,
     net::Ipv4Addr,
-    os::unix::fs::{PermissionsExt, symlink},
-    path::PathBuf,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
     process::Command,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    thread,
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use weir_chaos_tests::{
     Trial,
     buildstream::{BuildStream, Release},
@@ -23,286 +20,149 @@ use weir_chaos_tests::{
         docker::Docker,
         object_storage::{self, ObjectStorage},
         pebble::{DIRECTORY, FROM_CONTAINERS, Pebble},
+        tools::require,
     },
-    process, program,
+    program,
 };
 
-use crate::{EXAMPLE, LIMIT, blocks::Block, copy_from_checkout, read_page, root, squeeze};
+use crate::{
+    EXAMPLE, copy_from_checkout, root,
+    runner::{MAX_MACHINES, Runner, Site, number, replace, zone},
+};
 
-pub(crate) const PAGE: &str = "docs/operations/deploy.md";
+pub(crate) const WORKSTATION: &str = "workstation";
 
-const DOMAIN: &str = "cache.example.com";
-const BLOCK_LIMIT: Duration = Duration::from_secs(300);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
-/// Variables with which a client would trust other CAs than the system's, or leave the network.
-const FOREIGN_VARIABLES: [&str; 9] = [
-    "SSL_CERT_FILE",
-    "SSL_CERT_DIR",
-    "CURL_CA_BUNDLE",
-    "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
-    "HTTPS_PROXY",
-    "https_proxy",
-    "XDG_CACHE_HOME",
-    "XDG_CONFIG_HOME",
-    "XDG_DATA_HOME",
-];
-
-#[test]
-fn the_page_needs_ten_commands_for_a_pull_and_four_for_each_further_machine() {
-    let blocks = read_page(PAGE).unwrap().blocks;
-    let commands = |block: &Block| block.text.lines().filter(|it| !it.ends_with('\\')).count();
-    let position = |text| blocks.iter().position(|it| it.text.contains(text)).unwrap();
-    let until_pull = &blocks[..=position("artifact pull")];
-    assert!(until_pull.iter().map(commands).sum::<usize>() <= 10);
-    assert!(commands(&blocks[position("join-token")]) <= 4);
+pub(crate) struct Deployment {
+    pub(crate) pebble: Pebble,
+    dir: PathBuf,
+    /// The value of `DOCKER_HOST`, if containers are real.
+    engine: Option<String>,
+    /// The names in the pages, each with that of the trial.
+    names: Vec<(String, String)>,
 }
 
-#[test]
-fn the_deployment_works_with_processes() {
-    Trial::run("docs-deployment", LIMIT, |trial| deploy(trial, None));
-}
-
-#[test]
-fn the_deployment_works_on_the_engine_of_the_docker_page() {
-    Trial::run("docs-deployment-docker", LIMIT, |trial| {
-        deploy(trial, Some(&Docker::start(trial)?))
-    });
-}
-
-fn deploy(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
+/// Runs a test on empty machines. The images `weir` and `weir:new` have this build's program, and
+/// `weir:old` has `old`.
+pub(crate) fn with_machines(
+    trial: &Trial,
+    engine: Option<&Docker>,
+    old: Option<&Path>,
+    test: impl FnOnce(&Runner<Deployment>) -> Result<()>,
+) -> Result<()> {
+    require("bwrap", "bubblewrap")?;
     let bst = BuildStream::install(trial, Release::Two)?;
     object_storage::install(trial)?;
-    let validity = Duration::from_secs(90 * 86_400);
+    let (new, images) = (program::weir(trial)?, trial.dir().join("images"));
+    fs::create_dir(&images)?;
+    symlink(&new, images.join("weir"))?;
+    for (tag, program) in old
+        .into_iter()
+        .flat_map(|old| [("weir:old", old), ("weir:new", &new)])
+    {
+        match engine {
+            Some(engine) => engine.build_image(tag, program)?,
+            None => symlink(program, images.join(tag))?,
+        }
+    }
     let pebble = match engine {
-        Some(engine) => Pebble::start_in(trial, engine.namespace(), validity)?,
-        None => Pebble::start(trial, validity)?,
+        Some(engine) => Pebble::start_in(trial, engine.namespace(), CERTIFICATE_LIFETIME)?,
+        None => Pebble::start(trial, CERTIFICATE_LIFETIME)?,
     };
     pebble.become_public()?;
-    pebble.names.set_addresses(DOMAIN, vec![address(1)]);
     let _network = pebble.enter()?;
     let mut storage = ObjectStorage::spawn(trial)?;
-    let mut site = Site::new(trial, &bst, &pebble, &storage)?;
-    if let Some(engine) = engine {
-        site.use_engine(engine)?;
-    }
-
-    for block in &read_page(PAGE)?.blocks {
-        if block.text.contains("archive set") {
-            storage.wait_ready()?;
-        }
-        let is_growth = ["join-token", "weir status"].map(|it| block.text.contains(it));
-        match is_growth {
-            [false, false] => site.run_block(block)?,
-            _ => site.while_in_use(|| site.run_block(block))?,
-        }
-        if block.text.contains("weir status") {
-            let all = [1, 2, 3].map(address).to_vec();
-            pebble.names.set_addresses(DOMAIN, all);
-        }
-        site.check_closed()?;
-    }
-    ensure!(pebble.issued() == 1, "{} certificates", pebble.issued());
-    site.check_secrets()
-}
-
-fn address(machine: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 0, machine, 5)
-}
-
-struct Site {
-    trial: Trial,
-    path: Vec<PathBuf>,
-    directory_ca: PathBuf,
-    docker_host: Option<String>,
-    /// The page's names, and the trial's.
-    names: Vec<(&'static str, String)>,
-}
-
-impl Site {
-    fn new(trial: &Trial, bst: &BuildStream, pebble: &Pebble, s3: &ObjectStorage) -> Result<Self> {
-        let dir = trial.dir();
-        let mut path = vec![root().join("chaos-tests/tests/docs/deployment")];
-        path.extend(bst.bst.parent().map(PathBuf::from));
-        path.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
-        path.extend(["/usr/sbin", "/sbin"].map(PathBuf::from));
-        // The trial kills leftover processes whose path is inside its directory.
-        symlink(program::weir(trial)?, dir.join("program"))?;
-        fs::create_dir(dir.join("secrets"))?;
-        let secrets = dir.join("secrets").display().to_string();
-        let site = Self {
-            trial: trial.clone(),
-            path,
-            directory_ca: pebble.directory_ca(),
-            docker_host: None,
-            names: vec![
-                ("/dev/sdb", "disk".into()),
-                ("/etc/weir", secrets.clone()),
-                ("/run/secrets", secrets),
-                ("s3://backups/weir", s3.url()),
-                ("https://s3.example.com", s3.endpoint()),
-                ("EXAMPLEKEYID", object_storage::ACCESS_KEY.into()),
-                ("example-secret", object_storage::SECRET_KEY.into()),
-            ],
-        };
-        for number in 1..=3 {
-            let machine = format!("cache-{number}");
-            fs::create_dir(dir.join(&machine))?;
-            let address = address(number);
-            let setup =
-                format!("umask 077; truncate -s 1G disk; ip address add {address}/32 dev lo");
-            site.run(&machine, &setup)?;
-        }
-        for machine in ["builder", "developer"] {
-            copy_from_checkout(EXAMPLE, &dir.join(machine))?;
-        }
-        Ok(site)
-    }
-
-    /// Runs real containers, which reach the servers on loopback at another address.
-    fn use_engine(&mut self, engine: &Docker) -> Result<()> {
-        self.path.insert(0, self.path[0].join("engine"));
-        self.docker_host = Some(engine.host());
-        self.names.retain(|(name, _)| *name != "/run/secrets");
-        self.names.push(("127.0.0.1", FROM_CONTAINERS.into()));
-        let forward = format!(
-            "echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
-             iptables -t nat -I PREROUTING -d {FROM_CONTAINERS} -j DNAT --to-destination $LOOPBACK"
+    let runner = Runner::new(
+        trial,
+        Deployment::new(trial, pebble, engine, &storage),
+        Some(&bst),
+    )?;
+    runner.run(WORKSTATION, "mkdir ../tmp; prepare-network")?;
+    for machine in (1..=MAX_MACHINES).map(|number| format!("cache-{number}")) {
+        let address = address(&machine)?;
+        let setup = format!(
+            "ip address add {address}/32 dev lo; cp \"$SAMPLES/compose/compose.yaml\" .
+             mkdir secrets; umask 077; truncate -s 1G disk"
         );
-        let mut shell = self.shell("builder", &forward)?;
-        let output = shell.env("LOOPBACK", "127.0.0.1").output()?;
-        ensure!(output.status.success(), "{output:?}");
+        runner.run(&machine, &setup)?;
+    }
+    for machine in [WORKSTATION, "developer"] {
+        copy_from_checkout(EXAMPLE, &runner.home(machine)?)?;
+    }
+    storage.wait_ready()?;
+    test(&runner)
+}
+
+pub(crate) fn address(machine: &str) -> Result<Ipv4Addr> {
+    Ok(Ipv4Addr::new(10, 0, number(machine)?, 5))
+}
+
+impl Deployment {
+    fn new(trial: &Trial, pebble: Pebble, engine: Option<&Docker>, bucket: &ObjectStorage) -> Self {
+        let host = engine.map_or("127.0.0.1", |_| FROM_CONTAINERS);
+        let names = [
+            ("/dev/sdb", "disk".into()),
+            ("/etc/weir", "secrets".into()),
+            ("s3://backups/weir", bucket.url()),
+            (
+                "https://s3.example.com",
+                bucket.endpoint().replace("127.0.0.1", host),
+            ),
+            ("EXAMPLEKEYID", object_storage::ACCESS_KEY.into()),
+            ("example-secret", object_storage::SECRET_KEY.into()),
+            ("sdk.example:11001", format!("{host}:11001")),
+            ("hq.example:8980", format!("{host}:11001")),
+        ];
+        Self {
+            pebble,
+            dir: trial.dir().into(),
+            engine: engine.map(Docker::host),
+            names: names.map(|(name, own)| (name.into(), own)).into(),
+        }
+    }
+
+    /// Sets the address records of a name, given as `NAME MACHINE...`.
+    pub(crate) fn set_records(&self, records: &str) -> Result<()> {
+        let mut words = records.split(' ');
+        let name = words.next().context("the records have no name")?;
+        let addresses = words.map(address).collect::<Result<_>>()?;
+        self.pebble.names.set_addresses(name, addresses);
         Ok(())
     }
+}
 
-    fn run_block(&self, block: &Block) -> Result<()> {
-        let machines = block.notes("on").next().context("which machine?")?;
-        for machine in machines.split_whitespace() {
-            self.trial.step(format!("{} on {machine}", block.place));
-            for line in block.notes("before") {
-                self.run(machine, line)?;
-            }
-            if let Some(file) = block.notes("file").next() {
-                let file = self
-                    .trial
-                    .dir()
-                    .join(machine)
-                    .join(self.translate(machine, file));
-                fs::write(file, self.translate(machine, &block.text))?;
-                continue;
-            }
-            let output = squeeze(&self.run(machine, &block.text)?);
-            for text in block.notes("shows") {
-                ensure!(output.contains(text), "{text:?} is not in: {output}");
-            }
-        }
-        Ok(())
+impl Site for Deployment {
+    fn translate(&self, _: &str, text: &str) -> Result<String> {
+        Ok(replace(text, &self.names))
     }
 
-    fn translate(&self, machine: &str, text: &str) -> String {
-        let mut names = self.names.clone();
-        if machine == "cache-3" {
-            let own = [
-                ("cache-2", machine),
-                ("10.0.2.", "10.0.3."),
-                ("ZONE=b", "ZONE=c"),
-            ];
-            names.extend(own.map(|(name, put)| (name, put.into())));
+    fn adapt_file(&self, machine: &str, file: &str, text: &str) -> Result<String> {
+        if file != ".env" {
+            return Ok(text.into());
         }
-        (names.iter()).fold(text.into(), |text, (name, put)| text.replace(name, put))
+        let names = [
+            ("cache-1".into(), machine.into()),
+            ("10.0.1.5".into(), address(machine)?.to_string()),
+            ("ZONE=a".into(), format!("ZONE={}", zone(machine)?)),
+        ];
+        Ok(replace(text, &names))
     }
 
-    fn shell(&self, machine: &str, script: &str) -> Result<Command> {
-        let home = self.trial.dir().join(machine);
-        let mut shell = Command::new("sh");
-        shell.args(["-eu", "-c", &self.translate(machine, script)]);
+    fn configure(&self, _: &str, shell: &mut Command) -> Result<()> {
         shell
-            .current_dir(&home)
-            .env("HOME", &home)
-            .env("LC_ALL", "C.UTF-8");
-        shell.env("PATH", env::join_paths(&self.path)?);
-        shell.env("IMAGE", root().join("deploy/docker"));
-        shell.env("WEIR_ACME__DIRECTORY", DIRECTORY);
-        shell.env("WEIR_OUTBOUND__CA", &self.directory_ca);
-        shell.envs(self.docker_host.iter().map(|host| ("DOCKER_HOST", host)));
-        for variable in FOREIGN_VARIABLES {
-            shell.env_remove(variable);
-        }
-        Ok(shell)
-    }
-
-    fn run(&self, machine: &str, script: &str) -> Result<String> {
-        let (shell, log) = (
-            self.shell(machine, script)?,
-            self.trial.dir().join("block.log"),
-        );
-        let printed = process::run(&self.trial, script, shell, &log, BLOCK_LIMIT)?;
-        fs::remove_file(log)?;
-        Ok(printed)
-    }
-
-    /// Runs a step while a client writes and reads, and fails if one of its requests does.
-    fn while_in_use(&self, step: impl FnOnce() -> Result<()>) -> Result<()> {
-        let script = format!(
-            "request() {{ sed 's/^/Authorization: Bearer /' ~/.config/weir/token |
-                 curl -fsS -H @- \"$@\" https://{DOMAIN}/kv/probe/$$; }}
-             request -X PUT -d value && test \"$(request)\" = value && sleep 0.1"
-        );
-        let is_done = AtomicBool::new(false);
-        let requests = || loop {
-            let output = self.shell("builder", &script)?.output()?;
-            ensure!(output.status.success(), "downtime: {output:?}");
-            if is_done.load(Relaxed) {
-                return Ok(());
-            }
-        };
-        thread::scope(|scope| {
-            let client = scope.spawn(requests);
-            let outcome = step();
-            is_done.store(true, Relaxed);
-            outcome.and(client.join().expect("the client does not panic"))
-        })
-    }
-
-    /// No node that responds lets a client without a token read or write.
-    fn check_closed(&self) -> Result<()> {
-        for (machine, method) in (1..=3).flat_map(|it| [(it, "GET"), (it, "PUT")]) {
-            let url = format!("https://{}/kv/probe/key", address(machine));
-            let request =
-                format!("curl -ks -X {method} -o /dev/null -w '%{{http_code}}' {url} || :");
-            let status = self.run("builder", &request)?;
-            ensure!(
-                ["000", "401", "503"].contains(&&*status),
-                "{method} {url}: {status}"
-            );
-        }
+            .env("TRIAL", &self.dir)
+            .env("TMPDIR", self.dir.join("tmp"));
+        shell
+            .env("SAMPLES", root().join("deploy"))
+            .env("ACME_DIRECTORY", DIRECTORY);
+        shell.env("DOCKER_HOST", self.engine.as_deref().unwrap_or_default());
         Ok(())
     }
 
-    /// No secret was an argument, and none is in a file that other users may read.
-    fn check_secrets(&self) -> Result<()> {
-        let dir = self.trial.dir();
-        let mut secrets = vec![object_storage::SECRET_KEY.to_owned()];
-        for file in ["builder/.config/weir/token", "developer/.config/weir/token"] {
-            secrets.push(fs::read_to_string(dir.join(file))?.trim().to_owned());
-        }
-        let container = fs::read_to_string(dir.join("cache-2/container"))?;
-        let (_, token) = container
-            .split_once("WEIR_JOIN_TOKEN=")
-            .context("no token")?;
-        secrets.extend(token.split('@').next().map(String::from));
-        let mut files = vec![dir.join("arguments"), dir.join("secrets")];
-        let machines = ["cache-1", "cache-2", "cache-3", "builder", "developer"];
-        files.extend(machines.map(|machine| dir.join(machine)));
-        while let Some(file) = files.pop() {
-            let metadata = fs::symlink_metadata(&file)?;
-            if metadata.is_dir() {
-                files.extend(fs::read_dir(&file)?.flatten().map(|it| it.path()));
-            } else if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
-                let content = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
-                let leaks = secrets.iter().any(|secret| content.contains(secret));
-                ensure!(!leaks, "{} has a secret", file.display());
-            }
-        }
-        Ok(())
+    fn programs(&self) -> Vec<PathBuf> {
+        let scripts = root().join("chaos-tests/tests/docs/deployment");
+        let engine = self.engine.iter().map(|_| scripts.join("engine"));
+        engine.chain([scripts.clone()]).collect()
     }
 }

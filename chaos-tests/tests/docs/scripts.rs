@@ -2,7 +2,7 @@
 //! helpers for `before:` notes.
 
 /// Script names and contents.
-pub(crate) const ALL: [(&str, &str); 13] = [
+pub(crate) const ALL: [(&str, &str); 11] = [
     ("weir", WEIR),
     ("cargo", CARGO),
     ("docker", DOCKER),
@@ -12,8 +12,6 @@ pub(crate) const ALL: [(&str, &str); 13] = [
     ("stop", STOP),
     ("wipe", WIPE),
     ("open-cluster", OPEN_CLUSTER),
-    ("lose-majority", LOSE_MAJORITY),
-    ("rejoin", REJOIN),
     ("follow-log", FOLLOW_LOG),
     ("check-container", CHECK_CONTAINER),
 ];
@@ -59,7 +57,7 @@ const SUDO: &str = "#!/bin/sh\nexec \"$@\"\n";
 
 /// `await PATTERN`: waits for a matching line in the node list or the status.
 const AWAIT: &str = r#"#!/bin/sh
-until { weir node list; weir status; } | grep -q -e "$1"; do sleep 0.2; done
+until { weir node list; weir status; } | tee ~/await.log | grep -e "$1"; do sleep 0.2; done
 "#;
 
 /// `await-healthy`: waits until the cluster is healthy. `WEIR_COMMAND` replaces `weir`.
@@ -82,8 +80,8 @@ for machine; do
 done
 "#;
 
-/// `open-cluster MACHINE...`: removes the access rules, and disables TLS on these machines and
-/// on all that join later. The pages that follow are written for such a cluster.
+/// `open-cluster MACHINE...`: removes the access rules, and disables TLS on these machines.
+/// The pages for clients are written for such a cluster.
 const OPEN_CLUSTER: &str = r#"#!/bin/sh -e
 echo '# no rules' | weir access set -
 sed -i '/^\[tls\]/d; /^names = /d' ../cache-*/weir.toml
@@ -93,29 +91,6 @@ for machine; do
     admin=$(sed -n 's/^admin = "\(.*\)"/\1/p' weir.toml | head -n 1)
     WEIR_NODE=http://$admin weir serve --config weir.toml
 done
-"#;
-
-/// `lose-majority MACHINE...`: creates a cluster of this machine and those, then kills those.
-const LOSE_MAJORITY: &str = r#"#!/bin/sh -e
-weir init --config weir.toml --setting refs.patience=1s
-weir serve --config weir.toml
-token=$(weir join-token create --uses $#)
-for machine; do
-    (cd "../$machine" && weir join --config weir.toml "$token" && weir serve --config weir.toml)
-done
-for machine; do await "$machine .* active"; done
-await-healthy
-for machine; do stop KILL "$machine"; done
-await "weir recover"
-"#;
-
-/// `rejoin MACHINE`: joins that machine, with its blobs, using this machine's `join.token`.
-const REJOIN: &str = r#"#!/bin/sh -e
-token=$(cat join.token)
-cd "../$1"
-weir join --config weir.toml --keep-blobs "$token"
-weir serve --config weir.toml
-await "$1 .* active"
 "#;
 
 /// `follow-log`: runs the client setup commands in the container log on standard input.
