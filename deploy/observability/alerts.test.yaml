@@ -321,6 +321,16 @@ tests:
 - interval: 1m
   input_series:
   - *up
+  - {series: 'weir_certificate_expiry_timestamp_seconds{use="client_ca",instance="a"}', values: 500000x5}
+  - {series: 'weir_acme_ok{instance="a"}', values: 1x5}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 2m
+    exp_samples: [{labels: '{alertname="WeirCertificateExpires"}', value: 1}]
+
+- interval: 1m
+  input_series:
+  - *up
   - {series: 'weir_certificate_expiry_timestamp_seconds{use="client",instance="a"}', values: 500000x130}
   - {series: 'weir_acme_ok{instance="a"}', values: 1x130}
   - {series: 'weir_acme_ok{instance="b"}', values: 0x130}

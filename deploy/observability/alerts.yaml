@@ -232,10 +232,10 @@ groups:
       runbook_url: docs/operations/alerts.md#weirdiskisfull
 
   - alert: WeirCertificateExpires
-    expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless ignoring (use) weir_acme_ok == 1
+    expr: weir_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless label_replace(weir_acme_ok == 1, "use", "client", "", "")
     labels: {severity: warning}
     annotations:
-      summary: "The certificate of {{ $labels.instance }} expires within 14 days"
+      summary: "A certificate of {{ $labels.instance }} expires within 14 days"
       runbook_url: docs/operations/alerts.md#weircertificateexpires
 
   - alert: WeirCertificateIsNotRenewed
@@ -250,7 +250,7 @@ groups:
     expr: weir_certificate_expiry_timestamp_seconds <= time()
     labels: {severity: critical}
     annotations:
-      summary: "The certificate of {{ $labels.instance }} has expired"
+      summary: "A certificate of {{ $labels.instance }} has expired"
       runbook_url: docs/operations/alerts.md#weircertificatehasexpired
 
   - alert: WeirCertificateIsNotLoaded

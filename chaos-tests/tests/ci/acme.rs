@@ -1,5 +1,6 @@
 //! Protects: nodes obtain one certificate for all, through whichever node the CA reaches; a renewal
-//! breaks no connection and survives a dead node; a failure is reported; and the keys stay on the nodes.
+//! breaks no connection and survives a dead node; a failure is reported; the keys stay on the nodes;
+//! and clients can verify every node while the source or the names of the certificate change.
 
 use std::{
     fs,
@@ -110,7 +111,91 @@ fn keys_stay_on_the_nodes_until_a_rotation_replaces_them() {
             let new = saved_keys(&fleet, 1)?;
             ensure!(new.iter().all(|key| !keys.contains(key)), "one is the same");
             Ok(())
+        })?;
+        // The CA accepts the requests of one node, and tells the other that they are repeated.
+        eventually("the end of the old keys", STEP_LIMIT, || {
+            for node in fleet.nodes() {
+                let log = fs::read_to_string(node.log())?;
+                let successes =
+                    Vec::from_iter(log.lines().filter(|it| !it.contains("cannot"))).concat();
+                says(&successes, "the former ACME account is deactivated")?;
+                says(&successes, "the former certificate is revoked")?;
+            }
+            Ok(())
         })
+    });
+}
+
+#[test]
+fn clients_trust_every_node_while_the_domain_changes() {
+    Trial::run("acme-domain", LIMIT, |trial| {
+        const NEW: &str = "new.example.test";
+        let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
+        let _network = pebble.enter()?;
+        let mut fleet = start(trial, &pebble, 2)?;
+        pebble.names.set_addresses(NEW, vec![address(1)]);
+        let both = &[DOMAIN, NEW][..];
+        for (domains, in_use) in [(both, &both[..1]), (&both[1..], both)] {
+            fleet.configure(format!("acme.domains={domains:?}"));
+            let connect = |node| {
+                in_use
+                    .iter()
+                    .try_for_each(|name| Client::connect_to(&pebble, node, name).map(drop))
+            };
+            for node in [0, 1] {
+                fleet.stop(node)?;
+                fleet.start_node(node)?;
+                ask(&fleet, node, &["ready", "--wait", "100s"])?;
+                connect(node)?;
+                ask(&fleet, node, &["ready", "--certificate", "--wait", "100s"])?;
+                (0..2).try_for_each(connect)?;
+                eventually("the rollout in the status", STEP_LIMIT, || {
+                    let status = ask(&fleet, node, &["status"])?;
+                    ensure!(
+                        status.contains("acme.domains differs") == (node == 0),
+                        "{status}"
+                    );
+                    Ok(())
+                })?;
+            }
+        }
+        ensure!(pebble.issued() == 3, "{} issued", pebble.issued());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_file_is_served_until_the_ca_has_issued() {
+    Trial::run("acme-file", LIMIT, |trial| {
+        let pebble = Pebble::start(trial, Duration::from_secs(90 * 86_400))?;
+        let _network = pebble.enter()?;
+        let mut fleet = start(trial, &pebble, 1)?;
+        let first = wait_shared(&pebble, &[0], None)?;
+
+        // The node's first certificate becomes its file, so that clients need only one CA.
+        eventually("the saved keys", STEP_LIMIT, || saved_keys(&fleet, 0))?;
+        fleet.stop(0)?;
+        let (saved, file) = (
+            fleet.node(0).data().join("acme.json"),
+            trial.dir().join("file.pem"),
+        );
+        let record: Value = serde_json::from_slice(&fs::read(&saved)?)?;
+        fs::write(
+            &file,
+            record["certificate"]["pem"].as_str().context("no pem")?,
+        )?;
+        fs::remove_file(saved)?;
+        fleet.configure(format!("tls.certificate={file:?}"));
+        pebble.names.set_addresses(DOMAIN, vec![address(1)]);
+        fleet.start_node(0)?;
+        eventually("the failure in the status", STEP_LIMIT, || {
+            let status = ask(&fleet, 0, &["status"])?;
+            says(&status, "must reach a client port")?;
+            says(&status, "tls.certificate is served meanwhile")
+        })?;
+        ensure!(Client::connect(&pebble, 0)?.certificate()? == first);
+        pebble.names.set_addresses(DOMAIN, vec![address(0)]);
+        wait_shared(&pebble, &[0], Some(&first)).map(drop)
     });
 }
 
@@ -213,12 +298,16 @@ struct Client(StreamOwned<ClientConnection, TcpStream>);
 
 impl Client {
     fn connect(pebble: &Pebble, node: usize) -> Result<Self> {
+        Self::connect_to(pebble, node, DOMAIN)
+    }
+
+    fn connect_to(pebble: &Pebble, node: usize, name: &'static str) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(pebble.root())?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
         let config = config.with_safe_default_protocol_versions()?;
         let config = config.with_root_certificates(roots).with_no_client_auth();
-        let connection = ClientConnection::new(Arc::new(config), DOMAIN.try_into()?)?;
+        let connection = ClientConnection::new(Arc::new(config), name.try_into()?)?;
         let socket = TcpStream::connect((address(node), 443))?;
         socket.set_read_timeout(Some(STEP_LIMIT))?;
         let mut client = Self(StreamOwned::new(connection, socket));

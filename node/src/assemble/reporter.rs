@@ -84,6 +84,8 @@ impl Reporter {
             unix_seconds: unix_now(),
             certificate: self.client_tls.as_ref().map(|tls| tls.report()),
             acme_trouble: self.acme.trouble(),
+            acme_domains: self.acme.domains(),
+            untrusted_domains: self.acme.untrusted_domains(),
             ..self.store.report()
         }
     }

@@ -15,7 +15,7 @@ use weir_auth::tls::{
     authority::{self, Authority, CA_DAYS, DAY, Issued, PRIVATE, PUBLIC, Purpose},
     certificate_expiry,
 };
-use weir_core::clock::seconds_until;
+use weir_core::{clock::seconds_until, types::units::display::time_text};
 use weir_net::pem::read_certificates;
 
 use super::{cluster_ca, duration, say, say_json, terminal::note};
@@ -209,6 +209,15 @@ impl Certs {
         is_new: bool,
         text: &str,
     ) -> anyhow::Result<()> {
+        if let Ok(end) = Authority::expiry(&self.dir)
+            && end <= expiry(certificate)?
+        {
+            note(&format!(
+                "warning: the certificate is valid only until {}, when its CA expires; to create \
+                 another CA, name an empty directory with --dir",
+                time_text(end)
+            ));
+        }
         if self.json {
             say_json(&json!({
                 "certificate": absolute(certificate)?,

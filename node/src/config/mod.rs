@@ -274,7 +274,7 @@ impl Config {
         let others = others.chain(self.raft.faults()).chain(self.api.faults());
         let others = others.chain(self.trace.faults()).chain(self.tls.faults());
         let others = others
-            .chain(self.acme.faults(&self.tls))
+            .chain(self.acme.faults())
             .chain(self.outbound.faults());
         for (key, message) in others.chain(self.shutdown.faults()) {
             expect(false, key, message);

@@ -232,6 +232,7 @@ fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
     assert_eq!(config.acme.domains, ["cache.example.com"]);
     assert_eq!(config.addresses().client, "cache.example.com:443");
     assert!(config.tls.is_issued());
+    parse(&format!("{typed}\n[tls]\ncertificate = 'a.pem'")).unwrap();
 
     for (keys, cause) in [
         (
@@ -243,10 +244,6 @@ fn acme_needs_only_a_domain_and_the_terms_and_rejects_what_no_ca_would_issue() {
         ("domains = ['bücher.example']", "xn--"),
         ("directory = 'http://ca.example'", "https://"),
         ("contact = 'Ops <ops@example.com>'", "one email address"),
-        (
-            "domains = ['a.example']\n[tls]\ncertificate = 'a.pem'",
-            "either",
-        ),
     ] {
         let error = parse(keys).unwrap_err().to_string();
         assert!(error.contains(cause), "{keys}: {error}");

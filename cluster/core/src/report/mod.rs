@@ -78,6 +78,10 @@ pub struct Report {
     /// Reason why its certificate from an ACME CA is missing or not renewed. Empty if all is well,
     /// and none if it uses no such CA.
     pub acme_trouble: Option<String>,
+    /// The node's `acme.domains`, sorted. Release 1.2.0 does not report them.
+    pub acme_domains: Vec<String>,
+    /// The ACME domains for which the node has no valid certificate.
+    pub untrusted_domains: Vec<String>,
 }
 
 impl Report {
@@ -153,8 +157,12 @@ fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
 /// The certificate that a node shows to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CertificateReport {
-    /// Unix second at which it expires.
+    /// Unix second at which the first certificate in any served chain expires.
     pub expires_at: u64,
+    /// The earliest expiry in `tls.certificate`, while that is served beside ACME certificates.
+    pub file_expires_at: Option<u64>,
+    /// The earliest expiry in `tls.client_ca`.
+    pub client_ca_expires_at: Option<u64>,
     /// Changes of TLS files since the start that could not be used.
     pub failed_reloads: u64,
 }

@@ -8,7 +8,7 @@ use weir_core::{
     report::{Report, VolumeState},
     types::{
         printable::printable,
-        units::display::{bytes_text, duration_text},
+        units::display::{bytes_text, duration_text, names_text},
     },
 };
 use weir_state::{
@@ -18,7 +18,10 @@ use weir_state::{
 
 use crate::{
     monitor::{capacities::OwnerCapacities, clocks, links, member_reports::MemberReports},
-    status::{expired_text, share_text},
+    status::{
+        certificates::{expiries, expiry_text},
+        share_text,
+    },
 };
 
 /// Every degraded promise at the moment of the reports.
@@ -49,6 +52,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker.extend(each(bucket_unreadable));
     weaker.extend(each(certificate_expired));
     weaker.extend(acme_trouble(reports));
+    weaker.extend(untrusted_nodes(reports));
     weaker.extend(clocks::wrong_clocks(reports));
     weaker
 }
@@ -146,13 +150,36 @@ fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
 }
 
-/// A certificate for clients that has expired.
+/// An expired certificate in a served chain or in `tls.client_ca`.
 fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let certificate = reports.report(id)?.certificate?;
-    (certificate.expires_at <= clocks::median_reported_time(reports)).then(|| {
-        let what = expired_text(&reports.name(id));
-        Degraded::new(format!("certificate:{id}"), "P13", what, "it is renewed")
-    })
+    let mut ends = expiries(reports.report(id)?.certificate?);
+    let now = clocks::median_reported_time(reports);
+    let (usage, _) = ends.find(|(_, end)| *end <= now)?;
+    let what = expiry_text(&reports.name(id), usage, 0);
+    Some(Degraded::new(
+        format!("certificate:{id}"),
+        "P13",
+        what,
+        "it is renewed",
+    ))
+}
+
+/// The nodes that have no valid certificate for one of their ACME domains.
+fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
+    let domain = reports
+        .answers()
+        .find_map(|(_, it)| it.untrusted_domains.first())?;
+    let nodes = reports
+        .answers()
+        .filter(|(_, it)| it.untrusted_domains.contains(domain));
+    let nodes = names_text(nodes.map(|(id, _)| reports.name(id)).collect());
+    let what = format!("clients of {domain} cannot verify {nodes}");
+    Some(Degraded::new(
+        "untrusted",
+        "P13",
+        what,
+        "the name has a certificate there",
+    ))
 }
 
 /// A certificate from an ACME CA that is missing or not renewed. Nodes that share one say the same,

@@ -30,7 +30,7 @@ use weir_core::{
 use weir_server::telemetry::metrics::Metrics;
 
 pub(crate) use self::sources::upstreams_text;
-use crate::monitor::member_reports::MemberReports;
+use crate::{monitor::member_reports::MemberReports, status::certificates::expiries};
 pub(crate) use prometheus_text::CONTENT_TYPE;
 
 /// Renders the page: this node as it is now, the cluster as of the latest reports.
@@ -197,7 +197,7 @@ impl Page {
             "certificate_expiry_timestamp_seconds",
             "Time at which a certificate of this node expires, in seconds since 1970",
             ["use"],
-            [(["client"], certificate.expires_at)],
+            expiries(*certificate).map(|(usage, end)| ([usage], end)),
         );
         self.counter(
             "certificate_failed_reloads",

@@ -12,7 +12,7 @@ use weir_core::{
 };
 use weir_state::placement::failure_impact::last_copies;
 
-use crate::monitor::{capacities::OwnerCapacities, copies, member_reports::MemberReports};
+use crate::monitor::{capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports};
 
 /// Names of the nodes that are safe to stop, sorted.
 pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
@@ -24,10 +24,23 @@ pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
         let remaining = Remaining::without(reports, *id);
         remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&room)
     };
-    let safe = reports.answers().map(|(id, _)| id).filter(is_safe);
+    // While clients reject one node, they depend on the nodes that they trust. The rejected node
+    // itself may stop, since correcting its configuration takes a restart.
+    let now = clocks::median_reported_time(reports);
+    let has_untrusted = reports
+        .answers()
+        .any(|(_, it)| is_trusted(it, now) == Some(false));
+    let is_needed = |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
+    let spare = reports.answers().filter(|(_, report)| !is_needed(report));
+    let safe = spare.map(|(id, _)| id).filter(is_safe);
     let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
     names.sort_unstable();
     names
+}
+
+/// Whether a node has a valid certificate for all its names; none if it serves without TLS.
+fn is_trusted(report: &Report, now: u64) -> Option<bool> {
+    Some(now < report.certificate?.expires_at && report.untrusted_domains.is_empty())
 }
 
 /// The nodes that can be relied on after one has stopped.

@@ -1,6 +1,6 @@
 //! Builds the status document from the reports of all members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weir_core::{
     NodeId, background,
@@ -23,7 +23,8 @@ use crate::{
     },
     status::{
         ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus, NodeLoss,
-        NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss, guarantees_text,
+        NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss,
+        certificates::expiries, guarantees_text,
     },
 };
 
@@ -238,6 +239,9 @@ fn row(
     let placements = reports.view.placements();
     let current = reports.view.current();
     let unreachable = report.unreachable.keys();
+    let ends = report.certificate.into_iter().flat_map(expiries);
+    let seconds_by_use =
+        BTreeMap::from_iter(ends.map(|(usage, end)| (usage.to_owned(), end.saturating_sub(now))));
     NodeStatus {
         unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
         clock_offset_seconds: clocks::offset_seconds(&report, now),
@@ -246,6 +250,7 @@ fn row(
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
         acme_trouble: report.acme_trouble,
+        acme_domains: report.acme_domains,
         state_reloads: report.state_reloads,
         dropped_log_lines: report.dropped_log_lines,
         name: member.name.clone(),
@@ -279,9 +284,8 @@ fn row(
         scrub: scrub(report.scrub),
         withdrawn_refs: report.withdrawn_refs,
         up_seconds: report.up_seconds,
-        certificate_seconds: report
-            .certificate
-            .map(|certificate| certificate.expires_at.saturating_sub(now)),
+        certificate_seconds: seconds_by_use.values().copied().min(),
+        certificate_seconds_by_use: seconds_by_use,
     }
 }
 

@@ -4,6 +4,7 @@
 //! nodes and commands of two versions understand each other.
 
 mod archive;
+pub(crate) mod certificates;
 mod data_sizes;
 mod guarantees;
 mod plan;
@@ -11,6 +12,8 @@ mod retention;
 mod summary;
 mod tasks;
 mod text;
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weir_core::report::{StoreUsage, Traffic, VolumeState};
@@ -22,7 +25,6 @@ pub use guarantees::{GUARANTEES, guarantee_name, guarantees_text};
 pub use plan::{Plan, PlanNode};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
-pub(crate) use summary::expired_text;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
 pub use weir_core::background::TaskStatus;
 
@@ -204,10 +206,16 @@ pub struct NodeStatus {
     /// Refs that it withdrew since its start, as their blobs were gone.
     #[serde(default)]
     pub withdrawn_refs: u64,
-    /// Time until the certificate that it shows to clients expires; none if they connect
-    /// without TLS.
+    /// Time until the first certificate expires, in the chains that the node serves and in
+    /// `tls.client_ca`; none if clients connect without TLS.
     #[serde(default)]
     pub certificate_seconds: Option<u64>,
+    /// The same time for each `use` label of `weir_certificate_expiry_timestamp_seconds`.
+    #[serde(default)]
+    pub certificate_seconds_by_use: BTreeMap<String, u64>,
+    /// The node's `acme.domains`, sorted.
+    #[serde(default)]
+    pub acme_domains: Vec<String>,
     /// The reason why its certificate from an ACME CA is missing or not renewed. Empty if all is
     /// well, and none if it uses no such CA.
     #[serde(default)]

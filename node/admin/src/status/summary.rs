@@ -6,7 +6,8 @@ use weir_auth::access::ISSUER_KEYS_TASK;
 use weir_core::types::units::display::names_text;
 
 use super::{
-    ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, duration_text, forecast_text,
+    ArchiveStatus, ClusterStatus, NodeStatus, ZoneLoss, bytes_text, certificates, duration_text,
+    forecast_text,
     guarantees::guarantees_text,
     share_text,
     text::{costs, losses_text},
@@ -15,9 +16,6 @@ use super::{
 
 /// Width up to which nodes share a line.
 const COLUMNS: usize = 120;
-
-/// Seconds before the expiry of a certificate from which on it is a trouble.
-const EXPIRY_NOTICE: u64 = 30 * 86_400;
 
 /// Health of a cluster in one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -154,9 +152,10 @@ impl ClusterStatus {
             // An older node, whose document has no `promises`.
             lines.clone_from(&self.weaker);
         }
-        let expiries = self.nodes.iter().filter_map(expiry_text);
+        let expiries = self.nodes.iter().flat_map(certificates::expiry_lines);
         let is_new = |text: &String| !self.weaker.iter().any(|line| line.starts_with(text));
         lines.extend(expiries.filter(is_new));
+        lines.extend(certificates::differing_domains(&self.nodes));
         lines.extend(self.nodes.iter().flat_map(incidents));
         lines.extend(self.ca_text());
         lines.extend(self.purge_text());
@@ -269,26 +268,6 @@ impl ClusterStatus {
             .map(|(version, names)| format!("{version} on {}", names.join(", ")));
         format!("versions: {}", each.collect::<Vec<_>>().join("; "))
     }
-}
-
-/// A line about a certificate that clients will soon reject.
-fn expiry_text(node: &NodeStatus) -> Option<String> {
-    match node.certificate_seconds? {
-        0 => Some(expired_text(&node.name)),
-        // It may be short-lived, and a failed renewal has a line of its own.
-        _ if node.acme_trouble.is_some() => None,
-        seconds @ ..EXPIRY_NOTICE => Some(format!(
-            "the certificate of {} expires in {}",
-            node.name,
-            duration_text(seconds)
-        )),
-        _ => None,
-    }
-}
-
-/// A line about a node whose certificate has expired.
-pub(crate) fn expired_text(name: &str) -> String {
-    format!("the certificate of {name} has expired: clients reject it")
 }
 
 /// Lines about what a node has recovered from since its start. They degrade no promise.

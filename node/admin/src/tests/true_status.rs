@@ -329,6 +329,53 @@ mod slow {
         assert!(!scene.status().to_text().contains("certificate"));
     }
 
+    /// Three nodes with a valid ACME certificate for a.example.
+    async fn with_acme() -> Scene {
+        let mut scene = Scene::of(3, 3, 2).await;
+        for id in 1..=3 {
+            let node = scene.node(id);
+            node.certificate.get_or_insert_default().expires_at = NOW + DAY;
+            node.acme_trouble = Some(String::new());
+            node.acme_domains = vec!["a.example".into()];
+        }
+        scene
+    }
+
+    #[tokio::test]
+    async fn a_rollout_of_domains_is_shown_and_waits_for_an_untrusted_node() {
+        let mut scene = with_acme().await;
+        assert!(!scene.status().to_text().contains("acme.domains"));
+        scene.node(2).acme_domains.push("b.example".into());
+        let said = "acme.domains differs: a.example on n1, n3; a.example, b.example on n2";
+        scene.check(Health::Healthy, ALL, said);
+        for (id, safe) in [(2, &ALL[1..2]), (1, &ALL[..2]), (3, ALL)] {
+            scene.node(id).untrusted_domains.push("b.example".into());
+            let said = format!("clients of b.example cannot verify {};", safe.join(", "));
+            scene.check(Health::Degraded, safe, &said);
+        }
+    }
+
+    #[tokio::test]
+    async fn acme_hides_no_expiry_of_a_file() {
+        let mut scene = with_acme().await;
+        let certificate = scene.node(1).certificate.as_mut().unwrap();
+        certificate.file_expires_at = Some(NOW + 9 * DAY);
+        certificate.client_ca_expires_at = Some(NOW + 60);
+        scene.check(Health::Healthy, ALL, "tls.certificate of n1 expires in 9d");
+        scene.check(Health::Healthy, ALL, "tls.client_ca of n1 expires in 1m");
+        assert_eq!(scene.status().nodes[0].certificate_seconds, Some(60));
+        scene
+            .node(1)
+            .certificate
+            .as_mut()
+            .unwrap()
+            .client_ca_expires_at = Some(NOW);
+        scene.check(Health::Degraded, ALL, "tls.client_ca of n1 has expired");
+        scene.exports(&format!(
+            "weir_certificate_expiry_timestamp_seconds{{use=\"client_ca\"}} {NOW}"
+        ));
+    }
+
     #[tokio::test]
     async fn incidents_that_are_over_are_shown_and_degrade_nothing() {
         let mut scene = Scene::of(3, 3, 2).await;

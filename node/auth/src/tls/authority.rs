@@ -16,7 +16,7 @@ use std::{
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context, ensure};
@@ -26,13 +26,16 @@ use rcgen::{
     RevokedCertParams, SerialNumber,
 };
 use rustls::pki_types::CertificateDer;
-use weir_core::clock::system_now;
+use weir_core::{
+    clock::{system_now, unix_now},
+    types::units::display::time_text,
+};
 use x509_parser::{
     parse_x509_certificate, parse_x509_crl, pem::parse_x509_pem,
     revocation_list::CertificateRevocationList,
 };
 
-use super::{CertificateNames, read_certificates};
+use super::{CertificateNames, expiry::earliest_expiry, read_certificates};
 
 /// Common name of these CAs, before the suffix that makes each unique.
 pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
@@ -113,6 +116,13 @@ impl Authority {
         Ok(authority)
     }
 
+    /// Unix second at which the CA in a directory expires.
+    pub fn expiry(dir: &Path) -> anyhow::Result<u64> {
+        let file = dir.join(CA_CERTIFICATE);
+        let expiry = earliest_expiry(&read_certificates(&file)?);
+        expiry.with_context(|| format!("{} is not a certificate", file.display()))
+    }
+
     /// The CA's own certificate.
     pub fn certificate(&self) -> PathBuf {
         self.dir.join(CA_CERTIFICATE)
@@ -124,15 +134,26 @@ impl Authority {
         self.dir.join(REVOKED)
     }
 
-    /// Issues a certificate for these names: of hosts, IP addresses, or people.
+    /// Issues a certificate for these names: of hosts, IP addresses, or people. It expires no
+    /// later than the CA, because clients reject it from then on.
     pub fn issue_for(
         &self,
         purpose: Purpose,
         names: &[String],
         lifetime: Duration,
     ) -> anyhow::Result<Issued> {
+        let end = Self::expiry(&self.dir)?;
+        ensure!(
+            unix_now() < end,
+            "the CA in {} expired at {}; create another by naming an empty directory with --dir",
+            self.dir.display(),
+            time_text(end)
+        );
         let mut params = CertificateParams::new(names)?;
         set_validity(&mut params, lifetime);
+        params.not_after = params
+            .not_after
+            .min((UNIX_EPOCH + Duration::from_secs(end)).into());
         let first = names.first().context("a certificate needs a name")?;
         params.distinguished_name.push(DnType::CommonName, first);
         params.extended_key_usages = vec![match purpose {

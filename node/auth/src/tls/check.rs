@@ -32,10 +32,11 @@ pub fn check(config: &TlsConfig) -> TlsFindings {
             Err(error) => findings.error("tls.certificate", error),
         }
     }
-    if let Some(path) = &config.client_ca
-        && let Err(error) = read_certificates(path)
-    {
-        findings.error("tls.client_ca", error);
+    if let Some(path) = &config.client_ca {
+        match read_certificates(path) {
+            Ok(cas) => findings.check_cas("tls.client_ca", path, &parse(&cas)),
+            Err(error) => findings.error("tls.client_ca", error),
+        }
     }
     if let Some(path) = &config.client_crl
         && let Err(error) = PemFile::read(path).and_then(|file| file.crls())
@@ -73,25 +74,28 @@ impl TlsFindings {
     }
 
     fn check_chain(&mut self, path: &Path, chain: &[X509Certificate<'_>]) {
-        let mut warn = |subject: &str, fault: &str| {
-            let text = format!("tls.certificate: {subject} in {} {fault}", path.display());
-            self.warnings.push(text);
-        };
         let Some((leaf, issuers)) = chain.split_first() else {
             return;
         };
         let faults = [validity_fault(leaf), name_fault(leaf), usage_fault(leaf)];
         for fault in faults.iter().flatten() {
-            warn("the certificate", fault);
+            self.warn("tls.certificate", "the certificate", path, fault);
         }
-        for issuer in issuers {
-            if let Some(fault) = validity_fault(issuer) {
-                warn(
-                    &format!("the CA {:?}", issuer.subject().to_string()),
-                    &fault,
-                );
+        self.check_cas("tls.certificate", path, issuers);
+    }
+
+    fn check_cas(&mut self, key: &str, path: &Path, cas: &[X509Certificate<'_>]) {
+        for ca in cas {
+            if let Some(fault) = validity_fault(ca) {
+                let subject = format!("the CA {:?}", ca.subject().to_string());
+                self.warn(key, &subject, path, &fault);
             }
         }
+    }
+
+    fn warn(&mut self, key: &str, subject: &str, path: &Path, fault: &str) {
+        let text = format!("{key}: {subject} in {} {fault}", path.display());
+        self.warnings.push(text);
     }
 }
 

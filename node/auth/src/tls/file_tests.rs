@@ -9,8 +9,14 @@ use rcgen::{
     Issuer, KeyPair, date_time_ymd,
 };
 use tempfile::TempDir;
+use time::OffsetDateTime;
+use weir_core::clock::unix_now;
 
-use super::{Tls, authority::Authority, check, read_certificates, read_identity};
+use super::{
+    Tls,
+    authority::{self, Authority, Purpose},
+    certificate_expiry, check, read_certificates, read_identity,
+};
 use crate::tls::TlsConfig;
 
 const BOM: &str = "\u{feff}";
@@ -253,6 +259,53 @@ mod slow {
             );
             assert!(findings.warnings[0].contains(expected), "{findings:?}");
         }
+    }
+
+    /// Writes `ca.pem` and `ca.key` of a CA that expires at this Unix second, and returns the former.
+    fn ca_until(chain: &Chain, end: u64) -> String {
+        let (mut params, key) = (authority::ca("ending"), KeyPair::generate().unwrap());
+        params.not_after = OffsetDateTime::from_unix_timestamp(end.cast_signed()).unwrap();
+        let pem = params.self_signed(&key).unwrap().pem();
+        chain.put("ca.key", key.serialize_pem());
+        chain.put("ca.pem", &pem);
+        pem
+    }
+
+    #[test]
+    fn the_expiry_of_every_ca_is_reported_and_checked() {
+        let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
+        chain.put("leaf.pem", chain.links[0].pem() + &ca_until(&chain, end));
+        let cas = chain.links[2].pem() + &ca_until(&chain, end + 1);
+        let config = TlsConfig {
+            client_ca: Some(chain.put("clients.pem", cas)),
+            ..chain.config()
+        };
+        let report = Tls::load(&config, None).unwrap().unwrap().report();
+        assert_eq!(
+            (report.expires_at, report.client_ca_expires_at),
+            (end, Some(end + 1))
+        );
+        let warnings = check(&config).warnings;
+        let keys = warnings
+            .iter()
+            .filter_map(|it| Some(it.split_once(": the CA \"CN=ending")?.0));
+        assert!(
+            keys.eq(["tls.certificate", "tls.client_ca"]),
+            "{warnings:?}"
+        );
+    }
+
+    #[test]
+    fn no_certificate_outlives_its_ca() {
+        let (chain, end) = (Chain::new(|_| {}), unix_now() + 86_400);
+        let issue = |end| {
+            ca_until(&chain, end);
+            Authority::open(chain.dir.path())?.issue(Purpose::Server, &["a".into()], 365)
+        };
+        let issued = read_certificates(&chain.put("a.pem", issue(end).unwrap().certificate));
+        assert_eq!(certificate_expiry(&issued.unwrap()[0]), Ok(end));
+        let error = issue(86_400).err().unwrap().to_string();
+        assert!(error.contains("expired at 1970-01-02"), "{error}");
     }
 
     #[test]

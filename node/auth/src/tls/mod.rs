@@ -16,6 +16,7 @@ mod between_nodes;
 pub mod check;
 pub mod cluster_ca;
 mod config;
+mod expiry;
 #[cfg(test)]
 mod file_tests;
 mod identity;
@@ -30,10 +31,7 @@ mod tests;
 use std::{
     fmt,
     ops::Range,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -49,15 +47,15 @@ use rustls::{
 };
 use server_names::ServerCertificates;
 use tokio_util::sync::CancellationToken;
-use weir_core::{clock::unix_now, report::CertificateReport};
+use weir_core::clock::unix_now;
 
 pub use between_nodes::NodeTls;
 pub use check::{TlsFindings, check};
 pub use cluster_ca::ClusterCa;
+pub use expiry::certificate_expiry;
 pub use identity::read_identity;
 pub use names::CertificateNames;
 pub use node_ca::NodeCa;
-pub use pem_files::certificate_expiry;
 pub use server_names::IssuedNames;
 pub use weir_net::pem::{TlsError, read_certificates};
 
@@ -93,8 +91,10 @@ struct Loaded {
     certificates: Arc<ServerCertificates>,
     /// Checks client certificates; none if no CA is configured for them.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// Unix second at which the server's certificate expires.
+    /// Unix second at which the first certificate of the server's chain expires.
     expires_at: u64,
+    /// The earliest expiry in `tls.client_ca`.
+    client_ca_expires_at: Option<u64>,
     /// A fault of the files that does not prevent their use.
     warning: Option<String>,
 }
@@ -145,10 +145,10 @@ impl Tls {
 
     /// Those of the names in the issued certificate for which clients get it.
     fn issued_names(&self, names: &[String]) -> IssuedNames {
+        let others = names.iter().filter(|it| !self.acme.covers(it));
         if self.config.certificate.is_none() {
-            let others = Vec::from_iter(names.iter().filter(|it| !self.acme.covers(it)).cloned());
             return match self.acme.is_enabled() {
-                true => IssuedNames::Only(others),
+                true => IssuedNames::Only(others.cloned().collect()),
                 false => IssuedNames::All,
             };
         }
@@ -156,7 +156,7 @@ impl Tls {
         // Any label stands for a wildcard.
         let is_shown =
             |name: &&String| certificates.fallback_for(&name.replace('*', "a")).is_some();
-        IssuedNames::Only(names.iter().filter(is_shown).cloned().collect())
+        IssuedNames::Only(others.filter(is_shown).cloned().collect())
     }
 
     /// The configuration for the next handshake.
@@ -195,15 +195,6 @@ impl Tls {
             client.check(current.verifier.as_deref(), now);
         }
         async move { client.revoked.cancelled().await }.boxed()
-    }
-
-    /// Expiry of the certificate, and reloads that failed since the start.
-    #[doc(hidden)]
-    pub fn report(&self) -> CertificateReport {
-        CertificateReport {
-            expires_at: (self.acme.expires_at()).unwrap_or(self.current.load().expires_at),
-            failed_reloads: self.failed_reloads.load(Relaxed),
-        }
     }
 
     /// Puts a new configuration in place, and closes the connections of clients whose

@@ -15,8 +15,9 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 use crate::tls::{
     Loaded, TlsConfig,
     acme::{CHALLENGE_PROTOCOL, Served},
+    expiry::earliest_expiry,
     identity::identity,
-    server_names::ServerCertificates,
+    server_names::{Chain, ServerCertificates},
 };
 
 /// Protocols that are announced in the handshake (ALPN).
@@ -27,6 +28,8 @@ const PROTOCOLS: [&[u8]; 3] = [b"h2", b"http/1.1", CHALLENGE_PROTOCOL];
 pub(super) struct PemFiles {
     /// The configured one, or else the one for `tls.names`.
     certificate: PemFile,
+    /// `true` if `certificate` is the configured one.
+    is_configured: bool,
     /// The one for `tls.names`, if there are both.
     fallback: Option<PemFile>,
     /// None if the key is in the file of the certificate.
@@ -47,6 +50,7 @@ impl PemFiles {
         let read = |path: &Option<PathBuf>| path.as_deref().map(PemFile::read).transpose();
         Ok(Some(Self {
             certificate,
+            is_configured: config.certificate.is_some(),
             fallback,
             key: read(&config.key)?,
             client_ca: read(&config.client_ca)?,
@@ -71,16 +75,22 @@ impl PemFiles {
             let certified = CertifiedKey::from_der(chain, key, &provider).map(Arc::new);
             certified.map_err(|error| chain_file.malformed("a certificate", error))
         };
+        let main = Chain::new(certified(&self.certificate, key_file)?);
         let certificates = Arc::new(ServerCertificates {
             acme: Arc::clone(acme),
-            main: certified(&self.certificate, key_file)?,
+            main: Arc::clone(&main.key),
+            file: self.is_configured.then(|| main.clone()),
             fallback: self
                 .fallback
                 .as_ref()
                 .map(|it| certified(it, it))
                 .transpose()?,
         });
-        let expires_at = certificate_expiry(&certificates.main.cert[0]).map_err(invalid)?;
+        let client_cas = self
+            .client_ca
+            .as_ref()
+            .map(PemFile::certificates)
+            .transpose()?;
         let verifier = self.verifier(&provider)?;
         let builder = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -101,7 +111,8 @@ impl PemFiles {
             server: Arc::new(server),
             certificates,
             verifier,
-            expires_at,
+            expires_at: main.expires_at,
+            client_ca_expires_at: client_cas.as_deref().and_then(earliest_expiry),
             files: self,
         })
     }
@@ -162,13 +173,6 @@ impl PemFiles {
         let verifier = verifier.map_err(|error| file.malformed("a valid file", error))?;
         Ok(Some(verifier))
     }
-}
-
-/// Unix second at which a certificate (DER) expires.
-pub fn certificate_expiry(certificate: &[u8]) -> Result<u64, String> {
-    let (_, parsed) = parse_x509_certificate(certificate).map_err(|error| error.to_string())?;
-    let expires_at = parsed.validity().not_after.timestamp();
-    Ok(u64::try_from(expires_at).unwrap_or_default())
 }
 
 fn issued_file(text: &str) -> PemFile {

@@ -11,7 +11,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use super::acme::Served;
+use super::{acme::Served, expiry::earliest_expiry};
 
 /// The certificates of a node for clients.
 #[derive(Debug)]
@@ -21,6 +21,22 @@ pub(super) struct ServerCertificates {
     pub(super) main: Arc<CertifiedKey>,
     /// The issued one, if there are both.
     pub(super) fallback: Option<Arc<CertifiedKey>>,
+    /// `main`, if it comes from `tls.certificate`.
+    pub(super) file: Option<Chain>,
+}
+
+/// A certificate chain with its key and its earliest expiry.
+#[derive(Clone, Debug)]
+pub(super) struct Chain {
+    pub(super) key: Arc<CertifiedKey>,
+    pub(super) expires_at: u64,
+}
+
+impl Chain {
+    pub(super) fn new(key: Arc<CertifiedKey>) -> Self {
+        let expires_at = earliest_expiry(&key.cert).unwrap_or_default();
+        Self { key, expires_at }
+    }
 }
 
 /// The hosts for which a node shows a certificate of the cluster's CA.
@@ -51,25 +67,27 @@ impl ServerCertificates {
     /// The fallback, if only that is valid for a name. Clients send no IP address as a name.
     pub(super) fn fallback_for(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         let fallback = self.fallback.as_ref()?;
-        let name = ServerName::DnsName(name.try_into().ok()?);
-        (is_for(fallback, &name) && !is_for(&self.main, &name)).then_some(fallback)
+        (is_for(fallback, name) && !is_for(&self.main, name)).then_some(fallback)
     }
 }
 
 impl ResolvesServerCert for ServerCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.acme.resolve(&hello, || {
-            let fallback = hello.server_name().and_then(|name| self.fallback_for(name));
-            Arc::clone(fallback.unwrap_or(&self.main))
-        })
+        let fallback = hello.server_name().and_then(|name| self.fallback_for(name));
+        let other = Arc::clone(fallback.unwrap_or(&self.main));
+        self.acme.resolve(&hello, self.file.as_ref(), other)
     }
 }
 
-pub(super) fn is_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
+/// `true` if the name is a DNS name for which the certificate was issued.
+pub(super) fn is_for(certificate: &CertifiedKey, name: &str) -> bool {
+    let Ok(name) = name.try_into().map(ServerName::DnsName) else {
+        return false;
+    };
     let leaf = certificate
         .end_entity_cert()
         .and_then(ParsedCertificate::try_from);
-    leaf.is_ok_and(|leaf| verify_server_name(&leaf, name).is_ok())
+    leaf.is_ok_and(|leaf| verify_server_name(&leaf, &name).is_ok())
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
         acme_trouble: report.acme_trouble,
+        acme_domains: report.acme_domains,
+        untrusted_domains: report.untrusted_domains,
         marks_trouble: report.marks_trouble,
         shortage: report.shortage,
         rejects_over_share: report.rejects_over_share,
@@ -102,6 +104,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
             .certificate
             .map(|certificate| report_response::Certificate {
                 expires_at: certificate.expires_at,
+                file_expires_at: certificate.file_expires_at,
+                client_ca_expires_at: certificate.client_ca_expires_at,
                 failed_reloads: certificate.failed_reloads,
             }),
     }
@@ -153,6 +157,8 @@ pub fn report_of(message: ReportResponse) -> Report {
         raft_trouble: message.raft_trouble,
         archive_trouble: message.archive_trouble,
         acme_trouble: message.acme_trouble,
+        acme_domains: message.acme_domains,
+        untrusted_domains: message.untrusted_domains,
         marks_trouble: message.marks_trouble,
         shortage: message.shortage,
         rejects_over_share: message.rejects_over_share,
@@ -197,6 +203,8 @@ pub fn report_of(message: ReportResponse) -> Report {
         },
         certificate: message.certificate.map(|certificate| CertificateReport {
             expires_at: certificate.expires_at,
+            file_expires_at: certificate.file_expires_at,
+            client_ca_expires_at: certificate.client_ca_expires_at,
             failed_reloads: certificate.failed_reloads,
         }),
     }

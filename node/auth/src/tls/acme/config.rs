@@ -5,8 +5,6 @@ use instant_acme::LetsEncrypt;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
-use crate::tls::TlsConfig;
-
 /// Most names in one certificate, as at Let's Encrypt.
 pub(super) const MAX_DOMAINS: usize = 100;
 
@@ -44,7 +42,7 @@ impl AcmeConfig {
 
     /// Keys with which no certificate could be obtained, and the reason.
     #[doc(hidden)]
-    pub fn faults(&self, tls: &TlsConfig) -> Vec<(&'static str, String)> {
+    pub fn faults(&self) -> Vec<(&'static str, String)> {
         let domains = self.domains.iter().filter_map(|it| domain_fault(it));
         let mut faults = Vec::from_iter(domains.map(|fault| ("acme.domains", fault)));
         let mut expect = |holds: bool, key, message: String| {
@@ -54,11 +52,6 @@ impl AcmeConfig {
             self.domains.len() <= MAX_DOMAINS,
             "acme.domains",
             format!("expected at most {MAX_DOMAINS} names"),
-        );
-        expect(
-            !self.is_enabled() || tls.certificate.is_none(),
-            "acme.domains",
-            "expected either this or tls.certificate".into(),
         );
         expect(
             !self.is_enabled() || self.accept_terms,

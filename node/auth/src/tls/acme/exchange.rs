@@ -1,6 +1,6 @@
 //! The one call between nodes about ACME: each side tells the other what it has.
 
-use std::{sync::Arc, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{collections::HashSet, sync::Arc, sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::Context;
 use futures::{StreamExt, stream};
@@ -14,7 +14,7 @@ use weir_proto::cluster::{
 };
 use weir_replication::peer::identity::{self, stamp};
 
-use super::{Acme, record::Record};
+use super::{Acme, certificate::Certificate, record::Record};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_CALLS: usize = 64;
@@ -27,6 +27,19 @@ pub(super) struct Survey {
     /// `true` if one of those is ordering it.
     pub(super) is_taken: bool,
     pub(super) has_silent_members: bool,
+    /// `true` if a member has responded without its record, as release 1.2.0 does in another scope.
+    has_unknown_records: bool,
+    /// The PEM text of the certificates that the members serve.
+    served: HashSet<String>,
+}
+
+impl Survey {
+    /// `false` only if every other member has confirmed that it does not serve this certificate.
+    pub(super) fn may_serve(&self, certificate: &Certificate) -> bool {
+        self.has_silent_members
+            || self.has_unknown_records
+            || self.served.contains(&certificate.pem)
+    }
 }
 
 impl Acme {
@@ -51,11 +64,19 @@ impl Acme {
         let mut survey = Survey::default();
         while let Some((id, response)) = responses.next().await {
             match response.context("no response").flatten() {
-                Ok(other) if self.merge(&other) => {
-                    survey.partners.push(id);
-                    survey.is_taken |= other.is_ordering;
+                Ok(other) => {
+                    let Ok(record) = serde_json::from_slice::<Record>(&other.record) else {
+                        survey.has_unknown_records = true;
+                        continue;
+                    };
+                    survey
+                        .served
+                        .extend(record.certificates().map(|it| it.pem.clone()));
+                    if self.merge(record) {
+                        survey.partners.push(id);
+                        survey.is_taken |= other.is_ordering;
+                    }
                 }
-                Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(node = %id, "cannot exchange the ACME state: {error:#}");
                     survey.has_silent_members = true;
@@ -89,10 +110,7 @@ impl Acme {
     }
 
     /// `true` if the other node has the same scope.
-    fn merge(&self, other: &AcmeState) -> bool {
-        let Ok(other) = serde_json::from_slice::<Record>(&other.record) else {
-            return false;
-        };
+    fn merge(&self, other: Record) -> bool {
         self.parts.config.is_enabled()
             && self.update(|record| {
                 let is_partner = record.scope == other.scope;
@@ -116,9 +134,9 @@ impl acme_server::Acme for Acme {
             let accepted = self.served.accept(challenge);
             accepted.map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
-        Ok(Response::new(match self.merge(&other) {
-            true => self.state(),
-            false => AcmeState::default(),
-        }))
+        if let Ok(record) = serde_json::from_slice(&other.record) {
+            self.merge(record);
+        }
+        Ok(Response::new(self.state()))
     }
 }

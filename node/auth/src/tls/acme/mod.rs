@@ -1,15 +1,22 @@
 //! Certificates from an ACME CA, which the nodes obtain and renew together
-//! (docs/adr/0040-acme-without-raft.md).
+//! (docs/adr/0040-acme-without-raft.md and 0045-acme-recovery.md).
 //!
 //! One node orders. It gives the challenges to all members, since the CA may reach any, and then the
 //! certificate. Keys pass only between members, over TLS, and rest only in the data directories:
 //! they are not part of the agreed state, of which backups are made.
 
+mod certificate;
 mod config;
 mod exchange;
+mod failure;
 mod order;
 mod record;
+mod renewal_info;
+mod retire;
 mod served;
+#[cfg(test)]
+mod tests;
+mod transport;
 
 use std::{
     fs, io,
@@ -31,17 +38,25 @@ use weir_core::{
 use weir_proto::cluster::AcmeChallenge;
 use weir_state::consensus::{Consensus, cluster_now};
 
-pub(super) use self::served::Served;
+pub(super) use self::served::{Served, Source};
 pub use self::{config::AcmeConfig, served::CHALLENGE_PROTOCOL};
 use self::{
     exchange::Survey,
-    order::Order,
+    order::Attempt,
     record::{Record, Scope},
+    renewal_info::QuerySchedule,
+    retire::RetireSchedule,
 };
-use super::{NodeTls, Tls, authority};
+use super::{NodeTls, Tls, authority, server_names::Chain};
 
-/// The pause between two rounds, and what each member adds to it. A round calls nobody unless a
-/// certificate is due.
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+
+/// The timeout for work at the CA other than an order, which waits meanwhile.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The pause between two rounds, and what each member adds to it. Most rounds call nobody.
 const ROUND: Duration = Duration::from_millis(500);
 const ROUND_PER_MEMBER: Duration = Duration::from_millis(50);
 
@@ -68,16 +83,37 @@ pub struct Acme {
     parts: AcmeParts,
     served: Arc<Served>,
     record: Mutex<Record>,
+    /// The record as it is in the file.
+    saved: Mutex<Record>,
     is_ordering: AtomicBool,
+}
+
+/// What the background task remembers from one round to the next.
+#[derive(Default)]
+struct Schedule {
+    surveyed_at: Option<Instant>,
+    /// The moment at which this node began to wait for its turn.
+    waiting_since: Option<Instant>,
+    queries: QuerySchedule,
+    retirement: RetireSchedule,
 }
 
 impl Acme {
     /// Serves the saved certificate from now on, and renews it in the background.
     pub fn start(parts: AcmeParts) -> Arc<Self> {
+        let acme = Self::open(parts);
+        if acme.parts.config.is_enabled() {
+            background::spawn("acme", |task| Arc::clone(&acme).renew(task));
+        }
+        acme
+    }
+
+    fn open(parts: AcmeParts) -> Arc<Self> {
         let served = parts.client_tls.as_ref().map(|tls| Arc::clone(&tls.acme));
         let acme = Arc::new(Self {
             served: served.unwrap_or_default(),
             record: Mutex::default(),
+            saved: Mutex::default(),
             is_ordering: AtomicBool::new(false),
             parts,
         });
@@ -86,43 +122,85 @@ impl Acme {
             acme.served.domains.get_or_init(domains);
             let saved = load(&acme.parts.file);
             acme.update(|record| record.clone_from(&saved));
+            *acme.saved.lock() = saved;
             acme.enter_scope();
-            background::spawn("acme", |task| Arc::clone(&acme).renew(saved, task));
         }
         acme
     }
 
     /// Why the certificate is missing or not renewed; empty if all is well, and none without domains.
     pub fn trouble(&self) -> Option<String> {
-        let trouble = || self.record.lock().trouble(self.now());
-        self.parts.config.is_enabled().then(trouble)
+        let mut trouble = self.record.lock().trouble(self.now());
+        if !trouble.is_empty() && self.sources().any(|(_, it)| matches!(it, Source::File)) {
+            trouble += "; tls.certificate is served meanwhile";
+        }
+        self.parts.config.is_enabled().then_some(trouble)
     }
 
-    async fn renew(self: Arc<Self>, mut saved: Record, task: Task) {
-        let mut surveyed: Option<Instant> = None;
-        let mut waiting_since: Option<Instant> = None;
+    /// The names in `acme.domains`, sorted.
+    pub fn domains(&self) -> Vec<String> {
+        let mut domains = self.parts.config.domains.clone();
+        domains.sort();
+        domains
+    }
+
+    /// The domains for which the node has a valid certificate neither from the CA nor in a file.
+    pub fn untrusted_domains(&self) -> Vec<String> {
+        let untrusted = self.sources().filter(|(_, it)| matches!(it, Source::None));
+        untrusted.map(|(name, _)| name.into()).collect()
+    }
+
+    fn sources(&self) -> impl Iterator<Item = (&str, Source)> {
+        self.parts
+            .client_tls
+            .iter()
+            .flat_map(|tls| tls.sources(self.now()))
+    }
+
+    async fn renew(self: Arc<Self>, task: Task) {
+        let mut schedule = Schedule::default();
         loop {
-            self.enter_scope();
-            self.save(&mut saved).await;
-            let state = self.parts.consensus.state().borrow().clone();
-            let needs_survey = surveyed.is_none_or(|at| {
-                let is_due = self.record.lock().is_due(self.now());
-                self.may_order() || (is_due && at.elapsed() > IDLE_SURVEYS)
-            });
-            let mut delay = None;
-            // A new node learns of the members that have a certificate before it learns of itself.
-            if needs_survey && state.members.contains_key(&self.parts.me) {
-                let survey = self.exchange(Vec::new()).await;
-                surveyed = Some(Instant::now());
-                delay = (self.may_order() && !survey.is_taken).then(|| self.delay(&survey));
-            }
-            waiting_since = delay.map(|_| waiting_since.unwrap_or_else(Instant::now));
-            if (waiting_since.zip(delay)).is_some_and(|(since, delay)| since.elapsed() >= delay) {
-                waiting_since = None;
-                self.take_turn(&mut saved, &task).await;
-            }
-            sleep(ROUND + ROUND_PER_MEMBER * state.members.len() as u32).await;
+            self.round(&mut schedule, &task).await;
+            let members = self.parts.consensus.state().borrow().members.len();
+            sleep(ROUND + ROUND_PER_MEMBER * members as u32).await;
         }
+    }
+
+    async fn round(&self, schedule: &mut Schedule, task: &Task) {
+        self.enter_scope();
+        self.save().await;
+        // A new node learns of the members that have a certificate before it learns of itself.
+        let state = self.parts.consensus.state().borrow().clone();
+        if !state.members.contains_key(&self.parts.me) {
+            return;
+        }
+        let has_turn = self.has_turn(schedule).await;
+        self.retire_keys(&mut schedule.retirement, task).await;
+        self.query_renewal_info(&mut schedule.queries).await;
+        if has_turn {
+            self.take_turn(task).await;
+        }
+    }
+
+    /// Calls the other members if necessary, and returns `true` if this node should order now.
+    async fn has_turn(&self, schedule: &mut Schedule) -> bool {
+        let needs_survey = schedule.surveyed_at.is_none_or(|at| {
+            let is_due = self.record.lock().is_due(self.now());
+            self.may_order() || (is_due && at.elapsed() > IDLE_SURVEYS)
+        });
+        let waiting_since = schedule.waiting_since.take();
+        if !needs_survey {
+            return false;
+        }
+        let survey = self.exchange(Vec::new()).await;
+        schedule.surveyed_at = Some(Instant::now());
+        if !self.may_order() || survey.is_taken {
+            return false;
+        }
+        let since = waiting_since.unwrap_or_else(Instant::now);
+        let has_turn = since.elapsed() >= self.delay(&survey);
+        schedule.waiting_since = (!has_turn).then_some(since);
+        has_turn
     }
 
     /// The time that this node leaves to others. The turn moves on with each failure, since one node
@@ -136,36 +214,27 @@ impl Acme {
     }
 
     /// Of two nodes that raise the flag and then look at each other, at most one orders.
-    async fn take_turn(&self, saved: &mut Record, task: &Task) {
+    async fn take_turn(&self, task: &Task) {
         self.is_ordering.store(true, SeqCst);
         if !self.exchange(Vec::new()).await.is_taken && self.may_order() {
             self.update(|record| record.begin(self.now()));
-            self.save(saved).await;
-            let domains = self.parts.config.domains.join(", ");
-            match task.run(self.order()).await {
-                Ok(()) => tracing::info!(domains, "obtained a certificate"),
-                Err(error) => tracing::warn!(domains, "cannot obtain a certificate: {error}"),
+            self.save().await;
+            if let Err(error) = task.run(Attempt::new(self).run()).await {
+                let domains = self.parts.config.domains.join(", ");
+                tracing::warn!(domains, "cannot obtain a certificate: {error}");
             }
-            self.save(saved).await;
-            self.exchange(Vec::new()).await;
+            self.share().await;
         }
         self.is_ordering.store(false, SeqCst);
     }
 
-    async fn order(&self) -> Result<(), String> {
-        let account = self.record.lock().attempts.account.clone();
-        let mut order = Order::new(&self.parts.config, account);
-        let outcome = order.place(|challenges| self.publish(challenges)).await;
-        self.update(|record| {
-            record.attempts.account = order.account.take();
-            match outcome.clone() {
-                Ok(certificate) => record.succeed(self.now(), certificate),
-                Err(error) => record.fail(self.now(), error, order.retry_after()),
-            }
-        });
-        outcome.map(drop)
+    /// Saves the record, and sends it to the other members.
+    async fn share(&self) {
+        self.save().await;
+        self.exchange(Vec::new()).await;
     }
 
+    /// Makes every node that the CA may reach respond to these challenges.
     async fn publish(&self, challenges: Vec<AcmeChallenge>) {
         for challenge in &challenges {
             if let Err(error) = self.served.accept(challenge) {
@@ -176,46 +245,41 @@ impl Acme {
     }
 
     fn enter_scope(&self) {
-        let mut domains = self.parts.config.domains.clone();
-        domains.sort();
         let cluster_ca = self.parts.peer_tls.ca().oldest_id();
         let scope = Scope {
             directory: self.parts.config.directory.clone(),
-            domains,
+            domains: self.domains(),
             cluster_ca: cluster_ca.map(|id| id.to_string()).unwrap_or_default(),
         };
         self.update(|record| record.enter(scope));
     }
 
-    /// Changes the record. New handshakes get its certificate; open connections are not touched.
+    /// Changes the record. New handshakes get its certificates; open connections are not touched.
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock();
-        let before = record.certificate.clone();
+        let before = Vec::from_iter(record.certificates().cloned());
         let result = change(&mut record);
-        if let Some(new) = record.certificate.as_ref()
-            && before.as_ref() != Some(new)
-        {
-            match new.certified_key() {
-                Ok(key) => self.served.certificate.store(Some(key)),
-                Err(error) => {
-                    tracing::warn!("ignoring a certificate: {error:#}");
-                    record.certificate = before;
-                }
-            }
+        if !record.certificates().eq(&before) {
+            // Each key was checked when its certificate was parsed.
+            let keys = record
+                .certificates()
+                .filter_map(|it| it.certified_key().ok());
+            let chains = keys.map(|key| Chain::new(Arc::new(key)));
+            self.served.chains.store(Arc::new(chains.collect()));
         }
         result
     }
 
     /// Writes the record if it has changed. After a failure it still serves, and the next round
     /// tries again.
-    async fn save(&self, saved: &mut Record) {
+    async fn save(&self) {
         let (record, file) = (self.record.lock().clone(), self.parts.file.clone());
-        if record == *saved {
+        if record == *self.saved.lock() {
             return;
         }
         let text = serde_json::to_string_pretty(&record).unwrap_or_default();
         match spawn_blocking(move || authority::write(&file, &text, authority::PRIVATE)).await {
-            Ok(Ok(())) => *saved = record,
+            Ok(Ok(())) => *self.saved.lock() = record,
             Ok(Err(error)) => tracing::warn!("cannot save the certificate: {error:#}"),
             // The runtime is shutting down.
             Err(_) => {}

@@ -1,26 +1,32 @@
 //! What the nodes share about a certificate, and when the next one may be ordered. No clock and no
 //! I/O.
 
-use std::sync::Arc;
+#[cfg(test)]
+mod tests;
 
-use anyhow::Context;
-use rustls::sign::CertifiedKey;
+use std::mem::{replace, take};
+
 use serde::{Deserialize, Serialize};
 use weir_core::types::units::display::duration_text;
-use weir_net::pem::PemFile;
-use x509_parser::parse_x509_certificate;
 
-use crate::tls::{identity::identity, provider};
-
-const MINUTE: u64 = 60;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
-
-/// The pause after an order that succeeded. Let's Encrypt issues five a week for one set of names.
-const PAUSE_AFTER_SUCCESS: u64 = 2 * DAY;
+use super::{
+    DAY, HOUR, MINUTE,
+    certificate::{Certificate, ISSUANCE_INTERVAL},
+    failure::Recovery,
+};
 
 /// The longest pause that a CA can ask for. A later time is from a wrong clock.
-const MAX_PAUSE: u64 = 7 * DAY;
+pub(super) const MAX_PAUSE: u64 = 7 * DAY;
+
+/// How often the CA must deny an order that it may have issued before the order is abandoned. One
+/// denial can come from a replica of the CA that lags behind.
+const MAX_REJECTIONS: u32 = 3;
+
+/// A certificate for names that have left `acme.domains` is retained if it is among this many.
+const MAX_FORMER_CERTIFICATES: usize = 4;
+
+/// The limit of keys that await deactivation or revocation. A rotation usually adds two.
+const MAX_RETIRED: usize = 128;
 
 /// Nodes share a record if they agree on this.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,25 +43,32 @@ pub(super) struct Scope {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) scope: Scope,
+    /// The newest certificate.
     pub(super) certificate: Option<Certificate>,
     pub(super) attempts: Attempts,
+    /// Earlier certificates that have a name which all newer ones are missing, newest first.
+    #[serde(default)]
+    earlier: Vec<Certificate>,
+    /// The keys that this node still has to invalidate at the CA. They are not merged.
+    #[serde(default)]
+    pub(super) retired: Vec<Retired>,
 }
 
-/// The greater one is the better.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Certificate {
-    /// `false` if it was obtained in an earlier scope. It serves until it is replaced.
-    is_current: bool,
-    not_before: u64,
-    not_after: u64,
-    /// The chain and the key.
-    pem: String,
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Retired {
+    /// The credentials of an account, as JSON.
+    Account(String),
+    Certificate {
+        directory: String,
+        certificate: Certificate,
+    },
 }
 
 /// The greater one is the later.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Attempts {
-    /// Grows when an attempt begins, and when it ends.
+    /// Grows with every change.
     sequence: u64,
     /// Attempts since the last that succeeded.
     pub(super) failures: u32,
@@ -64,77 +77,121 @@ pub(super) struct Attempts {
     error: String,
     /// Credentials at the CA, as JSON.
     pub(super) account: Option<String>,
+    pub(super) order: Option<PendingOrder>,
 }
 
-impl Certificate {
-    pub(super) fn parse(pem: String) -> anyhow::Result<Self> {
-        let key = certified_key(&pem)?;
-        let (_, leaf) = parse_x509_certificate(key.end_entity_cert()?)?;
-        let validity = leaf.validity();
-        let [not_before, not_after] = [validity.not_before, validity.not_after]
-            .map(|time| u64::try_from(time.timestamp()).unwrap_or_default());
-        Ok(Self {
-            is_current: true,
-            not_before,
-            not_after,
-            pem,
-        })
-    }
-
-    pub(super) fn certified_key(&self) -> anyhow::Result<Arc<CertifiedKey>> {
-        certified_key(&self.pem).map(Arc::new)
-    }
-
-    fn lifetime(&self) -> u64 {
-        self.not_after.saturating_sub(self.not_before)
-    }
-
-    fn renews_at(&self) -> u64 {
-        self.not_after - self.lifetime() / 3
-    }
+/// An order whose certificate has not been downloaded yet.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct PendingOrder {
+    pub(super) url: String,
+    pub(super) names: Vec<String>,
+    /// The private key of the future certificate (PEM).
+    pub(super) key: String,
+    pub(super) placed_at: u64,
+    pub(super) rejections: u32,
 }
 
-fn certified_key(pem: &str) -> anyhow::Result<CertifiedKey> {
-    let file = PemFile {
-        path: "the certificate for acme.domains".into(),
-        bytes: pem.into(),
-    };
-    let (chain, key) = identity(&file, &file)?;
-    CertifiedKey::from_der(chain, key, &provider()).context("the certificate cannot be used")
+/// What a failed attempt has learned about the pending order.
+#[derive(Clone, Copy)]
+pub(super) enum Progress {
+    /// The attempt failed before it could request the order.
+    Unknown,
+    NotIssued,
+    MayBeIssued,
+    Invalid,
 }
 
 impl Record {
-    /// Starts over in another scope. Only the names have no bearing on the account.
+    /// Starts over in another scope. The account and its order remain if only the names differ.
     pub(super) fn enter(&mut self, scope: Scope) {
         if scope == self.scope {
             return;
         }
-        let former = std::mem::replace(&mut self.scope, scope);
-        let keeps_account = (former.directory == self.scope.directory)
-            && former.cluster_ca == self.scope.cluster_ca;
-        self.attempts = Attempts {
-            account: self.attempts.account.take().filter(|_| keeps_account),
-            ..Attempts::default()
-        };
-        if let Some(certificate) = &mut self.certificate {
+        let former = replace(&mut self.scope, scope);
+        let Attempts { account, order, .. } = take(&mut self.attempts);
+        if former.cluster_ca != self.scope.cluster_ca {
+            let mut retired = Vec::from_iter(account.map(Retired::Account));
+            for certificate in self.certificates_mut().filter(|it| !it.is_exposed) {
+                certificate.is_exposed = true;
+                retired.push(Retired::Certificate {
+                    directory: former.directory.clone(),
+                    certificate: certificate.clone(),
+                });
+            }
+            self.retire(retired);
+        } else if former.directory == self.scope.directory {
+            (self.attempts.account, self.attempts.order) = (account, order);
+        }
+        for certificate in self.certificates_mut() {
             certificate.is_current = false;
         }
+    }
+
+    fn retire(&mut self, keys: impl IntoIterator<Item = Retired>) {
+        self.retired.extend(keys);
+        self.retired
+            .drain(..self.retired.len().saturating_sub(MAX_RETIRED));
     }
 
     /// Takes what is newer in another node's record, if that has the same scope.
     pub(super) fn merge(&mut self, other: Self) {
         if other.scope == self.scope {
-            self.certificate = self.certificate.take().max(other.certificate);
-            self.attempts = std::mem::take(&mut self.attempts).max(other.attempts);
+            let mut all = Vec::from_iter(self.certificates().chain(other.certificates()).cloned());
+            all.sort_by(|a, b| b.cmp(a));
+            self.set_certificates(all);
+            self.attempts = take(&mut self.attempts).max(other.attempts);
         }
     }
 
-    fn current(&self) -> Option<&Certificate> {
-        self.certificate.as_ref().filter(|it| it.is_current)
+    /// Retains the first certificate, and each later one that adds a name.
+    fn set_certificates(&mut self, newest_first: Vec<Certificate>) {
+        let mut all = newest_first.into_iter();
+        (self.certificate, self.earlier) = (all.next(), Vec::new());
+        for certificate in all {
+            let serves_former_names =
+                !certificate.is_exposed && self.earlier.len() < MAX_FORMER_CERTIFICATES;
+            let mut added = certificate
+                .names
+                .iter()
+                .filter(|it| self.certificate_for(it).is_none());
+            if added.any(|name| serves_former_names || self.scope.domains.contains(name)) {
+                self.earlier.push(certificate);
+            }
+        }
     }
 
+    /// The certificates that the node serves, newest first.
+    pub(super) fn certificates(&self) -> impl Iterator<Item = &Certificate> {
+        self.certificate.iter().chain(&self.earlier)
+    }
+
+    pub(super) fn certificates_mut(&mut self) -> impl Iterator<Item = &mut Certificate> {
+        self.certificate.iter_mut().chain(&mut self.earlier)
+    }
+
+    fn certificate_for(&self, name: &str) -> Option<&Certificate> {
+        self.certificates().find(|it| it.covers(name))
+    }
+
+    /// The domains that need a new certificate, each with its present one.
+    fn due(&self, now: u64) -> impl Iterator<Item = (&String, Option<&Certificate>)> {
+        let domains = self.scope.domains.iter();
+        let domains = domains.map(|name| (name, self.certificate_for(name)));
+        domains.filter(move |(_, certificate)| certificate.is_none_or(|it| it.is_due(now)))
+    }
+
+    /// `true` if a domain needs a certificate, or an order is unfinished.
     pub(super) fn is_due(&self, now: u64) -> bool {
-        self.current().is_none_or(|it| now >= it.renews_at())
+        self.due(now).next().is_some() || self.attempts.order.is_some()
+    }
+
+    /// `true` if these names should get a certificate without the domains that have just failed.
+    pub(super) fn needs_separate_order(&self, now: u64, names: &[String]) -> bool {
+        let is_fresh = |it: &Certificate| it.is_current && it.cooldown().contains(&now);
+        self.attempts.order.is_none()
+            && self
+                .due(now)
+                .any(|(name, it)| names.contains(name) && !it.is_some_and(is_fresh))
     }
 
     pub(super) fn may_order(&self, now: u64) -> bool {
@@ -154,16 +211,64 @@ impl Record {
         self.advance(now + self.pause_after_failure());
     }
 
+    pub(super) fn register(&mut self, account: String) {
+        (self.attempts.account, self.attempts.order) = (Some(account), None);
+        self.advance(self.attempts.next_at);
+    }
+
+    pub(super) fn place(&mut self, order: PendingOrder) {
+        self.attempts.order = Some(order);
+        self.advance(self.attempts.next_at);
+    }
+
+    /// Drops the order and the account if the next attempt cannot use them. An order that the CA
+    /// never completes is dropped too, before the present certificate expires because of it.
+    pub(super) fn recover(&mut self, now: u64, recovery: Recovery, progress: Progress) {
+        let lifetime = self
+            .certificate
+            .as_ref()
+            .map_or(u64::MAX, Certificate::lifetime);
+        let is_rejected = recovery != Recovery::Resume;
+        self.attempts.order.take_if(|order| {
+            let is_stuck = now.abs_diff(order.placed_at) > ISSUANCE_INTERVAL.min(lifetime / 6);
+            match progress {
+                Progress::Unknown => false,
+                Progress::NotIssued => is_stuck || is_rejected,
+                Progress::MayBeIssued => {
+                    order.rejections += u32::from(is_rejected);
+                    is_stuck || order.rejections >= MAX_REJECTIONS
+                }
+                Progress::Invalid => true,
+            }
+        });
+        if recovery == Recovery::NewAccount && self.attempts.order.is_none() {
+            // The account may still be valid, and a later rotation would not know of it.
+            let account = self.attempts.account.take();
+            self.retire(account.map(Retired::Account));
+        }
+    }
+
     /// `retry_after` is the pause that the CA has asked for.
     pub(super) fn fail(&mut self, now: u64, error: String, retry_after: u64) {
         self.attempts.error = error;
         self.advance(now + self.pause_after_failure().max(retry_after.min(MAX_PAUSE)));
     }
 
-    pub(super) fn succeed(&mut self, now: u64, certificate: Certificate) {
-        (self.attempts.failures, self.attempts.error) = (0, String::new());
-        self.advance(now + PAUSE_AFTER_SUCCESS.min(certificate.lifetime() / 3));
-        self.certificate = Some(certificate);
+    /// Adds a new certificate. The attempt stays failed if a domain that is due is missing from it.
+    pub(super) fn succeed(&mut self, now: u64, mut certificate: Certificate) {
+        certificate.obtained_at = now;
+        let mut next_at = self.attempts.next_at;
+        if self.due(now).all(|(name, _)| certificate.covers(name)) {
+            (self.attempts.failures, self.attempts.error) = (0, String::new());
+            next_at = certificate.cooldown().end;
+        }
+        self.attempts.order = None;
+        self.advance(next_at);
+        let all = [certificate]
+            .into_iter()
+            .chain(self.certificates().cloned())
+            .collect();
+        self.set_certificates(all);
     }
 
     fn advance(&mut self, next_at: u64) {
@@ -188,132 +293,29 @@ impl Record {
     /// What an operator has to know; empty while all is well.
     pub(super) fn trouble(&self, now: u64) -> String {
         let Attempts { error, .. } = &self.attempts;
-        let is_late = |it: &Certificate| now > it.renews_at() + (it.lifetime() / 30).max(MINUTE);
-        let domains = self.scope.domains.join(", ");
-        let state = match &self.certificate {
-            _ if !self.is_due(now) => return String::new(),
-            Some(it) if it.is_current && now < it.not_after => {
-                if error.is_empty() && !is_late(it) {
+        // The message is about the domains whose certificate ends first.
+        let end =
+            |certificate: Option<&Certificate>| certificate.map_or(0, |it| it.expires_at).max(now);
+        let Some((_, first)) = self.due(now).min_by_key(|(_, it)| end(*it)) else {
+            return String::new();
+        };
+        let domains = self.due(now).filter(|(_, it)| end(*it) == end(first));
+        let domains = Vec::from_iter(domains.map(|(name, _)| name.as_str())).join(", ");
+        let state = match first.filter(|it| now < it.expires_at) {
+            Some(it) if it.is_current => {
+                if error.is_empty() && !it.is_late(now) {
                     return String::new();
                 }
-                let left = duration_text(it.not_after - now);
+                let left = duration_text(it.expires_at - now);
                 format!("the certificate for {domains} is not renewed, and expires in {left}")
             }
-            Some(it) if now < it.not_after => {
-                format!("the new certificate for {domains} is not issued yet")
-            }
-            _ => format!("there is no valid certificate for {domains} yet"),
+            Some(_) => format!("the new certificate for {domains} is not issued yet"),
+            None => format!("there is no valid certificate for {domains} yet"),
         };
         match self.pause_left(now) {
             _ if error.is_empty() => state,
             0 => format!("{state}: {error}"),
             left => format!("{state}: {error}; next attempt in {}", duration_text(left)),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const START: u64 = 1_800_000_000;
-
-    fn certificate(not_before: u64, days: u64) -> Certificate {
-        Certificate {
-            is_current: true,
-            not_before,
-            not_after: not_before + days * DAY,
-            pem: String::new(),
-        }
-    }
-
-    fn issued(days: u64) -> Record {
-        let mut record = Record::default();
-        record.begin(START);
-        record.succeed(START, certificate(START, days));
-        record
-    }
-
-    /// The times at which orders begin within some days, if `end` ends each at once.
-    fn orders(mut record: Record, days: u64, end: fn(&mut Record, u64)) -> Vec<u64> {
-        let mut times = Vec::new();
-        for now in (START..START + days * DAY).step_by(15) {
-            if record.may_order(now) {
-                times.push(now);
-                record.begin(now);
-                end(&mut record, now);
-            }
-        }
-        times
-    }
-
-    #[test]
-    fn failures_and_crashes_stay_within_the_limits_of_lets_encrypt() {
-        let fail: fn(&mut Record, u64) = |record, now| record.fail(now, "no".into(), 0);
-        for end in [fail, |_, _| ()] {
-            let times = orders(Record::default(), 31, end);
-            assert!((700..1_000).contains(&times.len()), "{}", times.len());
-            for (count, time) in (1..).zip(times) {
-                assert!(count <= 5 + (time - START) / (12 * MINUTE), "{count}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_pause_that_a_ca_asks_for_is_kept() {
-        let times = orders(Record::default(), 1, |record, now| {
-            record.fail(now, "rate limited".into(), 10 * HOUR);
-        });
-        assert_eq!(times, [START, START + 10 * HOUR, START + 20 * HOUR]);
-    }
-
-    #[test]
-    fn a_clock_far_ahead_of_the_ca_orders_fewer_than_five_certificates_a_week() {
-        let times = orders(Record::default(), 7, |record, now| {
-            record.succeed(now, certificate(now - 80 * DAY, 90));
-        });
-        assert_eq!(times.len(), 4);
-    }
-
-    #[test]
-    fn a_pause_from_a_wrong_clock_does_not_stop_renewals() {
-        let mut record = Record::default();
-        record.begin(START + 365 * DAY);
-        assert!(record.may_order(START));
-    }
-
-    #[test]
-    fn a_failed_renewal_shows_a_month_before_the_expiry() {
-        let (mut record, due) = (issued(90), START + 60 * DAY);
-        assert!(!record.may_order(due - 1) && record.may_order(due));
-        assert_eq!(record.trouble(due), "");
-        assert!(record.trouble(due + 4 * DAY).contains("is not renewed"));
-        record.begin(due);
-        record.fail(due, "port 443 is closed".into(), 0);
-        let trouble = record.trouble(due);
-        assert!(trouble.ends_with("30d: port 443 is closed; next attempt in 15s"));
-        record.succeed(due, certificate(due, 90));
-        assert_eq!(record.trouble(due), "");
-    }
-
-    #[test]
-    fn records_of_one_scope_converge_and_others_stay_apart() {
-        let (mut old, mut new) = (issued(90), issued(90));
-        new.begin(START + 60 * DAY);
-        new.succeed(START + 60 * DAY, certificate(START + 60 * DAY, 45));
-        let mut rotated = old.clone();
-        rotated.attempts.account = Some("key".into());
-        rotated.enter(Scope {
-            cluster_ca: "next".into(),
-            ..Scope::default()
-        });
-        rotated.merge(new.clone());
-        assert!(rotated.may_order(START) && rotated.attempts.account.is_none());
-        assert!(rotated.certificate.is_some(), "it serves meanwhile");
-
-        let expected = new.clone();
-        new.merge(old.clone());
-        old.merge(expected.clone());
-        assert!(old == expected && new == expected);
     }
 }

@@ -8,18 +8,18 @@ use std::{
 };
 
 use anyhow::ensure;
-use arc_swap::ArcSwapOption;
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::{
-    crypto::aws_lc_rs::sign::any_supported_type, pki_types::ServerName, server::ClientHello,
-    sign::CertifiedKey,
+    crypto::aws_lc_rs::sign::any_supported_type, server::ClientHello, sign::CertifiedKey,
 };
 use tokio::time::Instant;
+use weir_core::clock::unix_now;
 use weir_proto::cluster::AcmeChallenge;
 
 use super::config::MAX_DOMAINS;
-use crate::tls::{certificate_expiry, server_names::is_for};
+use crate::tls::server_names::{Chain, is_for};
 
 /// The protocol (ALPN) of a handshake with which a CA validates a name. No data follows.
 pub const CHALLENGE_PROTOCOL: &[u8] = b"acme-tls/1";
@@ -33,16 +33,26 @@ const MAX_CHALLENGES: usize = 10 * MAX_DOMAINS;
 pub(in crate::tls) struct Served {
     /// `acme.domains`.
     pub(super) domains: OnceLock<Vec<String>>,
-    pub(super) certificate: ArcSwapOption<CertifiedKey>,
+    /// The certificates from the CA, newest first.
+    pub(super) chains: ArcSwap<Vec<Chain>>,
     challenges: Mutex<HashMap<String, (Instant, Arc<CertifiedKey>)>>,
 }
 
+/// Where the valid certificate for a domain comes from.
+pub(in crate::tls) enum Source {
+    Acme(Chain),
+    /// `tls.certificate`.
+    File,
+    None,
+}
+
 impl Served {
-    /// The certificate for a handshake, or else the one that `other` chooses.
+    /// The certificate for a handshake, or else `other`. `file` is `tls.certificate`.
     pub(in crate::tls) fn resolve(
         &self,
         hello: &ClientHello<'_>,
-        other: impl FnOnce() -> Arc<CertifiedKey>,
+        file: Option<&Chain>,
+        other: Arc<CertifiedKey>,
     ) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name();
         if (hello.alpn()).is_some_and(|offered| offered.eq([CHALLENGE_PROTOCOL])) {
@@ -50,10 +60,40 @@ impl Served {
             let (since, response) = challenges.get(name?)?;
             return (since.elapsed() < CHALLENGE_LIFETIME).then(|| Arc::clone(response));
         }
-        let name = name.and_then(|name| ServerName::try_from(name).ok());
-        let own = self.certificate.load_full();
-        let own = own.filter(|own| name.is_some_and(|name| is_for(own, &name)));
-        Some(own.unwrap_or_else(other))
+        let Some(name) = name.filter(|_| self.is_enabled()) else {
+            return Some(other);
+        };
+        let own = match self.source(name, file, unix_now()) {
+            Source::Acme(chain) => Some(chain),
+            Source::File => None,
+            // The certificate has expired by this node's clock, which may be wrong.
+            Source::None => self.chain_for(name),
+        };
+        // A name that has left `acme.domains` keeps its certificate unless it has another.
+        let own = own.filter(|_| self.covers(name) || !is_for(&other, name));
+        Some(own.map_or(other, |chain| chain.key))
+    }
+
+    pub(in crate::tls) fn source(&self, name: &str, file: Option<&Chain>, now: u64) -> Source {
+        match self.chain_for(name) {
+            Some(chain) if now < chain.expires_at => Source::Acme(chain),
+            _ if file.is_some_and(|it| now < it.expires_at && is_for(&it.key, name)) => {
+                Source::File
+            }
+            _ => Source::None,
+        }
+    }
+
+    fn chain_for(&self, name: &str) -> Option<Chain> {
+        self.chains
+            .load()
+            .iter()
+            .find(|it| is_for(&it.key, name))
+            .cloned()
+    }
+
+    pub(in crate::tls) fn domains(&self) -> &[String] {
+        self.domains.get().map_or(&[], Vec::as_slice)
     }
 
     pub(in crate::tls) fn is_enabled(&self) -> bool {
@@ -62,12 +102,12 @@ impl Served {
 
     /// `true` for a name that has the CA's certificate, or will get it.
     pub(in crate::tls) fn covers(&self, name: &str) -> bool {
-        let mut domains = self.domains.get().into_iter().flatten();
+        let mut domains = self.domains().iter();
         domains.any(|domain| domain.eq_ignore_ascii_case(name))
     }
 
-    pub(in crate::tls) fn expires_at(&self) -> Option<u64> {
-        certificate_expiry(self.certificate.load().as_ref()?.cert.first()?).ok()
+    pub(in crate::tls) fn newest_expiry(&self) -> Option<u64> {
+        self.chains.load().first().map(|chain| chain.expires_at)
     }
 
     /// Responds to this challenge for the next minutes.
