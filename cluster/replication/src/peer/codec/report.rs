@@ -56,6 +56,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
         acme_trouble: report.acme_trouble,
+        acme_domains: report.acme_domains,
+        untrusted_domains: report.untrusted_domains,
         marks_trouble: report.marks_trouble,
         shortage: report.shortage,
         notices: report.notices,
@@ -108,6 +110,8 @@ pub(crate) fn report_message(report: Report) -> ReportResponse {
             .certificate
             .map(|certificate| report_response::Certificate {
                 expires_at: certificate.expires_at,
+                file_expires_at: certificate.file_expires_at,
+                client_ca_expires_at: certificate.client_ca_expires_at,
                 failed_reloads: certificate.failed_reloads,
             }),
     }
@@ -159,6 +163,8 @@ pub fn report_of(message: ReportResponse) -> Report {
         raft_trouble: message.raft_trouble,
         archive_trouble: message.archive_trouble,
         acme_trouble: message.acme_trouble,
+        acme_domains: message.acme_domains,
+        untrusted_domains: message.untrusted_domains,
         marks_trouble: message.marks_trouble,
         shortage: message.shortage,
         notices: message.notices,
@@ -206,6 +212,8 @@ pub fn report_of(message: ReportResponse) -> Report {
         },
         certificate: message.certificate.map(|certificate| CertificateReport {
             expires_at: certificate.expires_at,
+            file_expires_at: certificate.file_expires_at,
+            client_ca_expires_at: certificate.client_ca_expires_at,
             failed_reloads: certificate.failed_reloads,
         }),
     }
