@@ -27,6 +27,11 @@ fn the_counts_are_those_of_buildstream_and_ccache() {
         let balancer = RoundRobin::start(&fleet)?;
         let mut expected = build_with_buildstream(trial, &balancer.url)?;
         says(&fleet.get(0, "/ui/builds")?.1, "BuildStream: ")?;
+        says(&fleet.get(0, "/ui/")?.1, "BuildStream: ")?;
+        // Three hits, and three misses by two keys each. Sources and checks before pushes are omitted.
+        fleet.wait_status(0, "the hit rate of elements", |status| {
+            status["last_hour"]["hits"] == 3 && status["last_hour"]["lookups"] == 9
+        })?;
         expected.insert(0, compile_with_ccache(trial, &balancer.url)?);
         eventually("the clients' counts", STEP_LIMIT, || {
             let listed = listed_builds(&fleet)?;

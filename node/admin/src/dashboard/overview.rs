@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use weir_core::{
+    clock::unix_now,
     report::VolumeState,
     types::units::display::{bytes_text, duration_text, names_text, time_text, used_text},
 };
@@ -92,12 +93,27 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
                 @if !node.unreachable.is_empty() {
                     p { "cannot reach " (names_text(node.unreachable.clone())) }
                 }
+                (certificate(node, unix_now()))
                 p.note {
                     (node.role) " · up " (duration_text(node.up_seconds)) " · "
                     @if is_safe_to_stop { "safe to stop" } @else { b { "do not stop" } }
                 }
             }
             @if !node.why.is_empty() { p.note { (node.why) } }
+        }
+    }
+}
+
+/// When the certificate that a node shows to clients expires.
+fn certificate(node: &NodeStatus, now: u64) -> Markup {
+    let renewal_fails = node.acme_trouble.as_ref().is_some_and(|it| !it.is_empty());
+    html! {
+        @if let Some(seconds @ 1..) = node.certificate_seconds {
+            @let end = time_text(now.saturating_add(seconds));
+            p.note.problem[renewal_fails] {
+                "certificate expires in " (duration_text(seconds)) ", on "
+                time datetime=(end) { (end.split('T').next().unwrap_or_default()) }
+            }
         }
     }
 }

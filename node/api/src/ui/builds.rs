@@ -22,6 +22,9 @@ const CLASSES: [(Class, &str); 4] = [
     (Class::Sources, "Sources"),
 ];
 
+/// The number of builds on the home page.
+const RECENT_BUILDS: usize = 5;
+
 /// Builds whose entries are fetched at once.
 const CONCURRENT_RECOUNTS: usize = 4;
 
@@ -44,11 +47,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
         texts.iter().any(|text| text.contains(wanted))
     });
     let (shown, pager) = widgets::paged(visit, &builds.found);
-    let recounts = shown
-        .iter()
-        .map(|it| visit.browser().recounted(visit.viewer, it));
-    let recounts = stream::iter(Vec::from_iter(recounts)).buffered(CONCURRENT_RECOUNTS);
-    let shown: Vec<_> = recounts.collect().await;
+    let table = table(visit, shown).await;
     let content = html! {
         h1 { "Builds" }
         form action="builds" role="search" {
@@ -57,6 +56,34 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
             button { "Filter" }
         }
         (widgets::silent_nodes(&builds.silent))
+        (table)
+        (pager)
+    };
+    Ok(Page::new("Builds", content))
+}
+
+/// The newest builds that the viewer may see, for the home page.
+pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
+    let mut builds = visit.browser().builds(visit.viewer).await;
+    if let Some(instance) = &visit.query.instance {
+        builds.found.retain(|build| build.instance == *instance);
+    }
+    builds.found.truncate(RECENT_BUILDS);
+    let table = table(visit, &builds.found).await;
+    html! {
+        .heading { h2 { "Recent builds" } a href="builds" { "All builds" } }
+        (widgets::silent_nodes(&builds.silent))
+        (table)
+    }
+}
+
+async fn table(visit: &Visit<'_>, builds: &[Build]) -> Markup {
+    let recounts = builds
+        .iter()
+        .map(|it| visit.browser().recounted(visit.viewer, it));
+    let recounts = stream::iter(Vec::from_iter(recounts)).buffered(CONCURRENT_RECOUNTS);
+    let shown: Vec<_> = recounts.collect().await;
+    html! {
         @if !visit.ui.parts.records_builds { p.note { "This node does not record builds (api.record_builds)." } }
         @if visit.viewer.is_guest() && !visit.viewer.is_operator() {
             p.note { "These are only the builds from your address. Log in to see all." }
@@ -71,9 +98,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
                 @for build in &shown { (row(build)) }
             }
         }
-        (pager)
-    };
-    Ok(Page::new("Builds", content))
+    }
 }
 
 fn client(build: &Build) -> BuildClient {

@@ -7,7 +7,7 @@ use weir_reapi::inspect::Artifact;
 use weir_state::refs::artifact_name::ArtifactName;
 
 use super::{
-    Failure, Visit,
+    Failure, Visit, builds,
     compare::rebuild_warning,
     layout::Page,
     link::Link,
@@ -23,6 +23,10 @@ const SUMMARY_REFS: usize = 600;
 
 pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let projects = instance.projects(&visit.query.after, PAGE_ROWS).await?;
+    let recent = match visit.query.after.is_empty() {
+        true => builds::recent(visit).await,
+        false => Markup::default(),
+    };
     let content = html! {
         h1 { "Projects" }
         (widgets::instances(visit, instance).await?)
@@ -39,6 +43,7 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
             }
         }
         (widgets::continued(visit, projects.next.as_deref()))
+        (recent)
     };
     Ok(Page::new("Projects", content))
 }

@@ -29,7 +29,7 @@ use weir_proto::cluster::{
 use self::recorded::Recorded;
 pub use self::{
     merge::merge,
-    recorded::{Class, NAMES_PER_CLASS},
+    recorded::{Class, NAMES_PER_CLASS, SOURCE_PREFIX},
 };
 use crate::listen::notes::Noted;
 

@@ -53,10 +53,10 @@ impl Metrics {
     /// Traffic of clients since the start.
     #[doc(hidden)]
     pub fn traffic(&self) -> Traffic {
-        let [hits, misses @ ..] = Lookup::ALL.map(|result| self.lookups.total(result));
+        let (hits, misses) = (self.lookups.hits.get(), self.lookups.misses.get());
         Traffic {
             hits,
-            lookups: hits + misses.iter().sum::<u64>(),
+            lookups: hits + misses,
             read_bytes: self.sizes.read.bytes(),
             written_bytes: self.sizes.written.bytes(),
             ..self.activity.requests()
@@ -268,6 +268,9 @@ impl DroppedPushes {
 /// Number of lookups by outcome. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Lookups {
+    /// The lookups behind the hit rate of the status and the dashboard.
+    hits: Counter,
+    misses: Counter,
     results: Family<LookupLabels, Counter>,
     unconfirmed: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -281,6 +284,8 @@ struct LookupLabels {
 impl Default for Lookups {
     fn default() -> Self {
         let lookups = Self {
+            hits: Counter::default(),
+            misses: Counter::default(),
             results: Family::default(),
             unconfirmed: Family::default(),
         };
@@ -304,6 +309,10 @@ impl Lookups {
     /// Counts a lookup.
     pub fn count(&self, cache: Cache, result: Lookup) {
         self.of(cache, result).inc();
+        match result {
+            Lookup::Hit => self.hits.inc(),
+            _ => self.misses.inc(),
+        };
     }
 
     /// Counts a lookup of a ref that was answered as a miss; its result is `unreachable`.
@@ -313,11 +322,15 @@ impl Lookups {
         self.unconfirmed.get_or_create(&labels).inc();
     }
 
-    fn total(&self, result: Lookup) -> u64 {
-        Cache::ALL
-            .iter()
-            .map(|cache| self.of(*cache, result).get())
-            .sum()
+    /// Returns a handle whose lookups count in the metrics, but not in the hit rate.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn outside_hit_rate(&self) -> Self {
+        Self {
+            hits: Counter::default(),
+            misses: Counter::default(),
+            ..self.clone()
+        }
     }
 
     fn of(&self, cache: Cache, result: Lookup) -> impl std::ops::Deref<Target = Counter> {
