@@ -8,7 +8,7 @@
 //!   client port  grpc, http ─► service ┬──► Replicated ──┬──► LocalStore
 //!                                      │                 └──► GrpcPeers ⇢ other nodes
 //!                                      └──► RaftConsensus ⇢ other nodes
-//!                Pins ──► admin
+//!                Pins, PublicAdmin ──► admin
 //!   peer port        PeerService ──► LocalStore       Raft ──► RaftConsensus
 //!   admin port       admin ──► RaftConsensus, View, GrpcPeers, LocalStore
 //! ```
@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 use tonic_health::ServingStatus;
+use weir_admin::public::PublicAdmin;
 use weir_core::task::{spawn, spawn_blocking};
 use weir_net::http2::WindowBudget;
 
@@ -82,6 +83,11 @@ impl Node {
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.services.metrics
+    }
+
+    /// The part of the client ports that serves operators.
+    pub(crate) fn public_admin(&self) -> Arc<PublicAdmin> {
+        Arc::clone(&self.services.public_admin)
     }
 
     /// TLS of the peer port.

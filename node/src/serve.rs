@@ -14,11 +14,13 @@
 use std::{iter, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::{join_all, try_join_all};
+use http::Request;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
-use tower::Layer;
+use tonic::body::Body;
+use tower::{Layer, Service, service_fn};
 use tracing::{error, info, warn};
 use weir_auth::{
     access::{Access, AccessSource},
@@ -90,7 +92,22 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         .with_window_budget(node.window_budget());
     let peer = peer.serve(others.layer(routes.peer), everybody);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
-    let service = counted(Callers::Clients).layer(routes.client);
+    // Operators are counted apart, or scrapes and long commands would look like slow clients.
+    let (public_admin, builds) = (node.public_admin(), counted(Callers::Clients));
+    let services = Arc::new((
+        others.layer(public_admin.routes.clone()),
+        builds.layer(routes.client),
+        public_admin,
+    ));
+    let service = service_fn(move |request: Request<Body>| {
+        let (for_operators, for_builds, public_admin) = &*services;
+        let (mut head, body) = request.into_parts();
+        let service = match public_admin.claim(&mut head) {
+            true => for_operators,
+            false => for_builds,
+        };
+        service.clone().call(Request::from_parts(head, body))
+    });
     let clients = listeners.clients.into_iter().map(|listener| {
         let listener = listener.counted(node.metrics().connections.clone());
         let listener = listener.with_window_budget(node.window_budget());
@@ -158,6 +175,12 @@ fn connections_per_client_port(config: &Config) -> ConnectionLimits {
 impl Listeners {
     async fn bind(config: &Config, tls: Option<&Arc<Tls>>) -> anyhow::Result<Self> {
         let listen = &config.listen;
+        if listen.public_admin && tls.is_none() && listen.trusted_proxies.is_empty() {
+            warn!(
+                "listen.public_admin has no effect without TLS; set acme.domains, tls.names or \
+                 tls.certificate"
+            );
+        }
         let window = config.api.upload_window_bytes;
         let peer = PortSettings::peer(listen.peer).with_upload_window(window);
         let outside = |port: PortSettings| {
@@ -173,6 +196,7 @@ impl Listeners {
         let unread = WindowBudget::new(config.api.memory_shares().unread);
         let clients = clients.map(|address| {
             let port = outside(client(address)).with_stop_limit(config.shutdown.grace());
+            let port = port.with_public_admin(listen.public_admin);
             let port = port.with_gzip(listen.gzip_ports.contains(&address.port()));
             Listener::bind(port.with_client_limits(connections, &config.api, &unread))
         });

@@ -22,7 +22,7 @@ use weir_core::{
     Error,
     task::{REQUESTER, Requester},
 };
-use weir_server::listen::{Port, caller::Connection};
+use weir_server::listen::caller::Connection;
 use weir_state::{
     Command,
     consensus::{Consensus, cluster_now},
@@ -98,8 +98,7 @@ fn scoped(mut body: Body, requester: Arc<Requester>) -> Body {
 }
 
 fn requester(connection: &Connection) -> Requester {
-    let is_admin =
-        connection.port == Port::Admin && connection.check_operator(Permission::Admin).is_ok();
+    let is_admin = connection.check_operator(Permission::Admin).is_ok();
     let address = connection.address.map(|it| it.ip().to_canonical());
     Requester {
         identity: match &connection.identity {

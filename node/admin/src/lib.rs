@@ -2,7 +2,7 @@
 //! operator makes.
 //!
 //! Whoever reaches it may change the cluster, so it listens on loopback unless
-//! `listen.admin` names another address. Invariants:
+//! `listen.admin` names another address. Client ports can serve it too ([`public`]). Invariants:
 //!
 //! - a change is decided on state that is as new as the call: each begins with
 //!   a read barrier;
@@ -25,6 +25,7 @@ pub mod joining;
 mod members;
 mod monitor;
 mod pages;
+pub mod public;
 pub mod purges;
 mod refs;
 mod results;

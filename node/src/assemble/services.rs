@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tonic::service::Routes;
-use weir_admin::{Admin, AdminParts, joining::JoiningService};
+use weir_admin::{Admin, AdminParts, joining::JoiningService, public::PublicAdmin};
 use weir_api::{
     browse::{Browser, BrowserParts},
     grpc::{self, Health},
@@ -52,6 +52,7 @@ pub(super) struct Services {
     pub(super) readiness: Arc<Readiness>,
     pub(super) health: Health,
     pub(super) admin: Arc<Admin>,
+    pub(super) public_admin: Arc<PublicAdmin>,
 }
 
 impl Services {
@@ -155,7 +156,14 @@ impl Services {
             peer: peer_routes(data.identity(), cluster, &admin),
             admin: grpc::admit_operators(for_operators, &operators).prepare(),
         };
+        let public_admin = PublicAdmin::new(
+            Arc::clone(&admin),
+            routes.admin.clone(),
+            pages.usage,
+            config.api.browsing,
+        );
         let services = Self {
+            public_admin: Arc::new(public_admin),
             access,
             metrics,
             readiness,

@@ -13,7 +13,8 @@ use weir_state::refs::{artifact_name::ArtifactName, rows::pins_of_row};
 
 use crate::dashboard::search::{Findings, Search};
 
-pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
+/// `pages` is the relative path from this page to the directory `/ui/`.
+pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -> Markup {
     html! {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }
         form action="search" {
@@ -26,7 +27,7 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
         }
         @if !search.pinned { p { a href="search?pinned=true" { "Pins" } " lists all pinned refs." } }
         @if let Some(found) = found {
-            (list(found, search.hash().is_some()))
+            (list(found, search.hash().is_some(), pages))
             @if let Some(skip) = found.next {
                 @let link = Link::to("search").with("q", &search.text).with("instance", &search.instance);
                 p.tabs.pager { a rel="next" href=(link.with("pinned", search.pinned).with("skip", skip)) { "Next" } }
@@ -35,14 +36,14 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>) -> Markup {
     }
 }
 
-fn list(found: &Findings, is_hash: bool) -> Markup {
+fn list(found: &Findings, is_hash: bool, pages: &str) -> Markup {
     let cards = html! {
         @for failure in &found.failures {
             article.degraded { "Part of the search failed: " (failure.message()) }
         }
         @if let Some((digest, holdings)) = &found.blob { (blob(*digest, holdings, found.chunks)) }
-        @if let Some(explained) = &found.action { (action(explained)) }
-        @for row in &found.refs { (present_ref(row)) }
+        @if let Some(explained) = &found.action { (action(explained, pages)) }
+        @for row in &found.refs { (present_ref(row, pages)) }
         @for row in &found.removed {
             article.unavailable {
                 h3 { "Removed ref" (instance(&row.instance)) }
@@ -69,8 +70,8 @@ fn instance(name: &str) -> Markup {
     html! { @if !name.is_empty() { " in " (name) } }
 }
 
-fn present_ref(row: &RefRow) -> Markup {
-    let link = |page| Link::to(page).with("instance", &row.instance);
+fn present_ref(row: &RefRow, pages: &str) -> Markup {
+    let link = |page: &str| Link::to(page).with("instance", &row.instance);
     let artifact = ArtifactName::of_uri(&row.uri);
     html! {
         article {
@@ -95,7 +96,7 @@ fn present_ref(row: &RefRow) -> Markup {
             @if row.index_only { p { "Its blobs are on another server" } }
             @else {
                 p.tabs {
-                    @if let Some(name) = artifact { a href=(link("ui/artifact").with("name", name)) { "Open the artifact" } }
+                    @if let Some(name) = artifact { a href=(link(&format!("{pages}artifact")).with("name", name)) { "Open the artifact" } }
                     a href=(link("search").with("q", &row.digest)) { "Where is its blob?" }
                 }
             }
@@ -148,13 +149,13 @@ fn chunks_text(status: ChunkStatus) -> String {
     text
 }
 
-fn action(explained: &ExplainResultResponse) -> Markup {
+fn action(explained: &ExplainResultResponse, pages: &str) -> Markup {
     html! {
         article.unavailable[!explained.found] {
             h3 { "Result of an action" }
             p { (explained.why) }
             @if let Some(row) = &explained.result {
-                @let link = Link::to("ui/action").with("instance", &row.instance);
+                @let link = Link::to(&format!("{pages}action")).with("instance", &row.instance);
                 p { a href=(link.with("action", &row.action)) { "Open the result" } }
                 p {
                     "Written by " b { (row.written_by) } " at " (time_text(row.written_at))

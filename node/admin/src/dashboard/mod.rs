@@ -1,5 +1,5 @@
-//! Dashboard: the pages for operators on the admin port, in the [layout](weir_api::ui::layout) of all
-//! pages. They change nothing.
+//! Dashboard: the pages for operators, in the [layout](weir_api::ui::layout) of all
+//! pages. They change nothing. Client ports serve only the paths below `/ui/`.
 
 mod chart;
 mod findings;
@@ -15,12 +15,13 @@ use axum::{
     response::Response,
     routing::get,
 };
+use http::request::Parts;
 use weir_api::ui::{
     layout::{self, Frame, Page, figure},
-    session::distrust_foreign_name,
+    session::{self, distrust_foreign_name},
 };
 use weir_core::clock::unix_now;
-use weir_server::listen::caller::Connection;
+use weir_server::listen::{Port, caller::Connection};
 
 use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull};
 
@@ -37,6 +38,8 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
         .route("/", get(overview_page))
         .route("/search", get(search_page))
+        .route("/ui/dashboard", get(overview_page))
+        .route("/ui/search", get(search_page))
         .route_layer(middleware::from_fn(check_pull))
         .route_layer(middleware::map_request(distrust_foreign_names))
 }
@@ -53,6 +56,7 @@ async fn overview_page(
     State(admin): State<Arc<Admin>>,
     Extension(operator): Extension<Connection>,
     Query(query): Query<OverviewQuery>,
+    head: Parts,
 ) -> Response {
     let status = admin.status().await;
     let charts = chart::charts(&admin.monitor.history.lock(), query.last, unix_now());
@@ -60,28 +64,39 @@ async fn overview_page(
     let content = overview::overview(&status, &charts, &state.retention.rules.text);
     let mut page = Page::new(status.health().name(), content);
     page.refresh_seconds = Some(REFRESH_SECONDS);
-    respond(&operator, page)
+    respond(&operator, &head, page)
 }
 
 async fn search_page(
     State(admin): State<Arc<Admin>>,
     Extension(operator): Extension<Connection>,
     Query(search): Query<Search>,
+    head: Parts,
 ) -> Response {
     let found = match search.pinned || !search.text.trim().is_empty() {
         true => Some(admin.search.search(&search, &operator).await),
         false => None,
     };
-    let content = findings::findings(&search, found.as_ref());
-    respond(&operator, Page::new("search", content))
+    let pages = if page_name(&head).is_some() {
+        ""
+    } else {
+        "ui/"
+    };
+    let content = findings::findings(&search, found.as_ref(), pages);
+    respond(&operator, &head, Page::new("search", content))
 }
 
-fn respond(viewer: &Connection, page: Page) -> Response {
+/// The name of the requested page, if it is below `/ui/`.
+fn page_name(head: &Parts) -> Option<&str> {
+    head.uri.path().strip_prefix("/ui/")
+}
+
+fn respond(viewer: &Connection, head: &Parts, page: Page) -> Response {
     let frame = Frame {
         viewer,
-        page: None,
+        page: page_name(head),
         instance: None,
-        has_session: false,
+        has_session: viewer.port == Port::Client && session::token(head).is_some(),
     };
     layout::response(frame.html(page).into())
 }

@@ -181,7 +181,7 @@ impl Tool {
         )
     }
 
-    fn is_bazel(self) -> bool {
+    pub fn is_bazel(self) -> bool {
         matches!(self, Self::Bazel | Self::Bazel7)
     }
 

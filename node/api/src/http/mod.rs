@@ -41,7 +41,7 @@ use http::{
     request::Parts,
 };
 
-pub use self::pages::{Usage, UsageSource};
+pub use self::pages::{Figures, Usage, UsageSource};
 pub use self::results::JsonMapping;
 use weir_server::listen::{
     admission::Limits,
@@ -133,7 +133,7 @@ impl HttpCache {
             Target::Welcome if is_read(method) => {
                 return Ok(pages::welcome(head, connection, self.has_pages));
             }
-            Target::Status if is_read(method) => return Ok(pages::status(&(self.usage)())),
+            Target::Status if is_read(method) => return Ok(pages::status((self.usage)())),
             Target::Welcome | Target::Status => return Err(Rejection::method("GET, HEAD")),
             Target::Value(instance, path) if turborepo::is_api(path.key()) => {
                 let caller = turborepo::caller(connection, instance, &head.headers)?;

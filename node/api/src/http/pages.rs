@@ -35,7 +35,7 @@ pub type UsageSource = Arc<dyn Fn() -> Usage + Send + Sync>;
 /// Figures of a node, by the names that bazel-remote gave them.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Figures {
+pub struct Figures {
     curr_size: u64,
     uncompressed_size: u64,
     reserved_size: u64,
@@ -47,21 +47,26 @@ struct Figures {
     num_goroutines: usize,
 }
 
+impl From<Usage> for Figures {
+    fn from(usage: Usage) -> Self {
+        Self {
+            curr_size: usage.bytes,
+            uncompressed_size: usage.uncompressed_bytes,
+            reserved_size: 0,
+            max_size: usage.capacity_bytes,
+            num_files: usage.blobs,
+            server_time: unix_now(),
+            git_commit: "",
+            git_tags: env!("CARGO_PKG_VERSION"),
+            num_goroutines: Handle::current().metrics().num_alive_tasks(),
+        }
+    }
+}
+
 /// `/status`: needs no credentials, and tells no secrets. Some clients ask for it before they
 /// use a cache.
-pub(super) fn status(usage: &Usage) -> Response<Body> {
-    let figures = Figures {
-        curr_size: usage.bytes,
-        uncompressed_size: usage.uncompressed_bytes,
-        reserved_size: 0,
-        max_size: usage.capacity_bytes,
-        num_files: usage.blobs,
-        server_time: unix_now(),
-        git_commit: "",
-        git_tags: env!("CARGO_PKG_VERSION"),
-        num_goroutines: Handle::current().metrics().num_alive_tasks(),
-    };
-    let json = serde_json::to_vec(&figures).unwrap_or_default();
+pub(super) fn status(usage: Usage) -> Response<Body> {
+    let json = serde_json::to_vec(&Figures::from(usage)).unwrap_or_default();
     whole(StatusCode::OK, "application/json", json)
 }
 

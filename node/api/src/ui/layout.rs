@@ -10,7 +10,7 @@ use http::header::{
 };
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use weir_auth::access::Identity;
-use weir_server::listen::caller::Connection;
+use weir_server::listen::{Port, caller::Connection};
 
 use super::{link::Link, widgets::text};
 
@@ -43,7 +43,7 @@ pub struct Page {
 /// Where a page is, and who looks at it.
 pub struct Frame<'a> {
     pub viewer: &'a Connection,
-    /// Its name below `/ui/`; none for the dashboard, which is one level up.
+    /// Its name below `/ui/`; none for the admin port's dashboard, which is one level up.
     pub page: Option<&'a str>,
     pub instance: Option<&'a str>,
     pub has_session: bool,
@@ -96,15 +96,22 @@ impl Frame<'_> {
             _ => Link::to(page),
         };
         let is_operator = self.viewer.is_operator();
+        let is_admin_port = self.viewer.port == Port::Admin;
+        // On a client port the dashboard is beside the other pages, where the login cookie applies.
+        let (overview, search) = match is_admin_port {
+            true => (dashboard, format!("{dashboard}search")),
+            false => ("dashboard", "search".into()),
+        };
+        let current = |page| (self.page == Some(page)).then_some("page");
         html! {
-            @if is_operator { a href=(dashboard) { "Overview" } }
+            @if is_operator { a href=(overview) aria-current=[current("dashboard")] { "Overview" } }
             @for (title, first, others) in SECTIONS {
                 @let is_current = self.page.is_some_and(|it| it == first || others.contains(&it));
                 a href={ (pages) (link(first)) } aria-current=[is_current.then_some("page")] { (title) }
             }
             @if is_operator {
-                a href={ (dashboard) "search" } { "Search" }
-                a href={ (dashboard) "metrics" } { "Metrics" }
+                a href=(search) aria-current=[current("search")] { "Search" }
+                @if is_admin_port { a href={ (dashboard) "metrics" } { "Metrics" } }
             }
         }
     }

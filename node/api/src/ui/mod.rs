@@ -32,7 +32,7 @@ use axum::{
 };
 use http::{Method, StatusCode, request::Parts};
 use tokio::{sync::Semaphore, time::timeout};
-use weir_auth::tls::NodeCa;
+use weir_auth::{access::Permission, tls::NodeCa};
 use weir_core::NodeId;
 use weir_reapi::inspect::Part;
 use weir_server::{
@@ -178,6 +178,12 @@ impl Visit<'_> {
         let page = match self.page() {
             "login" => session::login_page(self),
             "connect" => connect::page(self)?,
+            // The dashboard leaves only those viewers to these routes who have to log in.
+            "dashboard" | "search" => {
+                let checked = self.viewer.check_operator(Permission::Pull);
+                checked.map_err(weir_service::Error::from)?;
+                session::login_page(self)
+            }
             "builds" => builds::list(self).await?,
             // Such a viewer may pull only where there are no refs, as with Bazel.
             "" if self.query.instance.is_none()

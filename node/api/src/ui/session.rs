@@ -1,7 +1,7 @@
 //! Who looks at a page, and the login.
 //!
 //! The cookie holds the token itself. So any node accepts it, and a revoked or expired token ends
-//! the session. Only the pages read it: it gives no access to the cache API or to the dashboard.
+//! the session. Only the read-only pages below `/ui/` accept it, so it authorises no change.
 
 use std::net::IpAddr;
 
@@ -33,7 +33,7 @@ const MAX_COOKIE_BYTES: usize = 4_000;
 const MAX_FORM_BYTES: usize = 32 << 10;
 
 /// The connection of a request, with the identity of its cookie unless it has other credentials.
-pub(super) fn viewer(head: &Parts) -> Option<Connection> {
+pub fn viewer(head: &Parts) -> Option<Connection> {
     let mut viewer = head.extensions.get::<Connection>()?.clone();
     distrust_foreign_name(&mut viewer, &head.headers);
     if let Some((token, access)) = token(head).zip(viewer.access.as_ref()) {
@@ -55,7 +55,7 @@ pub fn distrust_foreign_name(connection: &mut Connection, headers: &HeaderMap) {
     }
 }
 
-pub(super) fn token(head: &Parts) -> Option<String> {
+pub fn token(head: &Parts) -> Option<String> {
     let cookies = head.headers.typed_get::<Cookie>()?;
     let token = cookies
         .get(COOKIE)

@@ -40,6 +40,9 @@ pub struct ListenConfig {
     /// without access rules whoever reaches it by TLS may change the cluster.
     #[serde(deserialize_with = "one")]
     pub admin: SocketAddr,
+    /// Whether the client ports also serve metrics, the dashboard and the admin commands. They do
+    /// so only over TLS, and only to credentials that have the permission.
+    pub public_admin: bool,
     /// Limit of the open connections of each of these, of which one address or certificate may
     /// have half: each takes memory and a file. Those beyond are closed at once.
     pub connections: usize,
@@ -55,6 +58,7 @@ impl Default for ListenConfig {
             gzip_ports: Vec::new(),
             peer: ([0, 0, 0, 0], 8981).into(),
             admin: ([127, 0, 0, 1], 8982).into(),
+            public_admin: false,
             connections: DEFAULT_CONNECTIONS,
             trusted_proxies: Vec::new(),
         }

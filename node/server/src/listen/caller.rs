@@ -74,17 +74,58 @@ impl Connection {
     }
 
     /// Checks that an operator may look at the cluster (`pull`) or change it (`admin`).
-    /// Whoever is on the node's own machine may: no rule can lock everybody out.
+    /// On the admin port, callers on the node's own machine always may, so that no rule can lock
+    /// everybody out.
     pub fn check_operator(&self, right: Permission) -> Result<(), Denied> {
         if self.is_local_operator() {
             return Ok(());
         }
+        if self.port != Port::Admin {
+            self.check_public_admin()?;
+        }
         self.check(right, "").map(drop)
     }
 
-    /// `true` for a caller of the admin port who may look at the cluster.
+    /// Checks what a client port requires of operators in addition to their permission.
+    fn check_public_admin(&self) -> Result<(), Denied> {
+        let forbidden = |text: &str| Err(Denied::Forbidden(text.into()));
+        if !self.route.has_public_admin {
+            return forbidden(
+                "this port serves only build tools; use the admin port, or set \
+                 listen.public_admin = true on the node",
+            );
+        }
+        // Any client can claim HTTPS in a header, so only a trusted proxy's claim counts.
+        let is_verified = self.is_tls || self.route.trusted.is_some();
+        if !(is_verified && self.is_https() && self.is_secure) {
+            return forbidden(
+                "listen.public_admin serves operators only over TLS; use https://, and list a \
+                 proxy that terminates TLS in listen.trusted_proxies",
+            );
+        }
+        let rules = &self.access.as_ref().ok_or(Denied::NoRules)?.rules;
+        let rule_of = |identity| rules.decide(identity, self.local_port, "").rule;
+        let reason = match &self.identity {
+            // An issuer such as GitHub signs tokens (`ISSUER:SUBJECT`) for anybody.
+            Identity::Token(name)
+                if name.contains(':')
+                    && rule_of(&self.identity) == rule_of(&Identity::Anonymous) =>
+            {
+                return forbidden("operators need an access rule that names their OIDC token");
+            }
+            Identity::Token(_) | Identity::Certificate(_) => return Ok(()),
+            Identity::Rejected(reason) => *reason,
+            Identity::Expired => "the token has expired",
+            Identity::Anonymous | Identity::Node(_) => {
+                "on this port, operators need a token of this cluster or a client certificate"
+            }
+        };
+        Err(Denied::Unauthenticated(reason.into()))
+    }
+
+    /// `true` for a caller who may look at the cluster.
     pub fn is_operator(&self) -> bool {
-        self.port == Port::Admin && self.check_operator(Permission::Pull).is_ok()
+        self.check_operator(Permission::Pull).is_ok()
     }
 
     /// `true` if the caller may see the names of refs and results in an instance.
@@ -112,6 +153,7 @@ impl Connection {
         let is_local = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
         self.port == Port::Admin
             && self.route.trusted.is_none()
+            && !self.route.is_remote
             && self.address.as_ref().is_some_and(is_local)
     }
 
@@ -285,6 +327,39 @@ mod tests {
         assert_eq!(caller.to_string(), "anonymous@192.0.2.7:41234/main");
         assert!(connection.caller("a//b").is_err());
         assert_eq!(caller.check_pull(), Err(Denied::NoRules));
+    }
+
+    #[test]
+    fn a_client_port_gives_operator_rights_only_to_credentials_over_tls() {
+        let operator = || Connection {
+            address: Some(([127, 0, 0, 1], 7).into()),
+            identity: Identity::Token("operator".into()),
+            is_secure: true,
+            is_tls: true,
+            route: Route {
+                has_public_admin: true,
+                ..Route::default()
+            },
+            // Without rules, every caller has every permission.
+            access: AccessSource::fixed(Access::default()).now(),
+            ..connection()
+        };
+        assert_eq!(operator().check_operator(Permission::Admin), Ok(()));
+        let denial = |change: fn(&mut Connection)| {
+            let mut connection = operator();
+            change(&mut connection);
+            connection
+                .check_operator(Permission::Pull)
+                .unwrap_err()
+                .to_string()
+        };
+        assert!(denial(|it| it.route.has_public_admin = false).contains("public_admin = true"));
+        assert!(denial(|it| it.identity = Identity::Anonymous).contains("need a token"));
+        assert!(denial(|it| it.identity = Identity::Expired).contains("expired"));
+        assert!(denial(|it| it.identity = Identity::Token("github:x".into())).contains("OIDC"));
+        assert!(denial(|it| it.is_tls = false).contains("TLS"));
+        assert!(denial(|it| it.route.is_https = Some(false)).contains("TLS"));
+        assert!(denial(|it| (it.is_tls, it.route.is_https) = (false, Some(true))).contains("TLS"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use super::{
     caller::Connection,
     connections::{Connections, Place},
     port::{Port, PortTls},
-    proxies::{Proxies, Route},
+    proxies::{Proxies, Route, is_local},
     proxy_protocol, wrong_protocol,
 };
 use crate::config::ProxyMechanism;
@@ -43,6 +43,7 @@ pub(super) struct Handshake {
     /// Plain text is accepted beside TLS.
     pub(super) plain: bool,
     pub(super) proxies: Proxies,
+    pub(super) public_admin: bool,
     pub(super) connections: Arc<Connections>,
     pub(super) stall: Option<Duration>,
     pub(super) unread: Option<WindowBudget>,
@@ -123,8 +124,8 @@ impl Handshake {
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
-                let is_local = address.ip().to_canonical().is_loopback();
-                connection.is_secure = is_local || self.proxies.allow_insecure_push;
+                connection.is_secure =
+                    !connection.route.is_remote || self.proxies.allow_insecure_push;
                 let link = self.link(&place);
                 let stream = Either::Left(http2::prepare_for_client(stream, link.clone())?);
                 Ok(Accepted::new(stream, link, connection, None, place))
@@ -215,15 +216,18 @@ impl Handshake {
     }
 
     fn connection(&self, stream: &TcpStream, address: SocketAddr) -> Connection {
+        let own = stream.local_addr().ok();
         Connection {
             port: self.port,
-            local_port: stream.local_addr().map_or(0, |own| own.port()),
+            local_port: own.map_or(0, |own| own.port()),
             address: Some(address),
             identity: Identity::Anonymous,
             is_secure: false,
             is_tls: false,
             route: Route {
                 trusted: ProxyMechanism::of(address.ip(), &self.proxies.trusted),
+                is_remote: !own.is_some_and(|own| is_local(address.ip(), own.ip())),
+                has_public_admin: self.public_admin,
                 ..Route::default()
             },
             access: None,

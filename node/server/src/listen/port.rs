@@ -75,6 +75,8 @@ pub struct PortSettings {
     pub(super) proxies: Proxies,
     /// `true` if gRPC responses may be compressed with gzip.
     pub(super) gzip: bool,
+    /// `true` if this client port also serves operators.
+    pub(super) public_admin: bool,
     pub(super) connections: ConnectionLimits,
     /// Time for which a client may take nothing of a response; none for no limit.
     pub(super) stall: Option<Duration>,
@@ -98,6 +100,7 @@ impl PortSettings {
             plain: false,
             proxies: Proxies::default(),
             gzip: false,
+            public_admin: false,
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
@@ -118,6 +121,7 @@ impl PortSettings {
             plain: true,
             proxies: Proxies::default(),
             gzip: false,
+            public_admin: false,
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
@@ -139,6 +143,7 @@ impl PortSettings {
             plain: true,
             proxies: Proxies::default(),
             gzip: false,
+            public_admin: false,
             connections: ConnectionLimits::configured(DEFAULT_CONNECTIONS),
             stall: None,
             unread: None,
@@ -187,6 +192,16 @@ impl PortSettings {
     #[must_use]
     pub fn with_gzip(self, gzip: bool) -> Self {
         Self { gzip, ..self }
+    }
+
+    /// Sets whether credentials on this client port can have the rights of an operator.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_public_admin(self, public_admin: bool) -> Self {
+        Self {
+            public_admin,
+            ..self
+        }
     }
 
     /// With this limit of open connections.

@@ -5,7 +5,7 @@
 //! through entries that name other trusted proxies would let any client in a trusted network choose
 //! its address.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::{
     HeaderMap, HeaderName,
@@ -18,7 +18,17 @@ use crate::config::{ProxyMechanism, TrustedProxy};
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// What is known of the proxy that a request came through. The default is a direct connection.
+/// The address from which Istio's sidecar passes on the connections of other machines.
+const SIDECAR_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
+
+/// Returns `true` if a connection was opened by a caller on this machine. A loopback source alone
+/// does not show that, because the sidecar of a service mesh connects from one to the pod's address.
+pub(super) fn is_local(source: IpAddr, destination: IpAddr) -> bool {
+    let (source, destination) = (source.to_canonical(), destination.to_canonical());
+    source.is_loopback() && destination.is_loopback() && source != SIDECAR_SOURCE
+}
+
+/// How a request reached this node. The default is a direct connection.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Route {
     /// The mechanism of the other end, if that is a trusted proxy.
@@ -28,6 +38,10 @@ pub struct Route {
     pub is_forwarded: bool,
     /// Whether the client uses TLS, if a proxy has said so.
     pub(super) is_https: Option<bool>,
+    /// `true` if the connection's addresses show that its caller may be on another machine.
+    pub(super) is_remote: bool,
+    /// `true` on a client port that also serves operators (`listen.public_admin`).
+    pub has_public_admin: bool,
 }
 
 impl Route {

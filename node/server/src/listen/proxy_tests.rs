@@ -15,7 +15,7 @@ use tokio::{
 use tonic::body::Body;
 use weir_auth::access::{Access, AccessSource, Permission};
 
-use super::{Listener, PortSettings, caller::Connection};
+use super::{Listener, PortSettings, caller::Connection, proxies::is_local};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const V1: &[u8] = b"PROXY TCP4 192.0.2.7 192.0.2.1 4711 443\r\n";
@@ -162,6 +162,27 @@ async fn a_listed_proxy_is_never_a_local_operator() {
         let found = ask(&mut stream, headers).await.unwrap();
         assert_eq!(found.ends_with("admin"), is_admin, "{proxy}: {headers}");
     }
+}
+
+#[tokio::test]
+async fn callers_behind_a_sidecar_have_no_local_rights() {
+    for (source, destination, expected) in [
+        ("127.0.0.1", "127.0.0.2", true),
+        ("::1", "::1", true),
+        ("::ffff:127.0.0.1", "::ffff:127.0.0.1", true),
+        ("127.0.0.1", "192.0.2.1", false),
+        ("192.0.2.7", "127.0.0.1", false),
+    ] {
+        let found = is_local(source.parse().unwrap(), destination.parse().unwrap());
+        assert_eq!(found, expected, "{source} to {destination}");
+    }
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 6], 0).into()).unwrap();
+    let mut stream = socket
+        .connect(serve(PortSettings::admin, "").await)
+        .await
+        .unwrap();
+    assert_eq!(ask(&mut stream, "").await.unwrap(), "127.0.0.6");
 }
 
 #[tokio::test]

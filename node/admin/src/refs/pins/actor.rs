@@ -17,29 +17,28 @@ pub(crate) const MAX_CONCURRENT_CLIENT_CALLS: usize = 8;
 pub(crate) enum Actor {
     /// Sees and changes everything.
     Operator,
-    /// On the admin port, sees all pins in the instances in which it may pull.
+    /// Sees all pins in the instances in which it may pull.
     Observer(Connection),
     /// Sees and changes its own pins in the instances in which it may push.
     Client(Connection),
 }
 
 impl Actor {
-    /// The actor of a change. Client ports never make an operator, whatever the caller's
-    /// permission: a cluster without access rules gives everybody all of them.
+    /// The actor of a change.
     pub(super) fn changing(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
-        match connection.port == Port::Admin && connection.check_operator(Permission::Admin).is_ok()
-        {
-            true => Ok(Self::Operator),
-            false => Self::client(connection, instance),
+        match connection.check_operator(Permission::Admin) {
+            Ok(()) => Ok(Self::Operator),
+            Err(_) => Self::client(connection, instance),
         }
     }
 
-    /// The actor of a request that changes nothing.
+    /// The actor of a request that changes nothing. On a client port, a CI job lists only its own
+    /// pins, whether or not `listen.public_admin` is set.
     pub(super) fn reading(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
-        match connection.port == Port::Admin && connection.check_operator(Permission::Pull).is_ok()
-        {
-            true => Ok(Self::Observer(connection)),
-            false => Self::client(connection, instance),
+        match Self::changing(connection.clone(), instance) {
+            Ok(client @ Self::Client(_)) if connection.port == Port::Client => Ok(client),
+            _ if connection.is_operator() => Ok(Self::Observer(connection)),
+            actor => actor,
         }
     }
 

@@ -1,0 +1,114 @@
+//! The operators' services on the client ports (`listen.public_admin`).
+//!
+//! [`PublicAdmin::claim`] picks out the requests of operators, which then use the routes and the
+//! memory of the admin port. It claims no path of the cache. [`Connection::check_operator`] alone
+//! decides who may do what.
+
+use std::sync::Arc;
+
+use axum::{
+    Extension, Json, Router,
+    extract::Request,
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use http::{StatusCode, request::Parts};
+use serde::Serialize;
+use tonic::{Status, service::Routes};
+use weir_api::{
+    http::{Figures, UsageSource, error_status::Rejection},
+    ui::session,
+};
+use weir_auth::access::Permission;
+use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
+
+use crate::{Admin, status::ClusterStatus};
+
+/// The part of a client port that serves operators.
+pub struct PublicAdmin {
+    /// The routes for claimed requests.
+    pub routes: Routes,
+    /// `true` if the client port has the web pages, and so a login form.
+    has_pages: bool,
+}
+
+/// The response to `/status`. Build tools with credentials still find the node's figures in it.
+#[derive(Serialize)]
+struct CombinedStatus {
+    #[serde(flatten)]
+    node: Figures,
+    #[serde(flatten)]
+    cluster: ClusterStatus,
+}
+
+impl PublicAdmin {
+    pub fn new(admin: Arc<Admin>, admin_port: Routes, usage: UsageSource, has_pages: bool) -> Self {
+        let status = move || async move {
+            let cluster = admin.status().await;
+            Json(CombinedStatus {
+                node: usage().into(),
+                cluster,
+            })
+        };
+        let router = Router::new()
+            .route("/status", get(status))
+            .fallback_service(admin_port.into_axum_router())
+            .layer(middleware::from_fn(admit));
+        Self {
+            routes: Routes::from(router).prepare(),
+            has_pages,
+        }
+    }
+
+    /// Returns `true` if a request is for [`Self::routes`]. A request for the dashboard, and no
+    /// other, gets the identity of its login cookie.
+    pub fn claim(&self, head: &mut Parts) -> bool {
+        let may = |permission| {
+            let connection = head.extensions.get::<Connection>();
+            connection.is_some_and(|it| it.check_operator(permission).is_ok())
+        };
+        let path = head.uri.path();
+        if is_grpc(&head.headers) {
+            let method = path.strip_prefix("/weir.cluster.v1.");
+            return match method.and_then(|it| it.split_once('/')) {
+                Some(("Admin" | "Backups" | "History", _)) => true,
+                // Clients have these services too, within their own limits.
+                Some(("Browse" | "Pins", _)) => may(Permission::Admin),
+                _ => false,
+            };
+        }
+        match (path, path.strip_prefix("/ui/")) {
+            ("/metrics", _) => true,
+            ("/status", _) => may(Permission::Pull),
+            (_, Some("dashboard" | "search")) => self.claim_dashboard(head),
+            // A longer path belongs to an instance that is named `ui`.
+            (_, Some(page)) => !self.has_pages && !page.contains('/') && may(Permission::Admin),
+            _ => false,
+        }
+    }
+
+    /// Leaves a viewer who has to log in to the web pages, which show the form.
+    fn claim_dashboard(&self, head: &mut Parts) -> bool {
+        match session::viewer(head) {
+            Some(viewer) if viewer.is_operator() => {
+                head.extensions.insert(viewer);
+                true
+            }
+            viewer => !(self.has_pages && viewer.is_some_and(|it| it.route.has_public_admin)),
+        }
+    }
+}
+
+/// Rejects other callers before they take any of the memory that is reserved for operators.
+async fn admit(Extension(caller): Extension<Connection>, request: Request, next: Next) -> Response {
+    let Err(denied) = caller.check_operator(Permission::Pull) else {
+        return next.run(request).await;
+    };
+    match (caller.route.has_public_admin, is_grpc(request.headers())) {
+        (true, true) => Status::from(denied).into_http(),
+        (true, false) => Rejection::from(denied).into_response(),
+        (false, true) => Status::unimplemented(denied.to_string()).into_http(),
+        (false, false) => (StatusCode::NOT_FOUND, format!("{denied}\n")).into_response(),
+    }
+}
