@@ -1,5 +1,5 @@
-# Prometheus for the nodes of deploy/docker/three-zones.yaml. Change the targets to your nodes,
-# and add your Alertmanager to be notified.
+# Prometheus for the nodes of deploy/docker/three-zones.yaml. For another cluster, replace
+# scrape_configs with the output of `weir client-config prometheus`. Add your Alertmanager to be notified.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -8,10 +8,6 @@ rule_files: [alerts.yaml]
 
 scrape_configs:
 - job_name: weir
-  # If anonymous callers may not pull, use a token with that permission:
-  # scheme: https
-  # tls_config: {ca_file: ca.pem}
-  # authorization: {credentials_file: weir.token}
   static_configs:
   - {targets: ["a:8982"], labels: {cluster: weir, zone: a}}
   - {targets: ["b:8982"], labels: {cluster: weir, zone: b}}

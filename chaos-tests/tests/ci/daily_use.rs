@@ -6,6 +6,7 @@
 mod check_config;
 mod credentials;
 mod doctor;
+mod public_name;
 
 use std::{
     fs::{self, File},
@@ -56,7 +57,11 @@ impl Ran {
 /// Runs a line as a shell would, `NAME=value` included, in the trial's directory and with no other
 /// variables. Words have no spaces.
 fn weir(trial: &Trial, line: &str) -> Result<Ran> {
-    let mut command = Command::new(program::weir(trial)?);
+    run_line(trial, Command::new(program::weir(trial)?), line)
+}
+
+/// As [`weir`], for any command.
+fn run_line(trial: &Trial, mut command: Command, line: &str) -> Result<Ran> {
     command.env_clear().current_dir(trial.dir());
     let mut words = line.split_whitespace().peekable();
     while let Some(assignment) = words.next_if(|word| word.contains('=')) {

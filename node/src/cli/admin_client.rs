@@ -18,7 +18,11 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Connects to the admin service of a node.
 pub(super) async fn connect(node: &NodeArgs) -> anyhow::Result<Client> {
-    Ok(AdminClient::new(node.connect().await?).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    Ok(client(node.connect().await?))
+}
+
+pub(super) fn client(connection: Connection) -> Client {
+    AdminClient::new(connection).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Fetches the status document from a node: as JSON, and parsed.
@@ -26,6 +30,15 @@ pub(super) async fn status(node: &NodeArgs) -> anyhow::Result<(String, ClusterSt
     let StatusResponse { json, .. } = query_status(node).await?;
     let status = parse(node, &json)?;
     Ok((json, status))
+}
+
+/// Fetches the status on an open connection, and so from the node that its other calls reach.
+pub(super) async fn status_on(
+    node: &NodeArgs,
+    connection: Connection,
+) -> anyhow::Result<ClusterStatus> {
+    let response = client(connection).status(StatusRequest {}).await;
+    parse(node, &response.map_err(explain)?.into_inner().json)
 }
 
 /// The status, and the cluster's CA (PEM) with the hosts for which clients of the node have to trust
@@ -67,10 +80,10 @@ async fn query_status(node: &NodeArgs) -> anyhow::Result<StatusResponse> {
 /// Converts a gRPC status into an error for people: its message, or else its code.
 pub(super) fn explain(status: tonic::Status) -> anyhow::Error {
     match (status.code(), status.message()) {
-        // The client and peer ports answer nothing more specific.
+        // Peer ports, and the client ports of earlier releases, give no reason.
         (Code::Unimplemented, _) => anyhow::anyhow!(
             "this is not the admin address of a node, which has port 8982 unless listen.admin \
-             says otherwise"
+             says otherwise; a client port serves this command only with listen.public_admin = true"
         ),
         (code, "") => anyhow::anyhow!("{code}"),
         (_, message) => anyhow::anyhow!("{message}"),

@@ -1,12 +1,16 @@
 //! `weir client-config`: prints what to paste into the configuration of a build tool.
 
+mod prometheus;
 #[cfg(test)]
 mod tests;
 
 use std::{env, process::ExitCode};
 
 use anyhow::{Context, bail, ensure};
-use clap::Args;
+use clap::{
+    Args, ValueEnum,
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+};
 use weir_api::client_config::{
     client::{Auth, Client, DEFAULT_DIR, OtherServer, Role, WORKSPACE_DIR},
     tools::Tool,
@@ -20,9 +24,10 @@ use weir_server::listen::instance::{InstanceScope, is_unprintable};
 
 use super::{
     NodeArgs, admin_client, block_on,
-    connection::{Address, Scheme},
+    connection::{Address, Scheme, Target},
     say, say_json,
-    terminal::note,
+    terminal::{note, warn_once},
+    whoami::introduce,
 };
 
 /// Print the configuration of a build tool for this cluster
@@ -38,18 +43,22 @@ use super::{
 /// server stores the blobs, as for remote execution. With --index, another server
 /// stores the refs. With both, no node is contacted, and the default is to push.
 ///
+/// For prometheus, it prints a scrape job with one target for each node: on the client
+/// ports if --node or --url is the cluster's public address, and else on the admin ports.
+///
 /// Examples:
 ///   weir client-config --read-only
 ///   weir client-config bazel --push --instance main >> .bazelrc
 ///   weir client-config bazel --push --auth certificate --url https://cache.example
 ///   mkdir -p ~/.config/weir && weir client-config --print-ca > ~/.config/weir/ca.pem
 ///   weir client-config --storage http://cas.example:8980
+///   weir client-config prometheus > weir-job.yaml
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct ClientConfig {
-    /// The build tool
-    #[arg(value_name = "TOOL", value_enum, default_value_t)]
-    tool: Tool,
+    /// The build tool, or prometheus
+    #[arg(value_name = "TOOL", value_parser = Consumer::parser(), default_value = "bst")]
+    tool: Consumer,
     /// Only pull from the cache, as developers do
     #[arg(long, conflicts_with = "push")]
     read_only: bool,
@@ -80,7 +89,8 @@ pub(super) struct ClientConfig {
     public_ca: bool,
     /// Directory of the CA, token and certificate files on the client machine. Default:
     /// ~/.config/weir. .bazelrc and moon's workspace.yml cannot expand ~, so they get .weir in
-    /// the workspace unless ~/.config/weir exists on this machine
+    /// the workspace unless ~/.config/weir exists on this machine. For Prometheus, the default is
+    /// /etc/prometheus
     #[arg(long, value_name = "DIR")]
     credentials_dir: Option<String>,
     /// Client address of the server that stores the refs
@@ -99,6 +109,24 @@ pub(super) struct ClientConfig {
     node: NodeArgs,
 }
 
+/// The program that reads the printed configuration.
+#[derive(Clone, Copy)]
+enum Consumer {
+    Build(Tool),
+    Prometheus,
+}
+
+impl Consumer {
+    fn parser() -> impl TypedValueParser<Value = Self> {
+        let tools = Tool::value_variants()
+            .iter()
+            .filter_map(Tool::to_possible_value);
+        let prometheus = PossibleValue::new("prometheus").help("A job that scrapes every node");
+        PossibleValuesParser::new(tools.chain([prometheus]))
+            .map(|name| Tool::from_str(&name, false).map_or(Self::Prometheus, Self::Build))
+    }
+}
+
 /// What a node reports about the way clients reach it.
 struct Cluster {
     url: String,
@@ -114,16 +142,20 @@ impl ClientConfig {
             self.show_ca()?;
             return Ok(ExitCode::SUCCESS);
         }
+        let Some(tool) = self.tool() else {
+            block_on(prometheus::print(&self))??;
+            return Ok(ExitCode::SUCCESS);
+        };
         let cluster = match (&self.index, &self.storage) {
             (Some(index), Some(_)) => Cluster {
                 url: client_url(index).context("--index")?,
                 issued: None,
                 anonymous: Some(Permission::Push),
             },
-            _ => block_on(self.query_cluster())??,
+            _ => block_on(self.query_cluster(tool))??,
         };
-        let client = self.client(cluster)?;
-        let output = self.tool().output(&client);
+        let client = self.client(tool, cluster)?;
+        let output = tool.output(&client);
         if self.json {
             say_json(&output);
             return Ok(ExitCode::SUCCESS);
@@ -135,13 +167,16 @@ impl ClientConfig {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// The build tool, unless the configuration is for Prometheus.
+    ///
     /// moon hashes its workspace.yml, so machines with different roles in that file would never
     /// get each other's results.
-    fn tool(&self) -> Tool {
+    fn tool(&self) -> Option<Tool> {
         let is_for_one_machine = self.read_only || self.push || self.auth.is_some();
         match self.tool {
-            Tool::Moon if is_for_one_machine => Tool::MoonEnv,
-            tool => tool,
+            Consumer::Build(Tool::Moon) if is_for_one_machine => Some(Tool::MoonEnv),
+            Consumer::Build(tool) => Some(tool),
+            Consumer::Prometheus => None,
         }
     }
 
@@ -162,8 +197,24 @@ impl ClientConfig {
         Ok(())
     }
 
-    async fn query_cluster(&self) -> anyhow::Result<Cluster> {
+    async fn query_cluster(&self, tool: Tool) -> anyhow::Result<Cluster> {
         let (status, ca) = admin_client::status_and_ca(&self.node).await?;
+        let (issued, instance) = (ca.map(|(_, names)| names), tool.instance(&self.instance));
+        let mut anonymous = NodeArgs {
+            credentials: self.node.credentials.anonymous(),
+            ..self.node.clone()
+        }
+        .target()?;
+        anonymous.token = None;
+        // Only a client port responds to this. Build tools can then use the same address.
+        if let Ok(anonymous_right) = self.right_at(&anonymous, &instance).await {
+            self.warn_of_admin_token(tool).await?;
+            return Ok(Cluster {
+                url: format!("https://{}", anonymous.endpoint),
+                issued,
+                anonymous: anonymous_right,
+            });
+        }
         let row = status.nodes.iter().find(|row| row.name == status.seen_by);
         let node = &self.node.node;
         let row = row.with_context(|| format!("{node} is not a member of its cluster yet"))?;
@@ -173,27 +224,54 @@ impl ClientConfig {
         };
         // Reading the rules takes the admin permission and a quorum. Without them, assume the
         // usual rules: anyone may pull.
-        let anonymous = self.anonymous_right(&row.client).await;
+        let anonymous = self.anonymous_right(&row.client, &instance).await;
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
-            issued: ca.map(|(_, names)| names),
+            issued,
             anonymous: anonymous.unwrap_or(Some(Permission::Pull)),
         })
     }
 
-    async fn anonymous_right(&self, address: &str) -> anyhow::Result<Option<Permission>> {
+    /// Queries a client port for the highest permission of the target's credentials.
+    async fn right_at(
+        &self,
+        target: &Target,
+        instance: &str,
+    ) -> anyhow::Result<Option<Permission>> {
+        let introduction = introduce(&target.connect().await?, &self.node.node, instance).await?;
+        Permission::parse(&introduction.may).map_err(anyhow::Error::msg)
+    }
+
+    /// The credential helper cannot warn of this itself: it does not know what a token may do.
+    async fn warn_of_admin_token(&self, tool: Tool) -> anyhow::Result<()> {
+        if tool.is_bazel()
+            && self.node.credentials.inherited_token_file().is_some()
+            && self.right_at(&self.node.target()?, "").await? == Some(Permission::Admin)
+        {
+            warn_once(
+                "WEIR_TOKEN_FILE names an admin token, which the credential helper would give to \
+                 Bazel in this shell; set WEIR_TOKEN to another token for builds",
+            );
+        }
+        Ok(())
+    }
+
+    async fn anonymous_right(
+        &self,
+        address: &str,
+        instance: &str,
+    ) -> anyhow::Result<Option<Permission>> {
         let (_, port) = address.rsplit_once(':').context("an address has a port")?;
         let mut admin = admin_client::connect(&self.node).await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
-        let instance = self.tool().instance(&self.instance);
         let access = Access::parse(&rules.text)?;
-        let verdict = access.decide(&Identity::Anonymous, port.parse()?, &instance);
+        let verdict = access.decide(&Identity::Anonymous, port.parse()?, instance);
         Ok(verdict.may)
     }
 
     /// Combines the options with what the cluster reports.
-    fn client(&self, cluster: Cluster) -> anyhow::Result<Client> {
-        InstanceScope::new(self.tool().instance(&self.instance)).context("--instance")?;
+    fn client(&self, tool: Tool, cluster: Cluster) -> anyhow::Result<Client> {
+        InstanceScope::new(tool.instance(&self.instance)).context("--instance")?;
         let url = self.url.as_ref().map(client_url).transpose();
         let mut client = Client {
             url: url.context("--url")?.unwrap_or(cluster.url),
@@ -201,7 +279,7 @@ impl ClientConfig {
             role: Role::ReadOnly,
             auth: Auth::None,
             instance: self.instance.clone(),
-            dir: self.dir()?,
+            dir: self.dir(DEFAULT_DIR, tool.expands_home())?,
             other: match (&self.index, &self.storage) {
                 (_, Some(storage)) => Some(OtherServer::Storage(
                     client_url(storage).context("--storage")?,
@@ -222,23 +300,23 @@ impl ClientConfig {
         if self.push || (!self.read_only && anyone_may_push && takes_uploads) {
             client.role = Role::Push;
         }
-        let needed = self.tool().needed_auth(&client, cluster.anonymous);
+        let needed = tool.needed_auth(&client, cluster.anonymous);
         client.auth = self.auth.unwrap_or(needed);
-        self.tool().check(&client)?;
+        tool.check(&client)?;
         Ok(client)
     }
 
     /// The directory of the credential files, in a form that the tool can resolve.
-    fn dir(&self) -> anyhow::Result<String> {
+    fn dir(&self, default: &str, expands_home: bool) -> anyhow::Result<String> {
         let given = self.credentials_dir.as_deref();
-        let dir = given.unwrap_or(DEFAULT_DIR);
+        let dir = given.unwrap_or(default);
         ensure!(
             !dir.is_empty() && !dir.chars().any(is_unprintable),
             "--credentials-dir is empty or has a control character; expected e.g. /etc/weir"
         );
         let dir = dir.trim_end_matches('/');
         let below_home = dir.strip_prefix("~/");
-        let Some(below_home) = below_home.filter(|_| !self.tool().expands_home()) else {
+        let Some(below_home) = below_home.filter(|_| !expands_home) else {
             return Ok(dir.to_owned());
         };
         // On a node or in a container, this user's home means nothing to the client machines.

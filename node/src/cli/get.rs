@@ -35,6 +35,8 @@ const TOKEN_SECONDS: u64 = 10;
 /// WEIR_TOKEN_FILE, or else a new GitHub Actions OIDC token if WEIR_GITHUB_AUDIENCE
 /// is set. Without a token, the tools continue anonymously.
 ///
+/// If WEIR_TOKEN_FILE names an admin token, set WEIR_TOKEN for the build.
+///
 /// Examples:
 ///   bazel build --credential_helper=cache.example=/usr/bin/weir //...
 ///   buildbox-casd --credential-helper=/usr/bin/weir --cas-remote=https://cache.example:8980

@@ -6,17 +6,26 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use clap::Args;
-use http::{Request, StatusCode};
-use http_body_util::BodyExt;
-use tonic::body::Body;
-use tower::{Service, ServiceExt};
+use clap::{Args, builder::NonEmptyStringValueParser};
+use http::{Method, StatusCode};
+use tokio::time::sleep;
+use weir_admin::status::ClusterStatus;
 
-use super::{NodeArgs, admin_client, block_on, duration};
+use super::{
+    NodeArgs, admin_client, block_on, connection::request_page, duration, say,
+    terminal::ProgressLine,
+};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Check whether a node can serve reads
+/// The pause between two checks of `--safe-to-stop`, each of which queries all members.
+const STATUS_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a node must remain safe to stop. The status still counts on a node that is shutting
+/// down, which by default takes up to seven seconds, and shows a broken link just as late.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(8);
+
+/// Check whether a node can serve reads, or is safe to stop
 ///
 /// Exits with 0 if it can, and otherwise with 1 and the reason: for container health
 /// checks and for scripts that start a node. Needs no permissions.
@@ -25,6 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 ///   weir ready
 ///   weir ready --wait 60s
 ///   weir ready --quorum
+///   weir ready --safe-to-stop cache-2 --wait 10m
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Ready {
@@ -40,11 +50,18 @@ pub(super) struct Ready {
     /// permission
     #[arg(long)]
     certificate: bool,
+    /// Also require that builds continue if this node stops; by default the node that responds.
+    /// That must hold for 8 seconds. From another machine, this needs the `pull` permission
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    safe_to_stop: Option<Option<String>>,
 }
 
 impl Ready {
     pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.wait_for_it())??;
+        match self.safe_to_stop.clone() {
+            Some(member) => block_on(self.wait_until_safe(member))??,
+            None => block_on(self.wait_for_it())??,
+        }
         Ok(ExitCode::SUCCESS)
     }
 
@@ -52,9 +69,44 @@ impl Ready {
         let end = Instant::now() + self.wait;
         loop {
             match self.check().await {
-                Err(_) if Instant::now() < end => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) if Instant::now() < end => sleep(RETRY_PAUSE).await,
                 answer => return answer,
             }
+        }
+    }
+
+    async fn wait_until_safe(&self, mut member: Option<String>) -> anyhow::Result<()> {
+        let (began, mut progress) = (Instant::now(), ProgressLine::default());
+        let mut safe_since = None;
+        loop {
+            let checked = async {
+                self.check().await?;
+                let (_, status) = admin_client::status(&self.node).await?;
+                // Another node may respond next time, but the check stays about the first.
+                check_safe(
+                    &status,
+                    member.get_or_insert_with(|| status.seen_by.clone()),
+                )
+            };
+            let is_confirmed =
+                safe_since.is_some_and(|since: Instant| since.elapsed() >= CONFIRMATION_TIME);
+            match checked.await {
+                Ok(name) if is_confirmed => {
+                    progress.end();
+                    say(format_args!("{name} is safe to stop"));
+                    return Ok(());
+                }
+                Ok(_) => safe_since = safe_since.or(Some(Instant::now())),
+                Err(error) if began.elapsed() >= self.wait => {
+                    progress.end();
+                    return Err(error);
+                }
+                Err(error) => {
+                    safe_since = None;
+                    progress.show(&format!("waiting: {error:#}"));
+                }
+            }
+            sleep(STATUS_PAUSE).await;
         }
     }
 
@@ -75,19 +127,29 @@ impl Ready {
     }
 }
 
+/// Returns the name of a member if the status lists it as safe to stop.
+fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
+    let Some(node) = status.node(member) else {
+        bail!("no member is named {member:?}; see `weir node list`");
+    };
+    let reason = match status.weaker.join("; ") {
+        _ if status.safe_to_stop.contains(&node.name) => return Ok(node.name.clone()),
+        _ if status.nodes.len() == 1 => "it is the only node".into(),
+        problems if problems.is_empty() => {
+            "the other nodes do not have a quorum and a confirmed copy of all its blobs".into()
+        }
+        problems => problems,
+    };
+    bail!("{} is not safe to stop: {reason}", node.name)
+}
+
 /// Asks the same page as load balancers do.
 async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let node = NodeArgs {
         credentials: node.credentials.without_token(),
         ..node.clone()
     };
-    let mut channel = node.connect().await?;
-    let request = Request::get(path).body(Body::empty())?;
-    let channel = ServiceExt::<Request<Body>>::ready(&mut channel).await?;
-    let response = channel.call(request).await?;
-    let status = response.status();
-    let text = response.into_body().collect().await?.to_bytes();
-    let text = String::from_utf8_lossy(&text);
+    let (status, text) = request_page(&node.connect().await?, Method::GET, path).await?;
     match status {
         StatusCode::OK => Ok(()),
         StatusCode::SERVICE_UNAVAILABLE => bail!("not ready: {}", text.trim()),

@@ -14,6 +14,7 @@ use weir_proto::cluster::{RequestFilter, RequestRow};
 
 use super::{
     NodeArgs, admin_client, block_on,
+    connection::{Connection, members::Members},
     terminal::{note, try_say},
 };
 
@@ -32,7 +33,7 @@ use super::{
 pub(super) struct Tail {
     #[command(flatten)]
     node: NodeArgs,
-    /// Follow every node whose admin address can be reached from here
+    /// Follow every node that can be reached from here, by the public name or its admin address
     #[arg(long)]
     all: bool,
     /// Only this instance and those below it
@@ -69,9 +70,11 @@ impl Tail {
 
     async fn follow(&self) -> anyhow::Result<()> {
         let nodes = self.nodes().await?;
-        let opened = join_all(nodes.iter().map(|(_, node)| self.open(node))).await;
+        let (names, connections): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
+        let open = async |connection: anyhow::Result<Connection>| self.open(connection?).await;
+        let opened = join_all(connections.into_iter().map(open)).await;
         let mut requests = SelectAll::new();
-        for ((name, _), opened) in nodes.iter().zip(opened) {
+        for (name, opened) in names.iter().zip(opened) {
             match opened {
                 Ok(rows) => requests.push(rows.map(move |row| (name, row))),
                 Err(error) if self.all => note(&format!("{name} is skipped: {error:#}")),
@@ -106,43 +109,28 @@ impl Tail {
         Ok(())
     }
 
-    /// Names and addresses of the nodes to follow.
-    async fn nodes(&self) -> anyhow::Result<Vec<(String, NodeArgs)>> {
-        let (_, status) = admin_client::status(&self.node).await?;
-        let mut nodes = vec![(status.seen_by.clone(), self.node.clone())];
-        for other in status
-            .nodes
-            .iter()
-            .filter(|node| self.all && node.name != status.seen_by)
-        {
-            let (name, admin) = (&other.name, &other.admin);
-            // As by default, each on the loopback of its own machine.
-            if status
-                .nodes
-                .iter()
-                .filter(|node| node.admin == *admin)
-                .count()
-                > 1
-            {
-                note(&format!(
-                    "{name} is skipped: {admin} is reachable only on its own machine \
-                     (listen.admin)"
-                ));
-                continue;
-            }
-            let node = self.node.node.with_host(admin);
-            nodes.push((
-                name.clone(),
-                NodeArgs {
-                    node,
-                    ..self.node.clone()
-                },
-            ));
+    /// Connects to the nodes to follow, and returns each with its name.
+    async fn nodes(&self) -> anyhow::Result<Vec<(String, anyhow::Result<Connection>)>> {
+        let first = self.node.connect().await?;
+        let status = admin_client::status_on(&self.node, first.clone()).await?;
+        let name = &status.seen_by;
+        let mut nodes = vec![(name.clone(), Ok(first))];
+        if self.all {
+            let members = &Members::locate(&self.node, &status).await?;
+            let others = status.nodes.iter().filter(|node| node.name != *name);
+            let others = others.map(|other| async move {
+                let connection = match members.get(&other.name) {
+                    Some(member) => member.target.connect().await,
+                    None => Err(anyhow::anyhow!(members.obstacle(other))),
+                };
+                (other.name.clone(), connection)
+            });
+            nodes.extend(join_all(others).await);
         }
         Ok(nodes)
     }
 
-    async fn open(&self, node: &NodeArgs) -> anyhow::Result<Streaming<RequestRow>> {
+    async fn open(&self, connection: Connection) -> anyhow::Result<Streaming<RequestRow>> {
         let filter = RequestFilter {
             instance: self.instance.clone(),
             client: self.client.clone().unwrap_or_default(),
@@ -151,7 +139,7 @@ impl Tail {
             errors: self.errors,
             without_probes: !self.probes,
         };
-        let response = admin_client::connect(node).await?.tail(filter).await;
+        let response = admin_client::client(connection).tail(filter).await;
         Ok(response.map_err(admin_client::explain)?.into_inner())
     }
 

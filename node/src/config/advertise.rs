@@ -48,10 +48,22 @@ impl Config {
         if self.tls.names.is_empty() {
             return None;
         }
-        let client = self.addresses().client;
-        let host = client.rsplit_once(':').map_or(&*client, |(host, _)| host);
-        let host = host.trim_matches(['[', ']']).to_owned();
-        let own = [host, system_name(), "localhost".into()];
+        let Addresses {
+            client,
+            peer,
+            admin,
+        } = self.addresses();
+        let host = |address: String| {
+            let host = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
+            host.trim_matches(['[', ']']).to_owned()
+        };
+        let own = [
+            host(client),
+            system_name(),
+            "localhost".into(),
+            host(admin),
+            host(peer),
+        ];
         let loopback = ["127.0.0.1", "::1"].map(str::to_owned);
         let mut all: Vec<String> = Vec::new();
         for name in self.tls.names.iter().cloned().chain(own).chain(loopback) {
@@ -95,11 +107,15 @@ mod tests {
         assert_eq!(config.certificate_names(), None);
         config.tls.names = vec!["cache.example".into()];
         config.advertise.client = Some("[2001:db8::7]:8980".into());
+        config.advertise.admin = Some("cache-1.internal:8982".into());
+        config.advertise.peer = Some("10.0.1.5:8981".into());
         let expected = [
             "cache.example",
             "2001:db8::7",
             &system_name(),
             "localhost",
+            "cache-1.internal",
+            "10.0.1.5",
             "127.0.0.1",
             "::1",
         ];

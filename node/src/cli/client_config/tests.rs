@@ -30,12 +30,16 @@ fn output(
 ) -> anyhow::Result<(Client, Output)> {
     let args = ["client-config"].into_iter().chain(args.split(','));
     let command = Cli::try_parse_from(args)?.command;
-    let client = command.client(Cluster {
-        url: url.into(),
-        issued: Some(IssuedNames::All),
-        anonymous,
-    })?;
-    let output = command.tool().output(&client);
+    let tool = command.tool().context("not a build tool")?;
+    let client = command.client(
+        tool,
+        Cluster {
+            url: url.into(),
+            issued: Some(IssuedNames::All),
+            anonymous,
+        },
+    )?;
+    let output = tool.output(&client);
     Ok((client, output))
 }
 

@@ -54,14 +54,26 @@ fn is_value_of(variable: &str, value: impl AsRef<OsStr>) -> bool {
 }
 
 impl CredentialArgs {
-    /// The token. An option takes precedence over a variable, and then a token over a file.
-    pub(in crate::cli) fn token(&self) -> anyhow::Result<Option<String>> {
+    /// The token and the token file that apply. An option takes precedence over a variable, and then
+    /// a token over a file.
+    fn token_sources(&self) -> (Option<&str>, Option<&Path>) {
         let token = self.token.as_deref().filter(|text| !text.trim().is_empty());
         let file = path(&self.token_file).filter(|file| {
             token.is_none_or(|token| {
                 is_value_of("WEIR_TOKEN", token) && !is_value_of("WEIR_TOKEN_FILE", file)
             })
         });
+        (token, file)
+    }
+
+    /// The file that `WEIR_TOKEN_FILE` names, if the token comes from there.
+    pub(in crate::cli) fn inherited_token_file(&self) -> Option<&Path> {
+        let (_, file) = self.token_sources();
+        file.filter(|file| is_value_of("WEIR_TOKEN_FILE", file))
+    }
+
+    pub(in crate::cli) fn token(&self) -> anyhow::Result<Option<String>> {
+        let (token, file) = self.token_sources();
         let Some(file) = file else {
             return token.map(clean_token).transpose();
         };
@@ -83,9 +95,21 @@ impl CredentialArgs {
         }
     }
 
+    /// Only the CA, for calls that find out what anonymous clients may do.
+    pub(in crate::cli) fn anonymous(&self) -> Self {
+        Self {
+            ca: self.ca.clone(),
+            ..Self::default()
+        }
+    }
+
+    pub(in crate::cli) fn has_ca(&self) -> bool {
+        path(&self.ca).is_some()
+    }
+
     /// `true` if an option is given that has a meaning only with TLS.
     pub(in crate::cli) fn implies_tls(&self) -> bool {
-        path(&self.ca).is_some() || self.has_certificate()
+        self.has_ca() || self.has_certificate()
     }
 
     pub(in crate::cli) fn has_certificate(&self) -> bool {

@@ -60,6 +60,13 @@ pub(in crate::cli) enum DialError {
     Broken(io::Error),
 }
 
+impl DialError {
+    /// `true` if nothing responded, as when a machine is down. Other errors show a misconfiguration.
+    pub(in crate::cli) fn is_outage(&self) -> bool {
+        matches!(self, Self::Connect(_) | Self::Silent | Self::Broken(_))
+    }
+}
+
 pub(in crate::cli) async fn resolve(endpoint: &Endpoint) -> Result<Vec<SocketAddr>, DialError> {
     let found = dial::resolve((&*endpoint.host, endpoint.port)).await;
     found.map_err(DialError::Resolve)
@@ -94,14 +101,17 @@ async fn within_timeout(
     timeout(CONNECT_TIMEOUT, connecting).await?
 }
 
-/// Opens a connection, with TLS if there is a configuration for it.
+/// Opens a connection, with TLS if there is a configuration for it. Unless `sockets` is empty, it
+/// replaces the addresses of the endpoint's name.
 pub(in crate::cli) async fn open(
     endpoint: &Endpoint,
+    sockets: &[SocketAddr],
     tls: Option<&Arc<ClientConfig>>,
 ) -> Result<Stream, DialError> {
     let stream = match proxy(endpoint, tls.is_some()) {
         Some(proxy) => tunnel(&proxy, endpoint).await?,
-        None => tcp(&resolve(endpoint).await?).await?,
+        None if sockets.is_empty() => tcp(&resolve(endpoint).await?).await?,
+        None => tcp(sockets).await?,
     };
     let Some(tls) = tls else {
         return Ok(Either::Left(stream));

@@ -2,25 +2,29 @@
 //! rule for when TLS is used ([`Encryption::choose`]).
 
 mod address;
+mod choice;
 mod credentials;
 pub(super) mod dial;
 mod dialer;
+pub(super) mod members;
 
-use std::{sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::Context;
 use clap::Args;
 use futures::{FutureExt, future::BoxFuture};
-use http::Uri;
+use http::{Method, StatusCode, Uri};
+use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
+use indexmap::IndexSet;
 use rustls::ClientConfig;
 use tonic::{
     Request, Status,
+    body::Body,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
     transport::{self, Channel},
 };
-use tower::Service;
+use tower::{Service, ServiceExt};
 use weir_net::{outbound::Proxy, token::clean_token};
 
 pub(super) use self::address::{Address, Endpoint, Scheme};
@@ -34,6 +38,9 @@ use super::terminal::warn_once;
 /// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The largest body that [`request_page`] reads. Health checks respond with one line.
+const MAX_PAGE_BYTES: usize = 64 << 10;
+
 /// A connection that sends the caller's token.
 pub(super) type Connection = InterceptedService<Channel, Authorization>;
 
@@ -42,7 +49,7 @@ type Dialing = BoxFuture<'static, Result<TokioIo<Stream>, DialError>>;
 /// Arguments of commands that call the admin port.
 #[derive(Args, Clone)]
 pub(super) struct NodeArgs {
-    /// Admin address of any node of the cluster
+    /// Admin address of any node, or the cluster's https:// address with listen.public_admin
     #[arg(
         long,
         global = true,
@@ -125,7 +132,10 @@ impl Encryption {
 }
 
 /// Where to connect and with which credentials, all read and checked.
+#[derive(Clone)]
 pub(super) struct Target {
+    /// The IP addresses to use. If there are none, each connection resolves the name.
+    sockets: Vec<SocketAddr>,
     address: Address,
     port: Port,
     pub(super) endpoint: Endpoint,
@@ -149,6 +159,7 @@ impl Target {
         let encryption = Encryption::choose(&endpoint, port, implies_tls, token.is_some());
         let tls = (encryption != Encryption::None).then(|| credentials.tls());
         Ok(Self {
+            sockets: Vec::new(),
             address: address.clone(),
             port,
             endpoint,
@@ -165,9 +176,9 @@ impl Target {
 
     /// Finds out whether a connection works, and returns the one that it has used up for that.
     pub(super) async fn probe(&self) -> Result<Stream, DialError> {
-        let mut stream = match dial::open(&self.endpoint, self.tls.as_ref()).await {
+        let mut stream = match dial::open(&self.endpoint, &self.sockets, self.tls.as_ref()).await {
             Err(DialError::NoTls) if self.encryption == Encryption::IfOffered => {
-                dial::open(&self.endpoint, None).await?
+                dial::open(&self.endpoint, &self.sockets, None).await?
             }
             opened => opened?,
         };
@@ -175,15 +186,42 @@ impl Target {
         Ok(stream)
     }
 
+    /// The same target at one IP address of its name. The certificate is still checked for the name.
+    pub(super) fn at(&self, socket: SocketAddr) -> Self {
+        Self {
+            sockets: vec![socket],
+            ..self.clone()
+        }
+    }
+
+    /// The distinct IP addresses of the target. There are none if a proxy resolves its name.
+    pub(super) async fn resolve(&self) -> Result<Vec<SocketAddr>, DialError> {
+        if self.proxy().is_some() || !self.sockets.is_empty() {
+            return Ok(self.sockets.clone());
+        }
+        let found = IndexSet::<SocketAddr>::from_iter(dial::resolve(&self.endpoint).await?);
+        Ok(found.into_iter().collect())
+    }
+
     pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
-        let probed = self.probe().await.map_err(|error| self.explain(error))?;
-        let is_tls = matches!(probed, Stream::Right(_));
-        drop(probed);
-        let authorization = self.authorization(is_tls)?;
-        let (builder, connector) = (self.builder(is_tls)?, self.connector(is_tls));
-        let channel = builder.connect_with_connector(connector).await;
-        let channel = channel.with_context(|| format!("cannot connect to {}", self.address))?;
-        Ok(Connection::new(channel, authorization))
+        // The future is boxed because every command contains it several times.
+        Box::pin(choice::connect(self))
+            .await
+            .map_err(|error| self.explain(error))
+    }
+
+    /// Connects to the first IP address that accepts, without choosing among nodes.
+    pub(super) async fn open(&self) -> Result<Connection, DialError> {
+        let is_tls = matches!(self.probe().await?, Stream::Right(_));
+        let opening = async {
+            let authorization = self.authorization(is_tls)?;
+            let (builder, connector) = (self.builder(is_tls)?, self.connector(is_tls));
+            let channel = builder.connect_with_connector(connector).await?;
+            anyhow::Ok(Connection::new(channel, authorization))
+        };
+        opening
+            .await
+            .map_err(|error| DialError::Broken(io::Error::other(format!("{error:#}"))))
     }
 
     /// Warns if the token would cross the network in plain text.
@@ -215,23 +253,50 @@ impl Target {
     ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = DialError, Future = Dialing> + use<>
     {
         let (endpoint, tls) = (self.endpoint.clone(), self.tls.clone().filter(|_| is_tls));
+        let sockets = self.sockets.clone();
         tower::service_fn(move |_: Uri| {
-            let (endpoint, tls) = (endpoint.clone(), tls.clone());
-            async move { dial::open(&endpoint, tls.as_ref()).await.map(TokioIo::new) }.boxed()
+            let (endpoint, sockets, tls) = (endpoint.clone(), sockets.clone(), tls.clone());
+            async move {
+                dial::open(&endpoint, &sockets, tls.as_ref())
+                    .await
+                    .map(TokioIo::new)
+            }
+            .boxed()
         })
     }
 
     fn explain(&self, error: DialError) -> anyhow::Error {
         let address = &self.address;
         match (&error, self.port) {
-            (DialError::Connect(cause), Port::Admin) => anyhow::anyhow!(
-                "no node responds at {address} ({cause}); is it running, and is this its admin \
+            (DialError::Connect(cause), Port::Admin) if self.endpoint.port != 443 => {
+                anyhow::anyhow!(
+                    "no node responds at {address} ({cause}); is it running, and is this its admin \
                  address? It listens only on 127.0.0.1, unless listen.admin says otherwise. Name \
                  another with --node or WEIR_NODE"
-            ),
+                )
+            }
             _ => anyhow::anyhow!("cannot connect to {address}: {error}"),
         }
     }
+}
+
+/// Sends a plain HTTP request, and returns the status and the text of the response.
+pub(super) async fn request_page(
+    connection: &Connection,
+    method: Method,
+    path: &str,
+) -> anyhow::Result<(StatusCode, String)> {
+    let request = http::Request::builder().method(method).uri(path);
+    let response = connection
+        .clone()
+        .oneshot(request.body(Body::empty())?)
+        .await?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_PAGE_BYTES)
+        .collect()
+        .await;
+    let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
 /// Adds the caller's token to each request.

@@ -1,5 +1,6 @@
 //! `weir doctor`: checks the way from a client machine to the cache, step by step.
 
+mod addresses;
 mod calls;
 mod network;
 mod report;
@@ -23,6 +24,9 @@ use super::{
 /// compression and the round-trip time. Each failure says what to change. Use the
 /// same address and credentials as the build tool: some tools silently disable a
 /// cache that they cannot use.
+///
+/// If the name has several addresses, each is checked. One that does not respond is a
+/// warning; one with a wrong certificate or of another cluster is a failure.
 ///
 /// With permission to upload it stores one blob of 64 KiB. Exits with 1 if a check fails.
 ///
@@ -55,7 +59,7 @@ impl Doctor {
     /// Ends at the first failure that the later checks would only repeat.
     async fn check(&self, report: &mut Report) -> Result<(), Failed> {
         let target = network::options(report, self.client.target(&self.url))?;
-        network::check(report, &target).await?;
+        let target = network::check(report, target).await?;
         let connection = report.require("gRPC", target.connect().await)?;
         let calls = Calls {
             connection,

@@ -7,7 +7,10 @@ use tokio_rustls::client::TlsStream;
 use weir_core::{clock::unix_now, types::units::display::time_text};
 use x509_parser::parse_x509_certificate;
 
-use super::report::{Failed, Report};
+use super::{
+    addresses,
+    report::{Failed, Report},
+};
 use crate::cli::{
     connection::{
         Target,
@@ -45,8 +48,9 @@ pub(super) fn options(
     Ok(target)
 }
 
-pub(super) async fn check(report: &mut Report, target: &Target) -> Result<(), Failed> {
-    let endpoint = &target.endpoint;
+/// Returns the target for the remaining checks, at an address that works.
+pub(super) async fn check(report: &mut Report, mut target: Target) -> Result<Target, Failed> {
+    let endpoint = &target.endpoint.clone();
     let (connected, route) = match target.proxy() {
         Some(proxy) => {
             report.skip("DNS", "the proxy resolves the name");
@@ -56,10 +60,13 @@ pub(super) async fn check(report: &mut Report, target: &Target) -> Result<(), Fa
             )
         }
         None => {
-            let addresses = report.require("DNS", dial::resolve(endpoint).await)?;
+            let mut addresses = report.require("DNS", target.resolve().await)?;
             let listed: Vec<_> = addresses.iter().map(|it| it.ip().to_string()).collect();
             let listed = listed.join(", ");
             report.pass("DNS", format_args!("{} is {listed}", endpoint.host));
+            if let Some(working) = addresses::check(report, &target, &addresses).await {
+                (target, addresses) = (target.at(working), vec![working]);
+            }
             (timed(dial::tcp(&addresses)).await, String::new())
         }
     };
@@ -82,7 +89,7 @@ pub(super) async fn check(report: &mut Report, target: &Target) -> Result<(), Fa
         }
         Err(error) => return Err(report.stop("TLS", error)),
     }
-    Ok(())
+    Ok(target)
 }
 
 /// Milliseconds until a connection is open.

@@ -79,7 +79,8 @@ impl Report {
 
     pub(super) fn finish(self, url: &Address) -> ExitCode {
         let failed = self.checks.iter().filter(|check| check.result == FAILED);
-        let failed: Vec<_> = failed.map(|check| check.name).collect();
+        let mut failed: Vec<_> = failed.map(|check| check.name).collect();
+        failed.dedup();
         let (summary, code) = match failed.is_empty() {
             true => (format!("{url} works from here."), ExitCode::SUCCESS),
             false => (format!("Failed: {}.", failed.join(", ")), ExitCode::FAILURE),

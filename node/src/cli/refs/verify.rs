@@ -60,7 +60,10 @@ impl Verify {
             read: self.read,
         };
         let explain = |status: tonic::Status| match status.code() {
-            Code::Unimplemented => anyhow::anyhow!("this node runs a weir that cannot verify refs"),
+            Code::Unimplemented => anyhow::anyhow!(
+                "either this node runs a weir that cannot verify refs, or {}",
+                admin_client::explain(status)
+            ),
             _ => selection.explain_read(status),
         };
         let mut updates = admin

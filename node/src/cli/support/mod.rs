@@ -79,11 +79,10 @@ impl Support {
                  kubectl, leave out -t)"
             );
         }
-        let config = || Ok(vec![("weir.toml", self.config.load()?.to_toml())]);
         let parts = [
             ("the status", block_on(self.status())?),
             ("metrics and rules", block_on(self.diagnostics())?),
-            ("the configuration", config()),
+            ("the configuration", self.configuration()),
             ("a log", self.log()),
         ];
         let (mut files, mut about) = (Files::new(), system_text());
@@ -132,6 +131,17 @@ impl Support {
             ("access.toml", redact::rules(&response.access_rules)?),
             ("retention.toml", redact::rules(&response.retention_rules)?),
         ])
+    }
+
+    fn configuration(&self) -> anyhow::Result<Files> {
+        let file = &self.config.config;
+        match self.config.load() {
+            Err(_) if matches!(file.try_exists(), Ok(false)) => anyhow::bail!(
+                "there is no {} here; run this command on a node, or name a copy with --config",
+                file.display()
+            ),
+            config => Ok(vec![("weir.toml", config?.to_toml())]),
+        }
     }
 
     fn log(&self) -> anyhow::Result<Files> {

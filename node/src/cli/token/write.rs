@@ -15,7 +15,10 @@ use tokio::{
 use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
-use crate::cli::{CredentialArgs, block_on, terminal::note};
+use crate::cli::{
+    CredentialArgs, block_on,
+    terminal::{note, warn_once},
+};
 
 /// Longest pause after a renewal has failed.
 const RETRY: Duration = Duration::from_secs(10);
@@ -34,6 +37,16 @@ pub(in crate::cli) fn run(
         true => None,
         false => credentials.token()?,
     };
+    if let Some(source) = credentials
+        .inherited_token_file()
+        .filter(|_| token.is_some() && !is_own)
+    {
+        warn_once(&format!(
+            "WEIR_TOKEN is not set, so the token in {} (WEIR_TOKEN_FILE) is copied. If that is an \
+             admin token, set WEIR_TOKEN to a token for builds and run this again",
+            source.display()
+        ));
+    }
     block_on(write_and_run(file, token, github, command))?
 }
 
