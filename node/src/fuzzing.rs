@@ -50,6 +50,7 @@ use weir_state::{
 
 use crate::{
     assemble::{ClientPort, ClientPortParts},
+    cli::ClusterDocument,
     config::Config,
     store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
 };
@@ -59,6 +60,7 @@ pub const TARGETS: &[Target] = &[
     ("access", access),
     ("artifact", artifact),
     ("call", call),
+    ("cluster_document", cluster_document),
     ("compressed_upload", compressed_upload),
     ("config", config),
     ("credentials", credentials),
@@ -133,6 +135,25 @@ fn config(input: &[u8]) {
         let written = config.to_toml();
         let again = Config::parse("weir.toml", &written, &[]).expect("it was just written");
         assert_eq!(again.to_toml(), written);
+    }
+}
+
+/// The document of `weir apply`. The rules that are taken out of it say the same as its sections.
+fn cluster_document(input: &[u8]) {
+    if let Ok(text) = str::from_utf8(input)
+        && let Ok(document) = ClusterDocument::parse(text, "".as_ref())
+    {
+        let parse = |text: &str| text.parse::<toml::Table>().expect("it is valid TOML");
+        let mut whole = parse(&text.replace("\r\n", "\n"));
+        for (name, rules) in [
+            ("access", document.access),
+            ("retention", document.retention),
+        ] {
+            assert_eq!(
+                rules.map(|it| toml::Value::Table(parse(&it))),
+                whole.remove(name)
+            );
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 mod access;
 mod acme;
 mod actions;
+mod apply;
 mod archive;
 mod backup;
 mod browsing;

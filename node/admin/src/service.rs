@@ -10,9 +10,9 @@ use tonic::{Request, Response, Status, Streaming};
 use weir_api::grpc::arguments::connection;
 use weir_auth::{access::Permission, tls::IssuedNames};
 use weir_proto::cluster::{
-    AddPinRequest, AddUpstreamRequest, ArchiveUpdate, ChangeResponse, CreateJoinTokenRequest,
-    CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse, DrainRequest,
-    ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
+    AddPinRequest, AddUpstreamRequest, ApplyRequest, ApplyResponse, ArchiveUpdate, ChangeResponse,
+    CreateJoinTokenRequest, CreateJoinTokenResponse, DiagnosticsRequest, DiagnosticsResponse,
+    DrainRequest, ExplainResultRequest, ExplainResultResponse, FinalizeRequest, GetAccessRequest,
     GetArchiveRequest, GetArchiveResponse, GetRetentionRequest, LiftPurgesRequest,
     ListPurgesRequest, ListPurgesResponse, ListUpstreamsRequest, ListUpstreamsResponse, NamedPin,
     PinRefsRequest, PlanRequest, PlanResponse, PlanRetentionRequest, PlanRetentionResponse,
@@ -27,6 +27,7 @@ use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
 use crate::{
     Admin,
+    configuration::apply::apply,
     refs::{Action, pins::Actor},
     sources::archive::{self, Updates},
 };
@@ -291,6 +292,21 @@ impl AdminApi for AdminService {
         changed.map(done(operator))
     }
 
+    type ApplyStream = Updates<ApplyResponse>;
+
+    async fn apply(
+        &self,
+        request: Request<ApplyRequest>,
+    ) -> Result<Response<Self::ApplyStream>, Status> {
+        let operator = operator(&request, Permission::Admin)?;
+        let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
+        let run = |_| async move { apply(&sources, request, &operator).await };
+        Ok(Response::new(archive::with_progress(
+            ApplyResponse::default,
+            run,
+        )))
+    }
+
     type ListRefsStream = RefRows;
 
     async fn list_refs(&self, request: Request<RefFilter>) -> Result<Response<RefRows>, Status> {
@@ -530,10 +546,6 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
-        self.admin
-            .configuration
-            .check_rule_syntax(&rules.text)
-            .await?;
         let changed = self.admin.configuration.set_retention(rules).await;
         changed.map(done(operator))
     }

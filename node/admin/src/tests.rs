@@ -46,6 +46,7 @@ use crate::{
 };
 
 mod access_rules;
+mod apply;
 mod browsing;
 mod client_pins;
 mod figures;

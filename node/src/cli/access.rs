@@ -9,12 +9,12 @@ use rand::distr::{Alphanumeric, SampleString};
 use serde_json::json;
 use tonic::Code;
 use weir_auth::{
-    access::{self, Identity, Permission, edit, token_hash},
+    access::{self, Identity, Permission, StoredRules, edit, token_hash},
     tls::CertificateNames,
 };
-use weir_proto::cluster::{GetAccessRequest, Rules};
+use weir_proto::cluster::{ApplyRequest, GetAccessRequest, Rules, apply_request};
 
-use super::{NodeArgs, admin_client, block_on, rules_file, say, say_json, terminal::note};
+use super::{NodeArgs, admin_client, apply, block_on, rules_file, say, say_json, terminal::note};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/access.toml");
@@ -65,11 +65,17 @@ enum AccessCommand {
 ///
 /// `weir access` prints a line with the revision of the rules. A document that
 /// contains this line is rejected if the rules have changed since. A document without
-/// it replaces the rules unconditionally.
+/// it replaces them whatever their revision.
+///
+/// Tokens that the document omits are revoked. A document with a token that was revoked
+/// or replaced is rejected. To keep the rules in version control, see `weir apply --help`.
 #[derive(Args)]
 struct Set {
     /// The new document; - for standard input
     file: PathBuf,
+    /// Check the document and show the differences, but change nothing
+    #[arg(long, short = 'n')]
+    dry_run: bool,
 }
 
 /// Replace the public keys of a token issuer
@@ -153,7 +159,9 @@ async fn change(
     let mut current = get(node).await?;
     let mut attempts = 1..ATTEMPTS;
     loop {
-        let (text, revision) = (edit(&current.text)?, current.revision);
+        // Nodes of earlier releases do not record revocations themselves.
+        let stored = StoredRules::parse(&current.text);
+        let (text, revision) = (stored.replaced_by(&edit(&stored.text)?), current.revision);
         let access = access::Access::parse(&text)?;
         let status = match admin.set_access(Rules { text, revision }).await {
             Ok(response) => return Ok((access, response.into_inner().message)),
@@ -169,7 +177,8 @@ async fn change(
 }
 
 async fn show(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
-    let rules = get(node).await?;
+    let mut rules = get(node).await?;
+    rules.text = StoredRules::parse(&rules.text).text;
     match json {
         true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
         false => rules_file::print(&rules, "everyone may do everything", SAMPLE),
@@ -182,40 +191,73 @@ impl Set {
         let document = rules_file::read_text(&self.file)?;
         let (text, printed) = rules_file::split(&document)?;
         let current = get(node).await?;
+        // The revision makes the node reject the change if a token is revoked after this check.
         let revision = printed.unwrap_or(current.revision);
+        let stored = StoredRules::parse(&current.text);
+        stored.check_tokens(&text, printed.is_some())?;
+        let text = stored.replaced_by(&text);
+        let new = access::Access::parse(&document);
+        let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
+        if printed.is_none() {
+            warnings.extend(token_warnings(&current.text, &document));
+        }
+        let rules = Rules { text, revision };
+        if self.dry_run {
+            new?;
+            return preview(node, rules, warnings, json).await;
+        }
         let mut admin = admin_client::connect(node).await?;
         // The node decides. But errors from here have the line numbers of the file.
-        let (message, new) = match (
-            admin.set_access(Rules { text, revision }).await,
-            access::Access::parse(&document),
-        ) {
-            (Ok(response), new) => (response.into_inner().message, new.ok()),
+        let message = match (admin.set_access(rules).await, new) {
+            (Ok(response), _) => response.into_inner().message,
             (Err(status), Err(error)) if status.code() == Code::InvalidArgument => {
                 return Err(error.into());
             }
             (Err(status), _) => return Err(admin_client::explain(status)),
         };
-        let mut warnings = Vec::from_iter(new.iter().flat_map(access::Access::warnings));
-        if printed.is_none() {
-            warnings.extend(lost_tokens(&current.text, &document));
-        }
         report(&message, warnings, json);
         Ok(())
     }
 }
 
-/// Names the tokens that a document without a revision has removed: its author may not know them.
-fn lost_tokens(old: &str, new: &str) -> Option<String> {
-    let lost = access::AccessChanges::between(old, new)
-        .ok()?
-        .revoked_tokens;
-    (!lost.is_empty()).then(|| {
-        format!(
+/// Shows what the rules would change. A flag on SetAccess would be simpler, but a node of an earlier
+/// release would ignore it and make the change.
+async fn preview(
+    node: &NodeArgs,
+    rules: Rules,
+    warnings: Vec<String>,
+    json: bool,
+) -> anyhow::Result<()> {
+    let request = ApplyRequest {
+        access: Some(apply_request::Access::AccessPreview(rules)),
+        dry_run: true,
+        ..ApplyRequest::default()
+    };
+    let mut response = apply::call(node, request).await?;
+    response.warnings.extend(warnings);
+    // This command needs no confirmation.
+    response.warnings.append(&mut response.risks);
+    apply::report(&response, json);
+    Ok(())
+}
+
+/// Names the tokens that a document without a revision removes or adds. Its author may not know of
+/// the former, and an earlier release may have revoked the latter without recording it.
+fn token_warnings(old: &str, new: &str) -> Vec<String> {
+    let changes = access::AccessChanges::between(old, new).unwrap_or_default();
+    let mut warnings = Vec::new();
+    if !changes.revoked_tokens.is_empty() {
+        warnings.push(format!(
             "these tokens are revoked, since the document does not have them: {}. It has no line \
              `# revision N`, which guards against that in a copy from `weir access`",
-            lost.join(", ")
-        )
-    })
+            changes.revoked_tokens.join(", ")
+        ));
+    }
+    if !changes.revived_tokens.is_empty() && !old.is_empty() {
+        let names = changes.revived_tokens.join(", ");
+        warnings.push(format!("the document adds these tokens: {names}"));
+    }
+    warnings
 }
 
 /// Prints the node's message, whose further lines are warnings too.

@@ -98,7 +98,7 @@ enum ArchiveCommand {
 ///   weir archive set s3://backups/weir --take-over
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
-struct Set {
+pub(super) struct Set {
     /// The bucket and a prefix that nothing else uses, as s3://BUCKET/PREFIX
     url: String,
     /// How long unused packs and older backups stay in the bucket. By default, 7d
@@ -182,14 +182,11 @@ impl Archive {
 }
 
 impl Set {
-    async fn run(self, mut admin: Client) -> anyhow::Result<String> {
-        let location = Location::parse(&self.url)?;
-        let is_same = |url: &str| Location::parse(url).is_ok_and(|it| it == location);
-        let current = current_config(&mut admin).await?;
-        let current = current.as_ref().filter(|it| is_same(&it.bucket.url));
+    /// Returns the configuration. Omitted options have their values in `current`, or their defaults.
+    pub(super) fn config(&self, current: Option<&ArchiveConfig>) -> anyhow::Result<ArchiveConfig> {
         let grace = self.grace.or(current.map(|it| it.grace_seconds));
         let interval = self.backup_every.or(current.map(|it| it.backup_seconds));
-        let config = ArchiveConfig {
+        Ok(ArchiveConfig {
             // The node reads it from the bucket.
             id: ArchiveId(0),
             bucket: self
@@ -198,9 +195,16 @@ impl Set {
             grace_seconds: grace.unwrap_or(DEFAULT_GRACE_SECONDS),
             backup_seconds: interval.unwrap_or(DEFAULT_BACKUP_SECONDS),
             scrub_bytes: self.scrub.or(current.and_then(|it| it.scrub_bytes)),
-        };
+        })
+    }
+
+    async fn run(self, mut admin: Client) -> anyhow::Result<String> {
+        let location = Location::parse(&self.url)?;
+        let is_same = |url: &str| Location::parse(url).is_ok_and(|it| it == location);
+        let current = current_config(&mut admin).await?;
+        let current = current.as_ref().filter(|it| is_same(&it.bucket.url));
         let set = admin.set_archive(SetArchiveRequest {
-            config: Some(to_message(config)),
+            config: Some(to_message(self.config(current)?)),
             take_over: self.take_over,
             read_only: self.read_only,
             discard_later_history: self.discard_later_history,
@@ -240,7 +244,7 @@ async fn follow(call: tonic::Result<Response<Streaming<ArchiveUpdate>>>) -> anyh
 }
 
 /// The next message of a call that may run for hours.
-async fn next<T>(stream: &mut Streaming<T>) -> anyhow::Result<Option<T>> {
+pub(super) async fn next<T>(stream: &mut Streaming<T>) -> anyhow::Result<Option<T>> {
     let message = tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await;
     let message = message.ok().context("the node has stopped responding")?;
     message.map_err(admin_client::explain)

@@ -7,10 +7,12 @@
 mod access;
 mod action_cache;
 mod admin_client;
+mod apply;
 mod archive;
 mod backup;
 mod blob;
 mod blob_directory;
+mod ca_option;
 mod certs;
 mod check_config;
 mod client_config;
@@ -66,6 +68,8 @@ use clap::{Args, FromArgMatches, Parser, Subcommand};
 use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
 
+#[doc(hidden)]
+pub use self::apply::document::ClusterDocument;
 pub use self::connection::{Authorization, CredentialArgs, Dialer, DialerError};
 use weir_net::outbound::Outbound;
 
@@ -107,6 +111,7 @@ enum Command {
     Node(node::Node),
     Plan(plan::Plan),
     Settings(settings::Settings),
+    Apply(apply::Apply),
     Ref(refs::Refs),
     History(history::History),
     Revert(revert::Revert),
@@ -195,6 +200,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Node(command) => command.run(),
         Command::Plan(command) => command.run(),
         Command::Settings(command) => command.run(),
+        Command::Apply(command) => command.run(),
         Command::Ref(command) => command.run(),
         Command::History(command) => command.run(),
         Command::Revert(command) => command.run(),

@@ -35,6 +35,7 @@ const GROUPS: [Group; 7] = [
         ("node", "List, change, drain and remove nodes"),
         ("plan", "Preview a change of nodes or settings"),
         ("settings", "Show or change the cluster settings"),
+        ("apply", "Set rules, settings, upstreams and the archive from one file"),
         ("finalize", "Complete an upgrade"),
     ]),
     ("Security", &[

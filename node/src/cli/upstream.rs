@@ -1,22 +1,18 @@
 //! `weir upstream`: adds, lists and removes the caches that the cluster asks on a miss.
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weir_admin::status::table;
 use weir_core::types::units::{display::bytes_text, parse_duration_ms, parse_rate, parse_seconds};
-use weir_net::pem;
 use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ListUpstreamsRequest, RemoveUpstreamRequest, UpstreamRow,
 };
 use weir_upstream::Address;
 
-use super::{NodeArgs, Output, admin_client, block_on};
+use super::{NodeArgs, Output, admin_client, block_on, ca_option::read_ca};
 
 /// Add, list or remove upstreams: other caches that are asked on a miss
 ///
@@ -69,7 +65,7 @@ enum UpstreamCommand {
 ///   weir upstream add old grpc://index.example:8981 --storage-url grpc://cas.example:8980
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
-struct Add {
+pub(super) struct Add {
     /// A name for it; if several upstreams have a ref, the first name in order wins
     name: String,
     /// Its address: https:// or grpcs://, or without TLS http:// or grpc://
@@ -162,7 +158,7 @@ impl Upstream {
 }
 
 impl Add {
-    fn request(self) -> anyhow::Result<AddUpstreamRequest> {
+    pub(super) fn request(self) -> anyhow::Result<AddUpstreamRequest> {
         let instance = |name: String| name.trim().trim_matches('/').to_owned();
         let storage_url = self.storage_url.as_deref().map(checked_url).transpose();
         let upstream = proto::Upstream {
@@ -193,11 +189,6 @@ impl Add {
 fn checked_url(url: &str) -> anyhow::Result<String> {
     url.parse::<Address>()?;
     Ok(url.trim().trim_end_matches('/').into())
-}
-
-/// The certificates of a file, and nothing else of it: it may also contain a private key.
-fn read_ca(path: &Path) -> anyhow::Result<String> {
-    Ok(pem::encode(&pem::read_cas(path)?))
 }
 
 async fn find(mut admin: admin_client::Client, name: &str) -> anyhow::Result<proto::Upstream> {

@@ -35,9 +35,11 @@ pub(super) struct Remarks {
     pub(super) has_release_keys: bool,
 }
 
+/// The keys and types of the document, for files that contain it as a section.
+#[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Document {
+pub struct Document {
     #[serde(default, rename = "rule")]
     rules: Vec<RuleEntry>,
 }

@@ -42,6 +42,7 @@
 mod admin;
 mod catch_up;
 mod chunk_status;
+mod comparison;
 mod containing;
 mod distinct_bytes;
 pub mod document;

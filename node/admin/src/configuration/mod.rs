@@ -1,18 +1,24 @@
-//! Changes of cluster settings and access rules.
+//! Changes of cluster settings, access rules and retention rules.
+//!
+//! Each is first validated as a [`Change`]. The `set` commands commit one, and [`apply`] several.
 
+pub(crate) mod apply;
+pub(crate) mod change;
 pub(crate) mod retention;
+mod risks;
 
 use std::sync::Arc;
 
 use tonic::Status;
-use weir_auth::access::Access;
+use weir_auth::access::{Access, StoredRules};
 use weir_core::types::units::display::duration_text;
 use weir_proto::cluster::Rules;
-use weir_replication::retention::{RetentionAdmin, rules};
+use weir_replication::retention::RetentionAdmin;
 use weir_state::{
     ClusterState, ClusterVersion, Command, Document, Settings, settings::SettingError,
 };
 
+use self::change::Change;
 use crate::{cluster_handle::ClusterHandle, monitor::Monitor};
 
 const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
@@ -28,101 +34,130 @@ impl Configuration {
     /// Changes the settings given as `name=value`, all in one step; the others stay.
     pub(crate) async fn change_settings(&self, pairs: &[String]) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
-        let settings = changed(&state, pairs)?;
-        if settings == state.settings {
-            return Ok("nothing changes: the settings have these values already".into());
-        }
-        let mut said = differences(&state.settings, &settings);
-        if settings.lease_seconds < state.settings.lease_seconds {
-            // Stores grant a quarter more than the setting, so that they renew less often.
-            let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
-            said += &format!(
-                "; leases already granted keep their length, so a full store may need up to {} \
-                 to gain space",
-                duration_text(longest)
-            );
-        }
-        let moves = settings.replicas != state.settings.replicas && !state.epochs.is_empty();
-        let replaces = state.precondition(Box::new(state.settings.clone()));
-        self.cluster
-            .propose(Command::ChangeSettings { settings, replaces })
-            .await?;
-        Ok(if moves {
-            format!("{said}; a new epoch begins and blobs move, see `weir status`")
-        } else {
-            said
-        })
+        settings_change(&state, pairs)?.commit(&self.cluster).await
     }
 
     /// Replaces the access rules, if they can be read and nobody else has changed them.
     pub(crate) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
-        let access = Access::parse(&rules.text).and_then(Access::check_instances);
-        let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let state = self.cluster.fresh_state().await?;
-        // A node of the version before could not read them, and would allow nothing.
-        if access.has_limits() && !state.has_retention() {
-            return Err(Status::failed_precondition(
-                "limits of instances need `weir finalize` after the upgrade",
-            ));
-        }
-        if let Some(syntax) = &access.newer_syntax
-            && state.version < ClusterVersion::RULE_SYNTAX
-        {
-            return Err(Status::failed_precondition(format!(
-                "{syntax} needs `weir finalize` after the upgrade: nodes of the previous version \
-                 cannot read it"
-            )));
-        }
-        if access.limits_callers() && state.version < ClusterVersion::CALLER_LIMITS {
-            return Err(Status::failed_precondition(
-                "requests_per_second, bytes_per_second and pinned_bytes need `weir finalize` after \
-                 the upgrade: nodes of the previous version cannot read them",
-            ));
-        }
-        if is_applied(&rules, &state.access, "access")? {
-            return Ok(UNCHANGED.into());
-        }
-        let (text, replaces) = (rules.text, rules.revision);
-        self.cluster
-            .propose(Command::SetAccess { text, replaces })
-            .await?;
-        let mut message = "the access rules are changed, on all nodes that respond".to_owned();
-        let previous = Access::parse(&state.access.text).unwrap_or_default();
-        for failure in access.try_new_key_urls(&previous).await {
-            message += &format!("\nwarning: {failure}; the nodes keep trying");
-        }
-        Ok(message)
+        access_change(&state, rules)
+            .await?
+            .commit(&self.cluster)
+            .await
     }
 
     /// Replaces the retention rules, as [`Self::set_access`].
     pub(crate) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
-        rules::Rules::parse(&rules.text)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let state = self.cluster.fresh_state().await?;
-        if is_applied(&rules, &state.retention.rules, "retention")? {
-            return Ok(UNCHANGED.into());
-        }
-        let (text, replaces) = (rules.text, rules.revision);
-        self.cluster
-            .propose(Command::SetRetention { text, replaces })
-            .await?;
-        Ok(
-            "the retention rules are changed; refs that no rule keeps any more can be evicted \
-             after the next retention pass"
-                .into(),
-        )
+        retention_change(&state, rules)?.commit(&self.cluster).await
     }
 }
 
-/// Refuses rules that were made from another revision than the current one, unless they are the
-/// current ones: then it returns `true`. `command` prints the current rules.
+fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Status> {
+    let settings = changed(state, pairs)?;
+    if settings == state.settings {
+        return Ok(Change::none(
+            "nothing changes: the settings have these values already",
+        ));
+    }
+    let mut said = differences(&state.settings, &settings);
+    if settings.lease_seconds < state.settings.lease_seconds {
+        // Stores grant a quarter more than the setting, so that they renew less often.
+        let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
+        said += &format!(
+            "; leases already granted keep their length, so a full store may need up to {} \
+                 to gain space",
+            duration_text(longest)
+        );
+    }
+    if settings.replicas != state.settings.replicas && !state.epochs.is_empty() {
+        said += "; a new epoch begins and blobs move, see `weir status`";
+    }
+    let replaces = state.precondition(Box::new(state.settings.clone()));
+    Ok(Change::new(
+        Command::ChangeSettings { settings, replaces },
+        said,
+    ))
+}
+
+async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change, Status> {
+    let stored = StoredRules::parse(&state.access.text);
+    rules.text = stored.replaced_by(&rules.text);
+    let access = Access::parse(&rules.text).and_then(Access::check_instances);
+    let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    // A node of the version before could not read them, and would allow nothing.
+    if access.has_limits() && !state.has_retention() {
+        return Err(Status::failed_precondition(
+            "limits of instances need `weir finalize` after the upgrade",
+        ));
+    }
+    if let Some(syntax) = &access.newer_syntax
+        && state.version < ClusterVersion::RULE_SYNTAX
+    {
+        return Err(Status::failed_precondition(format!(
+            "{syntax} needs `weir finalize` after the upgrade: nodes of the previous version \
+                 cannot read it"
+        )));
+    }
+    if access.limits_callers() && state.version < ClusterVersion::CALLER_LIMITS {
+        return Err(Status::failed_precondition(
+            "requests_per_second, bytes_per_second and pinned_bytes need `weir finalize` after \
+                 the upgrade: nodes of the previous version cannot read them",
+        ));
+    }
+    if is_applied(&rules, &state.access, "access")? {
+        return Ok(Change::none(UNCHANGED));
+    }
+    let revived = stored.revived_by(&rules.text);
+    let (text, replaces) = (rules.text, rules.revision);
+    let mut change = Change::new(
+        Command::SetAccess { text, replaces },
+        "the access rules are changed, on all nodes that respond",
+    );
+    // The request of a restore cannot be told from that of an earlier release's `weir access set`.
+    if !revived.is_empty() {
+        change.warnings.push(format!(
+            "these tokens work again, although they were revoked or replaced: {}",
+            revived.join(", ")
+        ));
+    }
+    let previous = Access::parse(&stored.text).unwrap_or_default();
+    for failure in access.try_new_key_urls(&previous).await {
+        change
+            .warnings
+            .push(format!("{failure}; the nodes keep trying"));
+    }
+    Ok(change)
+}
+
+fn retention_change(state: &ClusterState, rules: Rules) -> Result<Change, Status> {
+    retention::check_rule_syntax(state, &rules.text)?;
+    if is_applied(&rules, &state.retention.rules, "retention")? {
+        return Ok(Change::none(UNCHANGED));
+    }
+    let (text, replaces) = (rules.text, rules.revision);
+    Ok(Change::new(
+        Command::SetRetention { text, replaces },
+        "the retention rules are changed; refs that no rule keeps any more can be evicted after \
+         the next retention pass",
+    ))
+}
+
+/// Returns `true` if the cluster has these rules already, apart from blank lines and line endings.
+/// Rejects other rules that were made from an earlier revision. `command` prints the current rules.
 fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, Status> {
+    let [new_lines, lines] = [&new.text, &current.text].map(|text| {
+        text.trim()
+            .lines()
+            .map(str::trim_end)
+            .filter(|line| !line.is_empty())
+    });
+    if new_lines.eq(lines) {
+        return Ok(true);
+    }
     let (old, now) = (new.revision, current.revision);
     if old == now {
         return Ok(false);
-    }
-    if new.text.trim() == current.text.trim() {
-        return Ok(true);
     }
     Err(Status::failed_precondition(format!(
         "the rules were changed meanwhile, by somebody else or by your own last change: they are at \

@@ -9,7 +9,7 @@ use tonic::Status;
 use weir_core::{report::CompressionRatio, task::spawn};
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
-use weir_state::ClusterVersion;
+use weir_state::{ClusterState, ClusterVersion};
 
 use crate::{
     configuration::Configuration,
@@ -20,36 +20,32 @@ use crate::{
 /// Messages that wait for the caller: with one more, progress is left out.
 const MESSAGES: usize = 4;
 
-impl Configuration {
-    /// Fails if a node of the previous release could not read the rules: it would keep everything.
-    pub(crate) async fn check_rule_syntax(&self, text: &str) -> Result<(), Status> {
-        let rules = Rules::parse(text);
-        let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if rules.has_archive_key()
-            && self.cluster.fresh_state().await?.version < ClusterVersion::OUTSIDE_SOURCES
-        {
-            return Err(Status::failed_precondition(
-                "the key `archive` needs `weir finalize` after the upgrade",
-            ));
-        }
-        if rules.has_release_keys() && !self.cluster.fresh_state().await?.has_releases() {
-            return Err(Status::failed_precondition(
-                "the keys `failed` and `immutable` need `weir finalize` after the upgrade",
-            ));
-        }
-        match rules.new_syntax() {
-            Some(value)
-                if self.cluster.fresh_state().await?.version < ClusterVersion::RULE_SYNTAX =>
-            {
-                Err(Status::failed_precondition(format!(
-                    "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
-                     write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
-                )))
-            }
-            _ => Ok(()),
-        }
+/// Fails if a node of the previous release could not read the rules: it would keep everything.
+pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), Status> {
+    let rules = Rules::parse(text);
+    let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    if rules.has_archive_key() && state.version < ClusterVersion::OUTSIDE_SOURCES {
+        return Err(Status::failed_precondition(
+            "the key `archive` needs `weir finalize` after the upgrade",
+        ));
     }
+    if rules.has_release_keys() && !state.has_releases() {
+        return Err(Status::failed_precondition(
+            "the keys `failed` and `immutable` need `weir finalize` after the upgrade",
+        ));
+    }
+    match rules.new_syntax() {
+        Some(value) if state.version < ClusterVersion::RULE_SYNTAX => {
+            Err(Status::failed_precondition(format!(
+                "{value}: this spelling needs `weir finalize` after the upgrade; until then, \
+                     write \"forever\", or a whole number with s, m, h or d, such as \"365d\""
+            )))
+        }
+        _ => Ok(()),
+    }
+}
 
+impl Configuration {
     /// Counts what rules would keep. Ends when the stream is dropped.
     pub(crate) async fn plan_retention(
         self: &Arc<Self>,

@@ -1,7 +1,7 @@
 //! Admin calls for the archive.
 
 pub(crate) mod backups;
-mod configure;
+pub(crate) mod configure;
 mod operations;
 
 use std::time::Duration;

@@ -9,12 +9,12 @@ use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
 use weir_state::{
-    ClusterVersion, Command,
+    ClusterState, ClusterVersion, Command,
     upstreams::{self, Upstream},
 };
 use weir_upstream::{Address, CheckError, Client};
 
-use crate::sources::Sources;
+use crate::{configuration::change::Change, sources::Sources};
 
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
@@ -24,11 +24,21 @@ const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 impl Sources {
     pub(crate) async fn add_upstream(&self, request: AddUpstreamRequest) -> Result<String, Status> {
+        let state = self.cluster.fresh_state().await?;
+        let change = self.upstream_change(&state, request).await?;
+        change.commit(&self.cluster).await
+    }
+
+    /// Validates an upstream and, if it is new or different, checks that this node can use it.
+    pub(crate) async fn upstream_change(
+        &self,
+        state: &ClusterState,
+        request: AddUpstreamRequest,
+    ) -> Result<Change, Status> {
         let (name, config) = from_message(request.upstream.unwrap_or_default());
         upstreams::check_name(&name).map_err(Status::invalid_argument)?;
         let servers =
             validate(&config).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
-        let state = self.cluster.fresh_state().await?;
         if state.version < ClusterVersion::OUTSIDE_SOURCES {
             return Err(Status::failed_precondition(
                 "upstreams need `weir finalize` after the upgrade",
@@ -42,9 +52,9 @@ impl Sources {
         let mut message = match state.upstreams.get(&name) {
             None => format!("added the upstream {name}"),
             Some(known) if *known == config => {
-                return Ok(format!(
+                return Ok(Change::none(format!(
                     "nothing changes: the upstream {name} has these options already"
-                ));
+                )));
             }
             Some(_) if request.replace => format!("replaced the upstream {name}"),
             Some(_) => {
@@ -66,16 +76,14 @@ impl Sources {
             message += &format!("\n{services}");
         }
         let exposed = servers.iter().find(|it| !it.is_tls && !it.is_loopback());
-        if let Some(server) = exposed.filter(|_| config.token_file.is_some()) {
-            message += &format!(
-                "\nwarning: the token is sent to {server} without encryption; use https://"
-            );
-        }
+        let exposed = exposed.filter(|_| config.token_file.is_some());
         let upstream = Some(Box::new(config));
-        self.cluster
-            .propose(Command::SetUpstream { name, upstream })
-            .await?;
-        Ok(message)
+        let mut change = Change::new(Command::SetUpstream { name, upstream }, message);
+        if let Some(server) = exposed {
+            let warning = format!("the token is sent to {server} without encryption; use https://");
+            change.warnings.push(warning);
+        }
+        Ok(change)
     }
 
     pub(crate) async fn remove_upstream(&self, name: String) -> Result<String, Status> {

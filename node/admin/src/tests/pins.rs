@@ -214,21 +214,20 @@ async fn what_older_nodes_cannot_read_waits_for_finalize() {
         Cluster::of(1, 1, 1),
     );
     refused(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
-    let rules = |keep| format!("[[rule]]\nname = 'a'\nkeep = '{keep}'");
-    let checked = old
-        .admin
-        .configuration
-        .check_rule_syntax(&rules("1y"))
-        .await;
+    let rules = |keep| weir_proto::cluster::Rules {
+        text: format!("[[rule]]\nname = 'a'\nkeep = '{keep}'"),
+        revision: 0,
+    };
+    let checked = old.admin.configuration.set_retention(rules("1y")).await;
     refused(checked, NOT_NOW, "weir finalize");
     old.admin
         .configuration
-        .check_rule_syntax(&rules("365d"))
+        .set_retention(rules("365d"))
         .await
         .unwrap();
     new.admin
         .configuration
-        .check_rule_syntax(&rules("1y"))
+        .set_retention(rules("1y"))
         .await
         .unwrap();
 }

@@ -36,6 +36,7 @@ const NEEDED: &[(&str, &str)] = &[
     ("Remove", "admin"),
     ("Relabel", "admin"),
     ("Settle", "admin"),
+    ("Apply", "admin"),
     ("RemoveRefs", "admin"),
     ("RestoreRefs", "admin"),
     ("PinRefs", "admin"),
@@ -94,7 +95,7 @@ fn is_denied(answer: &Response<Body>) -> bool {
     [401, 403].contains(&answer.status().as_u16()) || [Some("7"), Some("16")].contains(&code)
 }
 
-fn anybody(address: &str, rules: Access) -> Connection {
+pub(super) fn anybody(address: &str, rules: Access) -> Connection {
     Connection {
         port: Port::Admin,
         local_port: 8982,

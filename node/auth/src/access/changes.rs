@@ -60,9 +60,7 @@ fn issuers_only_in(one: &str, other: &str) -> Vec<String> {
 /// Tries each caller, instance and port that either document names, and one that neither does.
 fn gains(old: &Access, new: &Access) -> Vec<String> {
     let rules = || old.rules.iter().chain(&new.rules);
-    let instances = rules().filter_map(|rule| rule.instance.as_deref());
-    let instances: BTreeSet<_> = instances.chain([""]).collect();
-    let ports: BTreeSet<_> = rules().filter_map(|rule| rule.port).chain([0]).collect();
+    let places = places(old, new);
     let callers = rules().flat_map(|rule| &rule.who).chain([&Who::Anyone]);
     let callers: BTreeMap<_, _> = callers.map(|who| (who.to_string(), example(who))).collect();
     let is_gone = |caller: &Identity| match caller {
@@ -70,9 +68,7 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
         _ => false,
     };
     let gain = |caller: &Identity| -> Option<Permission> {
-        let places = instances.iter();
-        let places = places.flat_map(|instance| ports.iter().map(move |port| (*port, *instance)));
-        let gains = places.filter_map(|(port, instance)| {
+        let gains = places.iter().filter_map(|&(port, instance)| {
             let [before, after] = [old, new].map(|it| it.decide(caller, port, instance).may);
             after.filter(|_| after > before)
         });
@@ -81,6 +77,17 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
     let callers = callers.iter().filter(|(_, caller)| !is_gone(caller));
     let gains = callers.filter_map(|(who, it)| Some(format!("{who} may {}", gain(it)?.name())));
     gains.collect()
+}
+
+/// Combines the ports and instances that the rules name. Port 0 and the empty name stand for all
+/// others.
+pub(super) fn places<'a>(old: &'a Access, new: &'a Access) -> Vec<(u16, &'a str)> {
+    let rules = || old.rules.iter().chain(&new.rules);
+    let instances = rules().filter_map(|rule| rule.instance.as_deref());
+    let instances: BTreeSet<_> = instances.chain([""]).collect();
+    let ports: BTreeSet<_> = rules().filter_map(|rule| rule.port).chain([0]).collect();
+    let on_each_port = |instance| ports.iter().map(move |port| (*port, instance));
+    instances.into_iter().flat_map(on_each_port).collect()
 }
 
 /// A caller that matches a pattern, and as few others as possible.

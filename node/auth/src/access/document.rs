@@ -65,9 +65,11 @@ pub enum DocumentError {
     Instance { name: String, fault: String },
 }
 
+/// The keys and types of the document, for files that contain it as a section.
+#[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Document {
+pub struct Document {
     #[serde(default, rename = "rule")]
     rules: Vec<RuleEntry>,
     #[serde(default, rename = "token")]
@@ -124,10 +126,10 @@ enum DeniedEntry {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TokenEntry {
-    name: String,
+pub(super) struct TokenEntry {
+    pub(super) name: String,
     /// Of the token, in hexadecimal digits.
-    sha256: String,
+    pub(super) sha256: String,
 }
 
 impl Access {
@@ -291,7 +293,8 @@ impl RuleEntry {
                     Some((issuer, _)) => format!("there is no [[jwt]] with the name {issuer:?}"),
                     None => {
                         format!(
-                            "there is no token {name:?}; create it with `weir client-token create {name}`"
+                            "there is no token {name:?}; create it with `weir client-token create {name}` \
+                             or, if it was revoked, remove it from the rule"
                         )
                     }
                 });
@@ -336,7 +339,7 @@ fn sha256(text: &str) -> [u8; 32] {
     Sha256::digest(text).into()
 }
 
-fn hash_of(digits: &str) -> Option<[u8; 32]> {
+pub(super) fn hash_of(digits: &str) -> Option<[u8; 32]> {
     if digits.len() != 64 || !digits.is_ascii() {
         return None;
     }

@@ -9,7 +9,7 @@ mod tests;
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
-use toml_edit::Value;
+use toml_edit::{DocumentMut, Item, Value};
 
 use self::splice::Text;
 use super::{Access, Identity, Permission, identity::Who, is_label, token_hash};
@@ -126,6 +126,24 @@ pub fn replace_keys(rules: &str, name: &str, keys: &str) -> anyhow::Result<Strin
     finish(text)
 }
 
+/// Adds the token entries of `current`, with their comments, to rules that have none.
+pub fn with_tokens_of(current: &str, rules: &str) -> anyhow::Result<String> {
+    ensure!(
+        !rules.parse::<DocumentMut>()?.contains_key("token"),
+        "these rules must not define tokens"
+    );
+    let mut tokens: DocumentMut = current.parse()?;
+    tokens.retain(|key, _| key == "token");
+    tokens.set_trailing("");
+    let text = tokens.to_string();
+    // An inline array must precede all table headers.
+    let parts = match tokens.get("token").is_some_and(Item::is_array) {
+        true => [text.trim(), rules.trim()],
+        false => [rules.trim(), text.trim()],
+    };
+    Ok(format!("{}\n", parts.join("\n\n").trim()))
+}
+
 fn token_index(text: &Text, name: &str) -> anyhow::Result<usize> {
     let index = text.find("token", name)?;
     index.with_context(|| format!("there is no token {name:?}; see `weir client-token list`"))
@@ -140,6 +158,14 @@ impl Access {
     #[doc(hidden)]
     pub fn has_token(&self, name: &str) -> bool {
         self.token_names().any(|known| known == name)
+    }
+
+    /// Returns `true` if a rule other than one for `anyone` matches this token.
+    #[doc(hidden)]
+    pub fn names_token(&self, name: &str) -> bool {
+        let token = Identity::Token(name.into());
+        let mut patterns = self.rules.iter().flat_map(|rule| &rule.who);
+        patterns.any(|who| *who != Who::Anyone && who.fits(&token))
     }
 
     /// `true` unless everybody may do everything.

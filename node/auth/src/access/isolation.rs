@@ -24,7 +24,7 @@ pub const SPACES: &str = "kv";
 /// An instance, with those below it, and the namespace of its blobs.
 #[derive(Clone, Debug)]
 pub(super) struct Instance {
-    name: String,
+    pub(super) name: String,
     namespace: u32,
     /// That of requests which name none.
     function: DigestFunction,

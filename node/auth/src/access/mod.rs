@@ -18,6 +18,8 @@ pub mod https;
 mod identity;
 mod isolation;
 mod jwt;
+mod revocations;
+mod risks;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -28,9 +30,10 @@ use serde::Deserialize;
 
 pub use changes::AccessChanges;
 pub use decision::{CallerLimits, Denied, Permit, Verdict};
-pub use document::{Access, DocumentError, token_hash};
+pub use document::{Access, Document, DocumentError, token_hash};
 pub use identity::Identity;
 pub use isolation::SPACES;
+pub use revocations::StoredRules;
 pub use source::{AccessSource, AppliedAccess};
 
 #[doc(hidden)]

@@ -65,17 +65,25 @@ impl Access {
         ))
     }
 
+    /// For each issuer that signs tokens for anybody, returns its URL, the start of its identities,
+    /// and the identity of a stranger's job.
+    pub(super) fn strangers(&self) -> impl Iterator<Item = (&'static str, String, Identity)> {
+        self.issuers.iter().filter_map(|issuer| {
+            let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
+            let prefix = format!("{}:{kind}", issuer.name);
+            let stranger = Identity::Token(format!("{prefix}{rest}").into());
+            Some((*url, prefix, stranger))
+        })
+    }
+
     fn open_to_strangers(&self, rule: &Rule) -> Option<String> {
         let may = rule.may.filter(|may| *may > Permission::Pull)?;
-        self.issuers.iter().find_map(|issuer| {
-            let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
-            let name = &issuer.name;
-            let stranger = Identity::Token(format!("{name}:{kind}{rest}").into());
+        self.strangers().find_map(|(url, prefix, stranger)| {
             let mut patterns = rule.who.iter().filter(|who| **who != Who::Anyone);
             let who = patterns.find(|who| who.fits(&stranger))?;
             Some(format!(
                 "lets every project of {url} {}, since {who} matches strangers too. Name the \
-                 owner: token:{name}:{kind}OWNER/*",
+                 owner: token:{prefix}OWNER/*",
                 may.name()
             ))
         })

@@ -143,6 +143,7 @@ const OTHER_SERVICES: &[Service] = &[
             "Relabel",
             "Finalize",
             "Settle",
+            "Apply",
             "ListRefs",
             "RemoveRefs",
             "RestoreRefs",

@@ -6,8 +6,9 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use weir_admin::sources::archive::ENVIRONMENT;
 use weir_archive::bucket::Location;
-use weir_net::pem;
 use weir_state::archive::{BucketConfig, CredentialSource};
+
+use crate::cli::ca_option::read_ca;
 
 const DEFAULT_REGION: &str = "us-east-1";
 const DEFAULT_PROFILE: &str = "default";
@@ -52,7 +53,7 @@ impl BucketArgs {
         let ca = match self.bucket_ca.as_deref() {
             None => current.and_then(|it| it.ca.clone()),
             Some("") => None,
-            Some(file) => Some(read_ca(file).with_context(|| format!("--bucket-ca {file}"))?),
+            Some(file) => Some(read_ca(Path::new(file)).context("--bucket-ca")?),
         };
         let config = BucketConfig {
             url: Location::parse(url)?.to_string(),
@@ -90,11 +91,6 @@ impl BucketArgs {
 fn chosen<'a>(given: &'a Option<String>, current: Option<&'a str>) -> Option<&'a str> {
     let value = given.as_deref().or(current).map(str::trim);
     value.filter(|value| !value.is_empty())
-}
-
-/// The certificates of a PEM file, without any private key in it: they become agreed state.
-fn read_ca(file: &str) -> anyhow::Result<String> {
-    Ok(pem::encode(&pem::read_cas(Path::new(file))?))
 }
 
 #[cfg(test)]

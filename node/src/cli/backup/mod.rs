@@ -43,7 +43,7 @@ use crate::data_dir::{DataDir, Salvaged};
 pub(super) use weir_archive::backup_format::BackupRef;
 
 /// The setting that has no effect after the beginning of a cluster.
-const ONLY_AT_FIRST: &str = "initial_nodes";
+pub(super) const ONLY_AT_FIRST: &str = "initial_nodes";
 
 /// The name of standard input and standard output.
 const STANDARD: &str = "-";

@@ -22,33 +22,40 @@ const YEAR_SECONDS: u32 = 366 * 86_400;
 const GRACE_SECONDS: RangeInclusive<u32> = 1..=YEAR_SECONDS;
 const BACKUP_SECONDS: RangeInclusive<u32> = 60..=YEAR_SECONDS;
 
+/// A change of the archive that has been checked against the bucket, but not yet made.
+pub(crate) struct ArchiveChange {
+    request: SetArchiveRequest,
+    config: ArchiveConfig,
+    bucket: Bucket,
+    found: Option<Marker>,
+    /// The sequence number of the newest backup that is given up.
+    discarded: Option<u64>,
+}
+
+impl ArchiveChange {
+    pub(crate) fn command(&self) -> Command {
+        let config = Box::new(self.config.clone());
+        let step = ArchiveStep::Configure { config };
+        Command::ChangeArchive { step }
+    }
+}
+
 impl Sources {
     pub(crate) async fn set_archive(&self, request: SetArchiveRequest) -> Result<String, Status> {
+        let state = self.cluster.fresh_state().await?;
+        let change = self.archive_change(&state, request).await?;
+        self.commit_archive(&state, change).await
+    }
+
+    /// Validates the options, and reads the bucket to decide whether this cluster may use it.
+    pub(crate) async fn archive_change(
+        &self,
+        state: &ClusterState,
+        request: SetArchiveRequest,
+    ) -> Result<ArchiveChange, Status> {
         let mut config = from_message(request.config.clone().unwrap_or_default());
         check(&config).map_err(Status::invalid_argument)?;
-        let state = self.cluster.fresh_state().await?;
-        if state.version < ClusterVersion::OUTSIDE_SOURCES {
-            return Err(Status::failed_precondition(
-                "an archive needs `weir finalize` after the upgrade",
-            ));
-        }
-        if state.version < config.bucket.credentials.needs() {
-            return Err(Status::failed_precondition(
-                "this source of credentials needs `weir finalize` after the upgrade",
-            ));
-        }
-        if (request.discard_later_history || config.scrub_bytes.is_some())
-            && !state.has_deletion_proofs()
-        {
-            return Err(Status::failed_precondition(
-                "--discard-later-history and --scrub need `weir finalize` after the upgrade",
-            ));
-        }
-        if request.new_key && !state.has_releases() {
-            return Err(Status::failed_precondition(
-                "--new-key needs `weir finalize` after the upgrade",
-            ));
-        }
+        check_version(state, &request, &config)?;
         let bucket = Bucket::open(&config.bucket).await.map_err(failure)?;
         let found = Marker::read(&bucket).await.map_err(failure)?;
         let has_packs = marker::has_packs(&bucket).await.map_err(failure)?;
@@ -82,41 +89,57 @@ impl Sources {
         let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
         let is_known = current.is_some_and(|current| current.id == config.id);
         let mut discarded = None;
-        let mut message = match foreign {
-            Some(marker) if !request.take_over && (request.read_only || is_known) => {
-                if request.discard_later_history || request.new_key {
-                    return Err(not_owned(&bucket, marker, &url).await);
-                }
-                format!(
-                    "the archive at {url} is read-only here, because it belongs to cluster {}",
-                    marker.owner()
-                )
-            }
-            Some(marker) if !request.take_over => {
+        if let Some(marker) = foreign.filter(|_| !request.take_over) {
+            let may_read = request.read_only || is_known;
+            if !may_read || request.discard_later_history || request.new_key {
                 return Err(not_owned(&bucket, marker, &url).await);
             }
-            _ => {
-                if request.discard_later_history {
-                    let backups = backups::list(&bucket).await.map_err(failure)?;
-                    discarded = backups.first().map(|newest| newest.id.sequence);
-                } else if request.take_over || !is_known {
-                    self.check_take_over(&bucket, &config, has_packs).await?;
-                }
-                // Writing the marker also proves the permission to write.
-                let claimed = Marker::claim(&bucket, found.as_ref(), config.id, &state);
-                claimed.await.map_err(failure)?;
-                format!(
-                    "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
-                )
-            }
-        };
-        let step = ArchiveStep::Configure {
-            config: Box::new(config),
-        };
-        self.cluster
-            .propose(Command::ChangeArchive { step })
-            .await?;
-        if state.has_releases() && (foreign.is_none() || request.take_over) {
+        } else if request.discard_later_history {
+            let backups = backups::list(&bucket).await.map_err(failure)?;
+            discarded = backups.first().map(|newest| newest.id.sequence);
+        } else if request.take_over || !is_known {
+            self.check_take_over(&bucket, &config, has_packs).await?;
+        }
+        Ok(ArchiveChange {
+            request,
+            config,
+            bucket,
+            found,
+            discarded,
+        })
+    }
+
+    /// Claims the bucket, and only then changes the cluster. `state` is the one that was checked.
+    pub(crate) async fn commit_archive(
+        &self,
+        state: &ClusterState,
+        change: ArchiveChange,
+    ) -> Result<String, Status> {
+        let command = change.command();
+        let ArchiveChange {
+            request,
+            config,
+            bucket,
+            found,
+            discarded,
+        } = change;
+        let (cluster, url) = (self.cluster.id, &config.bucket.url);
+        let foreign = found.as_ref().filter(|marker| !marker.is_owned_by(cluster));
+        if let Some(marker) = foreign.filter(|_| !request.take_over) {
+            self.cluster.propose(command).await?;
+            return Ok(format!(
+                "the archive at {url} is read-only here, because it belongs to cluster {}",
+                marker.owner()
+            ));
+        }
+        // Writing the marker also proves the permission to write.
+        let claimed = Marker::claim(&bucket, found.as_ref(), config.id, state);
+        claimed.await.map_err(failure)?;
+        self.cluster.propose(command).await?;
+        let mut message = format!(
+            "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
+        );
+        if state.has_releases() {
             let inherit = match foreign.is_some() && !request.discard_later_history {
                 true => Inherit::LaterHistory,
                 false => Inherit::Nothing,
@@ -124,7 +147,7 @@ impl Sources {
             let key = self
                 .archive
                 .establish_key(&bucket, inherit, request.new_key);
-            message += &fingerprint_text(&state, &key.await.map_err(failure)?);
+            message += &fingerprint_text(state, &key.await.map_err(failure)?);
         }
         let settle = discarded.map(|sequence| ArchiveStep::Settle { sequence });
         let request = discarded.map(|_| ArchiveStep::Request);
@@ -191,6 +214,36 @@ async fn not_owned(bucket: &Bucket, marker: &Marker, url: &str) -> Status {
          {steps}",
         marker.owner()
     ))
+}
+
+fn check_version(
+    state: &ClusterState,
+    request: &SetArchiveRequest,
+    config: &ArchiveConfig,
+) -> Result<(), Status> {
+    if state.version < ClusterVersion::OUTSIDE_SOURCES {
+        return Err(Status::failed_precondition(
+            "an archive needs `weir finalize` after the upgrade",
+        ));
+    }
+    if state.version < config.bucket.credentials.needs() {
+        return Err(Status::failed_precondition(
+            "this source of credentials needs `weir finalize` after the upgrade",
+        ));
+    }
+    if (request.discard_later_history || config.scrub_bytes.is_some())
+        && !state.has_deletion_proofs()
+    {
+        return Err(Status::failed_precondition(
+            "--discard-later-history and --scrub need `weir finalize` after the upgrade",
+        ));
+    }
+    if request.new_key && !state.has_releases() {
+        return Err(Status::failed_precondition(
+            "--new-key needs `weir finalize` after the upgrade",
+        ));
+    }
+    Ok(())
 }
 
 fn check(config: &ArchiveConfig) -> Result<(), &'static str> {

@@ -1,0 +1,215 @@
+//! Protects: a configuration from version control can be applied repeatedly. It changes nothing
+//! unless all of it is valid and its risks are confirmed, and it never revives a token.
+
+use std::{sync::mpsc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use weir_chaos_tests::{
+    Trial,
+    faults::http_proxy::Response,
+    harness::{
+        fleet::{Fleet, Options},
+        object_storage::SharedStorage,
+        support::{
+            ask, one_node, put_and_get, refused, report, says, write_file, write_rules_with_token,
+        },
+    },
+};
+
+/// A bound for a hang.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+const RETENTION: &str = "[[retention.rule]]\nname = 'month'\nkeep = '30d'\n";
+
+fn apply(fleet: &Fleet, document: &str, flags: &[&str]) -> Result<String> {
+    let file = write_file(fleet.trial(), "cluster.toml", document)?;
+    ask(fleet, 0, &[&["apply", &file], flags].concat())
+}
+
+fn current(fleet: &Fleet) -> Result<String> {
+    ask(fleet, 0, &["apply", "--print"])
+}
+
+fn ensure_rejected(fleet: &Fleet, document: &str, reason: &str) -> Result<()> {
+    let before = current(fleet)?;
+    let file = write_file(fleet.trial(), "cluster.toml", document)?;
+    refused(fleet, 0, &["apply", &file], reason)?;
+    ensure!(current(fleet)? == before, "a part was applied: {document}");
+    Ok(())
+}
+
+fn ensure_unchanged(fleet: &Fleet, document: &str) -> Result<()> {
+    says(&apply(fleet, document, &["--json"])?, r#""applied":false"#)
+}
+
+#[test]
+fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
+    Trial::run("apply", TIMEOUT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        ensure_unchanged(&fleet, &current(&fleet)?)?;
+        ask(
+            &fleet,
+            0,
+            &["access", "set", &write_rules_with_token(trial, "ci")?],
+        )?;
+        let access = "# CI pushes.\n[[access.rule]]\nwho = 'token:ci'\nmay = 'push'\n\
+                      [[access.rule]]\nwho = 'anyone'\nmay = 'pull'\n";
+        let url = &fleet.node(0).client;
+        let upstream = format!("[[upstream]]\nname = 'sdk'\nurl = '{url}'\ninstance = 'sdk'\n");
+        let whole = format!(
+            "{access}{RETENTION}[settings]\nlease = '6h'\n{upstream}no_check = true\nrate = '5 MB'\n"
+        );
+
+        trial.step("an invalid part, and a dry run");
+        ensure_rejected(&fleet, &whole.replace("'6h'", "'6'"), "settings: lease")?;
+        ensure_rejected(&fleet, &whole.replace(":ci", ":cd"), "there is no token")?;
+        // The node finds that the upstream is its own cluster.
+        ensure_rejected(&fleet, &whole.replace("true", "false"), "upstream sdk: ")?;
+        ensure_rejected(&fleet, &format!("{whole}{upstream}"), "two upstreams")?;
+        let oversized = format!("{whole}upstream_token_file = '/{}'", "a".repeat(40_000));
+        ensure_rejected(&fleet, &oversized, "exceed")?;
+        let before = current(&fleet)?;
+        says(
+            &apply(&fleet, &whole, &["--dry-run", "--yes"])?,
+            "+ lease = 6h",
+        )?;
+        ensure!(current(&fleet)? == before);
+
+        trial.step("the document, repeatedly");
+        says(&apply(&fleet, &whole, &[])?, "access rules: changed")?;
+        ensure!(put_and_get(&fleet, "ci")? == [200, 200]);
+        let printed = current(&fleet)?;
+        ensure!(
+            printed.contains("# CI pushes.") && !printed.contains("sha256"),
+            "{printed}"
+        );
+        for same in [&whole, &printed, RETENTION, &whole.replace('\'', "\"")] {
+            ensure_unchanged(&fleet, same)?;
+        }
+
+        trial.step("changes that need confirmation");
+        for (document, risk) in [
+            (
+                whole.replace("'pull'", "'store'"),
+                "anonymous callers may store",
+            ),
+            (whole.replace("30d", "29d"), "protects less"),
+            (whole.replace("6h", "5h"), "shorter lease"),
+            (format!("{whole}drop_absent = true"), "removes the copies"),
+            (
+                format!("{whole}upstream_token_file = '/a'"),
+                "cluster's credentials",
+            ),
+            (
+                "settings.downloads.allow = 'https://a.example'".into(),
+                "more origins",
+            ),
+            ("settings.refs.index_only = '*'".into(), "retain no blobs"),
+        ] {
+            ensure_rejected(&fleet, &document, risk)?;
+        }
+        apply(&fleet, "upstream = []\n[retention]", &["--yes"])?;
+        let printed = current(&fleet)?;
+        ensure!(
+            !printed.contains("sdk") && !printed.contains("month"),
+            "{printed}"
+        );
+        says(&printed, "token:ci")
+    });
+}
+
+#[test]
+fn a_failing_bucket_or_a_concurrent_change_leaves_all_parts_alone() {
+    SharedStorage::run_trial("apply-archive", TIMEOUT, |trial, bucket| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let (proxy, proxied) = bucket.behind_proxy()?;
+        let (url, endpoint) = (bucket.url(), proxied.endpoint());
+        let keys = bucket.credentials_file().display().to_string();
+        let document = format!(
+            "{RETENTION}[archive]\nurl = '{url}'\nendpoint = '{endpoint}'\ncredentials = '{keys}'\n"
+        );
+        ensure_rejected(
+            &fleet,
+            &document.replace(&keys, "/missing.ini"),
+            "/missing.ini",
+        )?;
+        says(
+            &apply(&fleet, &document, &["--dry-run"])?,
+            "archive: would change",
+        )?;
+        ensure!(bucket.list("")?.is_empty(), "a dry run has written");
+        proxy.intercept(|it| {
+            (it.method == "PUT").then(|| Response {
+                status: 403,
+                body: Vec::new(),
+            })
+        });
+        ensure_rejected(&fleet, &document, "No other part was changed")?;
+
+        trial.step("another operator changes a setting while the bucket is checked");
+        let ((arrive, arrived), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+        proxy.intercept(move |_| {
+            // Requests pass as soon as the test has dropped its sender.
+            let _ = (arrive.send(()), released.recv());
+            None
+        });
+        let file = write_file(trial, "slow.toml", &document)?;
+        let slow = fleet.begin_weir(0, &["apply", &file, "--node", &fleet.node(0).admin])?;
+        arrived.recv_timeout(TIMEOUT)?;
+        apply(&fleet, "settings.lease = '9h'", &[])?;
+        drop(release);
+        says(&slow.end(TIMEOUT)?.1, "nothing was applied")?;
+
+        trial.step("a working bucket");
+        let printed = apply(&fleet, &document, &[])?;
+        let (_, status) = report(&fleet, 0, &["archive", "status"])?;
+        says(&printed, status["fingerprint"].as_str().context("no key")?)?;
+        says(&printed, "retention rules: changed")?;
+        ensure_unchanged(&fleet, &format!("{document}scrub = '1GiB'"))?;
+        ensure_unchanged(&fleet, &current(&fleet)?)?;
+        ensure_rejected(&fleet, &format!("{document}grace = '1d'"), "shorter grace")
+    });
+}
+
+#[test]
+fn a_rules_file_revives_no_token_even_in_a_restored_cluster() {
+    Trial::run("apply-revoked", TIMEOUT, |trial| {
+        let fleet = Fleet::on_loopback(trial, one_node(false))?;
+        let run = |words: &[&str]| ask(&fleet, 0, words);
+        let file = |token| write_rules_with_token(trial, token);
+        says(
+            &run(&["access", "set", &file("leaver")?, "--dry-run"])?,
+            "would change",
+        )?;
+        says(&run(&["access", "set", &file("leaver")?])?, "are changed")?;
+        run(&["client-token", "revoke", "leaver"])?;
+        run(&["access", "set", &file("leaked")?])?;
+        says(
+            &run(&["access", "set", &file("leaked")?])?,
+            "nothing changes",
+        )?;
+        ensure!(put_and_get(&fleet, "leaked")? == [200, 200]);
+        run(&["client-token", "create", "leaked", "--replace"])?;
+        apply(
+            &fleet,
+            "access.rule = [{ who = 'token:*', may = 'push' }]",
+            &[],
+        )?;
+
+        let backup = trial.dir().join("backup.json").display().to_string();
+        run(&["backup", &backup])?;
+        let options = Options {
+            folder: "restored",
+            ..one_node(false)
+        };
+        let restored = Fleet::restored(trial, options, &["--restore", &backup])?;
+        for fleet in [&fleet, &restored] {
+            for token in ["leaver", "leaked"] {
+                let reason = format!("revoked or replaced: {token}");
+                refused(fleet, 0, &["access", "set", &file(token)?], &reason)?;
+                ensure!(put_and_get(fleet, token)? == [401, 401]);
+            }
+        }
+        Ok(())
+    });
+}

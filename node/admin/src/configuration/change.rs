@@ -1,0 +1,41 @@
+//! A change of the configuration that has been validated, but not yet proposed.
+
+use tonic::Status;
+use weir_state::Command;
+
+use crate::cluster_handle::ClusterHandle;
+
+#[derive(Default)]
+pub(crate) struct Change {
+    /// The command to propose, or `None` if the cluster is configured this way already.
+    pub(crate) command: Option<Command>,
+    /// The result that a `set` command reports.
+    message: String,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Change {
+    pub(crate) fn new(command: Command, message: impl Into<String>) -> Self {
+        Self {
+            command: Some(command),
+            ..Self::none(message)
+        }
+    }
+
+    pub(crate) fn none(message: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Proposes the command. Returns the message, followed by one line for each warning.
+    pub(crate) async fn commit(self, cluster: &ClusterHandle) -> Result<String, Status> {
+        if let Some(command) = self.command {
+            cluster.propose(command).await?;
+        }
+        Ok([vec![self.message], self.warnings]
+            .concat()
+            .join("\nwarning: "))
+    }
+}

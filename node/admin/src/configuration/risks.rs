@@ -1,0 +1,130 @@
+//! The consequences of a new configuration that `weir apply` accepts only with `--yes`: anonymous
+//! callers gain something, the cluster retains less, or the operator is locked out.
+
+use std::sync::Arc;
+
+use weir_auth::access::{Access, Permission};
+use weir_replication::retention::rules::Rules;
+use weir_server::listen::caller::Connection;
+use weir_state::{ClusterState, Settings, upstreams::Upstream};
+
+/// Describes each risk of going from one state to the other.
+pub(super) fn between(
+    old: &ClusterState,
+    new: &ClusterState,
+    operator: &Connection,
+) -> Vec<String> {
+    let access = Arc::new(Access::parse(&new.access.text).unwrap_or_default());
+    let mut risks = Vec::new();
+    if old.access != new.access {
+        match Access::parse(&old.access.text) {
+            Ok(before) => risks.extend(access.risks_since(&before)),
+            Err(_) => risks.push("this node cannot read the access rules that are replaced".into()),
+        }
+        risks.extend(lockout(operator.clone(), &access));
+    }
+    if old.retention.rules != new.retention.rules {
+        risks.extend(of_retention(
+            &old.retention.rules.text,
+            &new.retention.rules.text,
+        ));
+    }
+    risks.extend(of_settings(&old.settings, &new.settings, &access));
+    for (name, upstream) in &new.upstreams {
+        let found = of_upstream(old.upstreams.get(name), upstream, &access);
+        risks.extend(found.map(|risk| format!("upstream {name} {risk}")));
+    }
+    if let (Some(old), Some(new)) = (&old.archive, &new.archive) {
+        let (old, new) = (&old.config, &new.config);
+        if new.grace_seconds < old.grace_seconds {
+            risks.push("a shorter grace period deletes old backups and packs sooner".into());
+        }
+        if new.id != old.id || new.bucket.url != old.bucket.url {
+            risks.push(format!(
+                "the cluster stops using the archive in {}",
+                old.bucket.url
+            ));
+        }
+    }
+    risks
+}
+
+fn lockout(mut operator: Connection, rules: &Arc<Access>) -> Option<String> {
+    operator.access.as_mut()?.rules = Arc::clone(rules);
+    operator.check_operator(Permission::Admin).err()?;
+    Some(format!(
+        "you ({}) lose the admin permission, and cannot undo this change from here",
+        operator.identity
+    ))
+}
+
+fn of_retention(old: &str, new: &str) -> Vec<String> {
+    let (Ok(old), Ok(new)) = (Rules::parse(old), Rules::parse(new)) else {
+        return vec!["this node cannot read the retention rules that are replaced".into()];
+    };
+    let describe = |name| format!("retention rule {name:?} is removed, or protects less");
+    old.weakened_by(&new).into_iter().map(describe).collect()
+}
+
+fn of_settings(old: &Settings, new: &Settings, access: &Access) -> impl Iterator<Item = String> {
+    let adds_index = new.index_only.iter().any(|it| !old.is_index_only(it));
+    let adds_origin = new
+        .downloads
+        .allow
+        .iter()
+        .any(|it| !old.downloads.allow.contains(it));
+    that_apply([
+        (new.replicas < old.replicas, "each blob has fewer replicas"),
+        (
+            new.write_quorum < old.write_quorum,
+            "uploads are acknowledged with fewer replicas",
+        ),
+        (
+            new.lease_seconds < old.lease_seconds,
+            "a shorter lease lets blobs be evicted sooner",
+        ),
+        (
+            adds_index,
+            "refs.index_only covers more instances, whose new refs retain no blobs",
+        ),
+        (
+            adds_origin && access.is_public_within(""),
+            "anonymous callers may make the nodes download from more origins",
+        ),
+    ])
+}
+
+fn of_upstream(
+    old: Option<&Upstream>,
+    new: &Upstream,
+    access: &Access,
+) -> impl Iterator<Item = String> {
+    let is_same_source = old.is_some_and(|old| {
+        let [old, new] = [old, new].map(|it| {
+            let place = (
+                &it.url,
+                &it.storage_url,
+                &it.instance,
+                &it.upstream_instance,
+            );
+            (place, &it.token_file, &it.cert_file)
+        });
+        old == new
+    });
+    let has_credentials = new.token_file.is_some() || new.cert_file.is_some();
+    that_apply([
+        (
+            has_credentials && !is_same_source && access.is_public_within(&new.instance),
+            "serves anonymous callers with the cluster's credentials",
+        ),
+        (
+            new.drop_absent && old.is_some_and(|old| !old.drop_absent),
+            "gets drop_absent, which removes the copies of what it no longer has",
+        ),
+    ])
+}
+
+fn that_apply<const N: usize>(risks: [(bool, &'static str); N]) -> impl Iterator<Item = String> {
+    let risks = risks.into_iter().filter(|(applies, _)| *applies);
+    risks.map(|(_, text)| text.into())
+}

@@ -1,0 +1,42 @@
+//! Protects: `weir apply` asks before it locks its caller out, and checks the cluster version of all
+//! parts before it changes any.
+
+use weir_auth::access::Access;
+use weir_proto::cluster::{ApplyRequest, apply_request::Access::AccessRules};
+use weir_state::ClusterVersion;
+
+use super::{Cluster, NOT_NOW, refused, rights::anybody};
+use crate::configuration::apply::apply;
+
+fn read_only_rules() -> ApplyRequest {
+    ApplyRequest {
+        access: Some(AccessRules(
+            "rule = [{ who = 'anyone', may = 'pull' }]".into(),
+        )),
+        ..ApplyRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn only_a_remote_operator_can_be_locked_out() {
+    for (address, is_remote) in [("192.0.2.7:1", true), ("127.0.0.1:1", false)] {
+        let (cluster, operator) = (Cluster::of(1, 1, 1), anybody(address, Access::default()));
+        let response = apply(&cluster.admin.sources, read_only_rules(), &operator).await;
+        let risks = response.unwrap().risks.concat();
+        assert_eq!(risks.contains("lose the admin permission"), is_remote);
+        assert_eq!(cluster.state().access.text.is_empty(), is_remote);
+    }
+}
+
+#[tokio::test]
+async fn a_part_that_needs_a_later_cluster_version_stops_the_others() {
+    let cluster = Cluster::before_finalize(ClusterVersion::COMPRESSION).await;
+    let request = ApplyRequest {
+        settings: vec!["compress_between_zones=on".into()],
+        ..read_only_rules()
+    };
+    let operator = anybody("127.0.0.1:1", Access::default());
+    let response = apply(&cluster.admin.sources, request, &operator).await;
+    refused(response, NOT_NOW, "weir finalize");
+    assert_eq!(cluster.state().access.text, "");
+}

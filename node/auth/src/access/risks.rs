@@ -1,0 +1,154 @@
+//! Finds the changes of access rules that open the cluster to strangers, or that retain less.
+
+use std::collections::BTreeSet;
+
+use weir_state::refs::is_within;
+
+use super::{Access, CallerLimits, Identity, changes::places};
+
+impl Access {
+    /// Describes each consequence of replacing `old` with these rules that needs confirmation.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn risks_since(&self, old: &Self) -> Vec<String> {
+        let places = places(old, self).into_iter();
+        let gains = places.filter_map(|(port, instance)| {
+            let mut text = self.public_gain(old, port, instance)?;
+            if !instance.is_empty() {
+                text += &format!(" in instance {instance:?}");
+            }
+            if port != 0 {
+                text += &format!(" on port {port}");
+            }
+            Some(text)
+        });
+        let instances = old.instances.iter().chain(&self.instances);
+        let names: BTreeSet<_> = instances.map(|instance| &instance.name).collect();
+        let losses = names.into_iter().filter_map(|name| {
+            Some(format!(
+                "instance {name:?} {}",
+                self.storage_loss(old, name)?
+            ))
+        });
+        gains.chain(losses).collect()
+    }
+
+    /// Returns `true` if anonymous callers may pull in this instance or in one below it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_public_within(&self, prefix: &str) -> bool {
+        places(self, self).into_iter().any(|(port, named)| {
+            let instance = if is_within(named, prefix) {
+                named
+            } else {
+                prefix
+            };
+            self.decide(&Identity::Anonymous, port, instance)
+                .may
+                .is_some()
+        })
+    }
+
+    fn public_gain(&self, old: &Self, port: u16, instance: &str) -> Option<String> {
+        let [before, after] = [old, self].map(|it| it.decide(&Identity::Anonymous, port, instance));
+        if after.may > before.may {
+            return Some(format!("anonymous callers may {}", after.may?.name()));
+        }
+        if after.may.is_some() && is_any_raised(before.limits, after.limits) {
+            return Some("anonymous callers get higher limits".into());
+        }
+        self.strangers().find_map(|(url, _, stranger)| {
+            let known = old.strangers().filter(|(known, ..)| *known == url);
+            let had = known.map(|(.., stranger)| old.decide(&stranger, port, instance).may);
+            let may = self.decide(&stranger, port, instance).may?;
+            (Some(may) > had.fold(before.may, Ord::max))
+                .then(|| format!("every project of {url} may {}", may.name()))
+        })
+    }
+
+    fn storage_loss(&self, old: &Self, instance: &str) -> Option<&'static str> {
+        let (before, after) = (old.keyspace(instance), self.keyspace(instance));
+        let share = |rules: &Self| rules.shares().get(&after.namespace).copied();
+        if before.namespace != 0 && after.namespace == 0 {
+            Some("is no longer isolated, and loses access to the blobs that it has stored")
+        } else if before != after {
+            Some("changes its isolation or digest function, so what it has stored becomes a miss")
+        } else if is_lower(share(self), share(old)) {
+            Some("gets a smaller share of the stores")
+        } else if is_lower(self.max_age(instance), old.max_age(instance)) {
+            Some("gets a shorter max_age")
+        } else {
+            None
+        }
+    }
+}
+
+fn is_any_raised(old: CallerLimits, new: CallerLimits) -> bool {
+    is_lower(old.requests_per_second, new.requests_per_second)
+        || is_lower(old.bytes_per_second, new.bytes_per_second)
+        || is_lower(old.pinned_bytes, new.pinned_bytes)
+}
+
+/// Compares two limits, where `None` means unlimited.
+fn is_lower<T: Ord>(limit: Option<T>, other: Option<T>) -> bool {
+    limit.is_some_and(|limit| other.is_none_or(|other| limit < other))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn anyone(keys: &str) -> String {
+        format!("rule = [{{ who = 'anyone', {keys} }}]")
+    }
+
+    fn risks(old: &str, new: &str) -> String {
+        let [old, new] = [old, new].map(|text| Access::parse(text).unwrap());
+        new.risks_since(&old).join("; ")
+    }
+
+    #[test]
+    fn only_the_direction_that_opens_or_loses_something_is_a_risk() {
+        let (closed, public) = (|| anyone("may='nothing'"), || anyone("may='pull'"));
+        let isolated = |keys| format!("[[instance]]\nname='kv'\ncas='isolated'\n{keys}");
+        let github = |who| {
+            format!(
+                "rule = [{{ who='token:gh:{who}', may='pull' }}]\n[[jwt]]\nname='gh'\naudience='a'\n\
+                 keys_url='http://127.0.0.1:1'\nissuer='https://token.actions.githubusercontent.com'"
+            )
+        };
+        for (old, new, expected) in [
+            (closed(), public(), "anonymous callers may pull"),
+            (public(), String::new(), "anonymous callers may admin"),
+            (
+                closed(),
+                anyone("may='pull', instance='a', port=1"),
+                "\"a\" on port 1",
+            ),
+            (
+                anyone("may='pull', requests_per_second=1"),
+                public(),
+                "higher limits",
+            ),
+            (github("repo:acme/*"), github("*"), "every project"),
+            (isolated(""), isolated("share='9%'"), "smaller share"),
+            (
+                isolated("max_age='2d'"),
+                isolated("max_age='1d'"),
+                "shorter max_age",
+            ),
+        ] {
+            assert!(risks(&old, &new).contains(expected), "{new}");
+            assert_eq!(risks(&new, &old) + &risks(&new, &new), "", "{old}");
+        }
+        assert!(risks(&isolated(""), "").contains("no longer isolated"));
+        assert!(risks("", &isolated("")).contains("becomes a miss"));
+    }
+
+    #[test]
+    fn a_public_instance_counts_for_its_parents_and_children() {
+        let access = Access::parse(&anyone("may='pull', instance='a/b'")).unwrap();
+        let found = ["", "a", "a/b/c", "a/c", "b"].map(|name| access.is_public_within(name));
+        assert_eq!(found, [true, true, true, false, false]);
+    }
+}
