@@ -29,7 +29,7 @@ const PUBLIC_ADMIN: &str = "listen.public_admin=true";
 fn the_client_port_serves_operators_only_with_the_setting_and_credentials() {
     Trial::run("public-admin", LIMIT, |trial| {
         let mut fleet = secured_node(trial, &[])?;
-        let token = create_admin_token(trial, &fleet)?;
+        let token = create_admin_token(trial, &fleet, "")?;
         let url = fleet.node(0).client.clone();
         let run = |line: &str| weir(trial, &format!("WEIR_NODE={url} WEIR_CA=ca.pem {line}"));
         let get = |options: &str, path: &str| {
@@ -139,7 +139,7 @@ fn commands_work_through_a_name_with_unusable_addresses() {
                 ..one_node(true)
             },
         )?;
-        create_admin_token(trial, &fleet)?;
+        create_admin_token(trial, &fleet, "--others nothing")?;
         let ca = |fleet: &Fleet| fs::read_to_string(fleet.certificate("ca.pem"));
         fs::write(trial.dir().join("ca.pem"), ca(&fleet)? + &ca(&foreign)?)?;
         let (dead, silent, other, [a, b, c]) = (16, 17, 18, [21, 22, 23]);
@@ -187,11 +187,11 @@ fn commands_work_through_a_name_with_unusable_addresses() {
 }
 
 /// Creates the token, and saves it as `admin.token`.
-fn create_admin_token(trial: &Trial, fleet: &Fleet) -> Result<String> {
+fn create_admin_token(trial: &Trial, fleet: &Fleet, options: &str) -> Result<String> {
     let node = &fleet.node(0).admin;
     let created = weir(
         trial,
-        &format!("client-token create admin --may admin --node {node}"),
+        &format!("client-token create admin --may admin --node {node} {options}"),
     )?;
     ensure!(created.code == Some(0), "{created:?}");
     fs::write(trial.dir().join("admin.token"), &created.out)?;
