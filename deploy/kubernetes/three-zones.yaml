@@ -1,5 +1,6 @@
 # A cluster in three zones, for Kubernetes 1.30 or later: docs/operations/kubernetes.md.
-# Before you apply it, set your zone names, the image, the volume size and Prometheus's namespace.
+# Before you apply it, set your zone names, the image, the volume size with its
+# WEIR_STORE__CAPACITY, and Prometheus's namespace.
 #
 # Generated from deploy/helm/weir by `WEIR_UPDATE_DOCS=1 bash .ci/test manifest_is_rendered`.
 ---
@@ -132,6 +133,7 @@ spec:
         checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
         prometheus.io/port: "8982"
         prometheus.io/scrape: "true"
+        weir/derived-capacity: 460800MiB
     spec:
       affinity:
         nodeAffinity:
@@ -155,6 +157,8 @@ spec:
           valueFrom:
             fieldRef: {apiVersion: v1, fieldPath: metadata.name}
         - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        # 90% of the volume size below. Change both together.
+        - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
@@ -185,7 +189,7 @@ spec:
             memory: 4Gi
           requests:
             cpu: "1"
-            memory: 1Gi
+            memory: 4Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -250,6 +254,7 @@ spec:
         checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
         prometheus.io/port: "8982"
         prometheus.io/scrape: "true"
+        weir/derived-capacity: 460800MiB
     spec:
       affinity:
         nodeAffinity:
@@ -273,6 +278,8 @@ spec:
           valueFrom:
             fieldRef: {apiVersion: v1, fieldPath: metadata.name}
         - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        # 90% of the volume size below. Change both together.
+        - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
@@ -303,7 +310,7 @@ spec:
             memory: 4Gi
           requests:
             cpu: "1"
-            memory: 1Gi
+            memory: 4Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -368,6 +375,7 @@ spec:
         checksum/config: 8c4124b93c3b9526d58a756223bf7ecf9a2390887440a6741d93cd6c5859cc1b
         prometheus.io/port: "8982"
         prometheus.io/scrape: "true"
+        weir/derived-capacity: 460800MiB
     spec:
       affinity:
         nodeAffinity:
@@ -391,6 +399,8 @@ spec:
           valueFrom:
             fieldRef: {apiVersion: v1, fieldPath: metadata.name}
         - {name: WEIR_ADVERTISE__PEER, value: "$(POD).weir-nodes:8981"}
+        # 90% of the volume size below. Change both together.
+        - {name: WEIR_STORE__CAPACITY, value: "460800MiB"}
         - {name: WEIR_SHUTDOWN__DELAY_SECONDS, value: "5"}
         - {name: WEIR_SHUTDOWN__GRACE_SECONDS, value: "15"}
         ports:
@@ -421,7 +431,7 @@ spec:
             memory: 4Gi
           requests:
             cpu: "1"
-            memory: 1Gi
+            memory: 4Gi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

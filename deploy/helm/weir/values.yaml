@@ -18,6 +18,7 @@ nodesPerZone: 1
 
 # The volume of each node.
 storage:
+  # A node stores up to 90% of this, unless `settings.store.capacity` is set.
   size: 500Gi
   # Empty selects the default class. It should have `volumeBindingMode: WaitForFirstConsumer`.
   className: ""
@@ -89,10 +90,12 @@ monitoring:
 # Keys of weir.toml (docs/configuration.md), by section: {store: {capacity: 80%}}.
 settings: {}
 
-# These go into the pods unchanged.
+# A node plans with its memory limit, so `requests.memory` defaults to that limit.
 resources:
-  requests: {cpu: "1", memory: 1Gi}
+  requests: {cpu: "1"}
   limits: {memory: 4Gi}
+
+# These go into the pods unchanged.
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}

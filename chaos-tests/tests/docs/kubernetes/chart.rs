@@ -18,7 +18,8 @@ use crate::{LIMIT, manifests::read_yaml, pages, root};
 
 const HEADER: &str = "\
 # A cluster in three zones, for Kubernetes 1.30 or later: docs/operations/kubernetes.md.
-# Before you apply it, set your zone names, the image, the volume size and Prometheus's namespace.
+# Before you apply it, set your zone names, the image, the volume size with its
+# WEIR_STORE__CAPACITY, and Prometheus's namespace.
 #
 # Generated from deploy/helm/weir by `WEIR_UPDATE_DOCS=1 bash .ci/test manifest_is_rendered`.
 ";
@@ -189,6 +190,35 @@ fn values_reach_their_objects_and_the_node() {
         ] {
             let found = settings.pointer(key);
             ensure!(found == Some(&expected), "{key} is {found:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn capacity_follows_the_volume_and_the_memory_request_follows_the_limit() {
+    Trial::run("chart-sizes", LIMIT, |trial| {
+        let tools = Tools::with_helm(trial, HELM_4)?;
+        let gib = |count: u64| json!(count << 30);
+        for (values, capacity, memory) in [
+            ("{}", gib(450), "4Gi"),
+            ("storage: {size: 2.5Ti}", gib(2304), "4Gi"),
+            ("storage: {size: 500Mi}", json!("90%"), "4Gi"),
+            ("settings: {store: {capacity: 80%}}", json!("80%"), "4Gi"),
+            ("settings: {store: {capacity_bytes: 9GiB}}", gib(9), "4Gi"),
+            ("resources: {limits: {memory: 2Gi}}", gib(450), "2Gi"),
+            ("resources: {requests: {memory: 3Gi}}", gib(450), "3Gi"),
+            ("resources: {limits: null}", gib(450), "1Gi"),
+        ] {
+            let file = tools.file(values)?;
+            let line =
+                format!("helm template weir {CHART} -f {file} -s templates/statefulsets.yaml");
+            let sets = read_yaml(trial, tools.file(tools.output(&line)?)?.as_ref())?;
+            let pod = &sets[0]["spec"]["template"]["spec"];
+            let store = &node_settings(&json!({}), pod)?["store"];
+            ensure!(store["capacity"] == capacity, "{values}: {store}");
+            let requests = &pod["containers"][0]["resources"]["requests"];
+            ensure!(requests["memory"] == memory, "{values}: {requests}");
         }
         Ok(())
     });

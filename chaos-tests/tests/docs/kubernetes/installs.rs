@@ -49,6 +49,8 @@ fn api_server_accepts_installations_and_migrations() {
             let set = tools.get(&format!("statefulset weir-a -n {namespace}"))?;
             ensure!(set["spec"]["template"]["spec"]["containers"][0]["image"] == "weir:next");
         }
+        keep_larger_stores(&tools, "helm-4")?;
+        keep_larger_stores(&old_tools, "helm-3")?;
         install_with_all_values(&tools)?;
         tools.rejects(
             &format!("{UPGRADE} -n default"),
@@ -76,6 +78,23 @@ fn migrate(tools: &Tools, namespace: &str, first: &str, second: &str) -> Result<
     let set = tools.get(&format!("statefulset weir-a -n {namespace}"))?;
     ensure!(set["spec"]["template"]["spec"]["serviceAccountName"] == "weir");
     ensure!(set["spec"]["updateStrategy"] == json!({"type": "OnDelete"}));
+    Ok(())
+}
+
+/// The capacity from `storage.size` must not override an expanded volume, or an operator's choice.
+fn keep_larger_stores(tools: &Tools, namespace: &str) -> Result<()> {
+    let expand =
+        r#"pvc data-weir-a-0 --subresource status -p {"status":{"capacity":{"storage":"2Ti"}}}"#;
+    let choose = r#"configmap weir -p {"data":{"WEIR_STORE__CAPACITY":"95%"}}"#;
+    for (patch, expected) in [(expand, &["weir-b", "weir-c"][..]), (choose, &[])] {
+        tools.run(&format!("kubectl patch -n {namespace} {patch}"))?;
+        tools.run(&format!("helm upgrade weir {CHART} -n {namespace}"))?;
+        let sets = tools.get(&format!("statefulsets -n {namespace}"))?;
+        let has_capacity = |set: &&Value| set["spec"].to_string().contains("WEIR_STORE__CAPACITY");
+        let limited = list(&sets["items"]).iter().filter(has_capacity);
+        let limited: Vec<_> = limited.map(name).collect();
+        ensure!(limited == expected, "{patch}: {limited:?}");
+    }
     Ok(())
 }
 

@@ -39,6 +39,13 @@ fn released_installation_is_upgraded_and_moves_to_helm() {
         ensure!(tools.upgrade("")?.is_empty());
         let ca = cluster.store_value()?;
 
+        trial.step("a derived capacity that would evict blobs stops the upgrade");
+        let before = cluster.uids()?;
+        let small = fs::read_to_string(root().join(MANIFEST))?.replace("460800MiB", "0MiB");
+        let line = format!("{UPGRADE} --filename {}", tools.file(small)?);
+        tools.rejects(&line, "this would lower the capacity of weir-")?;
+        ensure!(cluster.uids()? == before);
+
         trial.step("applying the current manifest, twice");
         ensure!(tools.upgrade(&format!("--filename {MANIFEST}"))? == PODS);
         ensure!(tools.upgrade(&format!("--filename {MANIFEST}"))?.is_empty());

@@ -3,6 +3,7 @@
 {{- $name := .Release.Name -}}
 {{- range $zone := .Values.zones }}
 {{- $labels := printf "{app: %q, zone: %q}" $name $zone.name }}
+{{- $capacity := include "weir.derivedCapacity" (list $ $zone) }}
 {{- with $ }}
 ---
 apiVersion: apps/v1
@@ -28,7 +29,9 @@ spec:
       {{- /* The checksum makes the pods outdated when the ConfigMap changes. */}}
       {{- $checksum := dict "checksum/config" (include "weir.sharedVariables" . | fromYaml | toJson | sha256sum) }}
       {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "8982" }}
-      annotations: {{- merge $checksum .Values.podAnnotations $scrape | toYaml | nindent 8 }}
+      {{- /* This tells the upgrade script that the operator has not chosen the capacity. */}}
+      {{- $derived := empty $capacity | ternary dict (dict "weir/derived-capacity" $capacity) }}
+      annotations: {{- merge $checksum $derived .Values.podAnnotations $scrape | toYaml | nindent 8 }}
     spec:
       affinity:
         {{- with $zone.kubernetesZone }}
@@ -59,6 +62,10 @@ spec:
           valueFrom:
             fieldRef: {apiVersion: v1, fieldPath: metadata.name}
         - {name: WEIR_ADVERTISE__PEER, value: "$(POD).{{ $name }}-nodes:8981"}
+        {{- with $capacity }}
+        # 90% of the volume size below. Change both together.
+        - {name: WEIR_STORE__CAPACITY, value: {{ quote . }}}
+        {{- end }}
         {{- include "weir.podVariables" . | nindent 8 }}
         ports:
         - {name: clients, containerPort: 8980}
@@ -84,7 +91,7 @@ spec:
           periodSeconds: 5
           timeoutSeconds: 5
         {{- with .Values.resources }}
-        resources: {{- toYaml . | nindent 10 }}
+        resources: {{- include "weir.resources" . | nindent 10 }}
         {{- end }}
         securityContext:
           allowPrivilegeEscalation: false
