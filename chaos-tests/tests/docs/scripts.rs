@@ -16,9 +16,13 @@ pub(crate) const ALL: [(&str, &str); 11] = [
     ("check-container", CHECK_CONTAINER),
 ];
 
-/// `weir`: runs `serve` and `dev` in the background, and returns once they serve requests.
+/// `weir`: runs `serve` and `dev` in the background, and returns once they serve requests. It ends
+/// the commands that a reader would interrupt.
 const WEIR: &str = r#"#!/bin/sh
 program=$(dirname "$0")/program
+case "$*" in
+tail* | *--follow*) timeout --foreground 2 "$program" "$@" || [ $? = 124 ]; exit ;;
+esac
 case $1 in
 serve) serves='weir status' ;;
 dev) serves='test -f weir-dev/dev.json'; set -- "$@" --base-port "$DEV_PORT" ;;

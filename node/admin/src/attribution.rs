@@ -22,7 +22,7 @@ use weir_core::{
     Error,
     task::{REQUESTER, Requester},
 };
-use weir_server::listen::caller::Connection;
+use weir_server::listen::{Port, caller::Connection};
 use weir_state::{
     Command,
     consensus::{Consensus, cluster_now},
@@ -32,6 +32,9 @@ use weir_state::{
 /// The identity of an administrator without credentials, such as one on the node's own machine. It
 /// differs from `anonymous` so that reverting anonymous clients leaves the operators' pins alone.
 const OPERATOR: &str = "operator";
+
+/// The identity of a machine that joins. It has a join token, but no certificate yet.
+const JOINING_NODE: &str = "join-token";
 
 /// Proposes a command in the name of the current request's caller, if there is one.
 pub(crate) async fn propose(
@@ -102,6 +105,7 @@ fn requester(connection: &Connection) -> Requester {
     let address = connection.address.map(|it| it.ip().to_canonical());
     Requester {
         identity: match &connection.identity {
+            _ if connection.port == Port::Peer => JOINING_NODE.into(),
             Identity::Anonymous | Identity::Expired | Identity::Rejected(_) if is_admin => {
                 OPERATOR.into()
             }
