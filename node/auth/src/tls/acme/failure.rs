@@ -21,6 +21,7 @@ pub(super) enum Recovery {
 
 /// In advice, `NAME` stands for the name that the error is about.
 const OPEN_PORT: &str = "the CA must reach a client port at NAME:443, with no TLS proxy in between";
+const CHECK_DNS: &str = "check the spelling and the public DNS records of NAME";
 const FIX_CONTACT: &str = "correct or remove acme.contact";
 const FIX_NAME: &str = "remove NAME from acme.domains, or choose another CA in acme.directory";
 const OTHER_CA: &str =
@@ -40,7 +41,7 @@ const ERROR_TYPES: [(&str, Recovery, &str); 25] = [
     ("caa", NewOrder, "allow this CA in the CAA records of NAME"),
     ("compound", NewOrder, OTHER_CA),
     ("connection", NewOrder, OPEN_PORT),
-    ("dns", NewOrder, "check the public DNS records of NAME"),
+    ("dns", NewOrder, CHECK_DNS),
     (
         "externalAccountRequired",
         NewAccount,
@@ -105,6 +106,7 @@ impl Failure {
         let (recovery, advice) = match ERROR_TYPES.iter().find(|row| row.0 == kind) {
             // CAs use this type both for a deactivated account and for a failed challenge.
             Some(("unauthorized", ..)) if !names.is_empty() => (NewOrder, OPEN_PORT),
+            Some(("malformed", ..)) if !names.is_empty() => (NewOrder, CHECK_DNS),
             Some((_, recovery, advice)) => (*recovery, *advice),
             None if matches!(problem.status, Some(408 | 429 | 500..)) => (Resume, ""),
             None => (NewOrder, "check acme.directory"),

@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::Context;
 use aws_lc_rs::{
     rand::SystemRandom,
-    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair},
+    signature::{
+        ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
+    },
 };
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::{Request, header::CONTENT_TYPE};
@@ -144,11 +146,17 @@ fn signed_revocation(certificate: &Certificate, url: &str, nonce: &str) -> anyho
     let encode = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
     let file = certificate.file();
     let (chain, key) = identity(&file, &file)?;
-    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_der())?;
+    // The curve is the default of the library that generated the key.
+    let parse = |signing| EcdsaKeyPair::from_pkcs8(signing, key.secret_der());
+    let (key, curve, algorithm) = match parse(&ECDSA_P384_SHA384_FIXED_SIGNING) {
+        Ok(key) => (key, "P-384", "ES384"),
+        Err(_) => (parse(&ECDSA_P256_SHA256_FIXED_SIGNING)?, "P-256", "ES256"),
+    };
     // The public key is one byte for its format, followed by the two coordinates.
-    let (x, y) = key.public_key().as_ref()[1..].split_at(32);
-    let jwk = json!({"kty": "EC", "crv": "P-256", "x": encode(x), "y": encode(y)});
-    let header = json!({"alg": "ES256", "jwk": jwk, "nonce": nonce, "url": url});
+    let point = &key.public_key().as_ref()[1..];
+    let (x, y) = point.split_at(point.len() / 2);
+    let jwk = json!({"kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)});
+    let header = json!({"alg": algorithm, "jwk": jwk, "nonce": nonce, "url": url});
     let payload = json!({"certificate": encode(&chain[0])});
     let [header, payload] = [header, payload].map(|it| encode(it.to_string().as_bytes()));
     let signature = key.sign(
