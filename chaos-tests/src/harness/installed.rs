@@ -75,6 +75,26 @@ pub fn from_npm(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf>
     Ok(dir.join("node_modules/.bin"))
 }
 
+/// Unpacks Debian packages, with the dependencies that this machine is missing, and returns their
+/// root directory. Installing them would start their services.
+pub fn from_debian(trial: &Trial, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    const UNPACK: &str = r#"
+        missing=$(apt-get install --simulate --no-install-recommends "$@" | awk '/^Inst/ { print $2 }')
+        apt-get download "$@" $missing
+        for package in *.deb; do dpkg-deb --extract "$package" .; done
+        rm ./*.deb"#;
+    folder(trial, name, packages, |dir| {
+        fs::create_dir(dir)?;
+        let mut unpack = Command::new("sh");
+        unpack.args(["-ec", UNPACK, "sh"]).args(packages);
+        unpack.current_dir(dir);
+        let log = trial.dir().join(format!("{name}-install.log"));
+        let unpacked = run(trial, "apt-get download", unpack, &log, DOWNLOAD_LIMIT);
+        unpacked.map_err(|error| refused(packages, &error))?;
+        Ok(())
+    })
+}
+
 /// Installs moon, and returns the directory of its program.
 pub fn moon(trial: &Trial) -> Result<PathBuf> {
     from_npm(trial, "moon-2.5.5", &["@moonrepo/cli@2.5.5"])

@@ -1,5 +1,5 @@
 //! An S3 server for one test: SeaweedFS from conda-forge, on loopback, with one bucket. With
-//! `WEIR_S3_SERVER=minio` it is MinIO.
+//! `WEIR_S3_SERVER=minio` it is MinIO, and with `ceph` it is Debian's `radosgw`.
 
 mod bucket;
 mod shared;
@@ -20,7 +20,7 @@ use serde_json::json;
 pub use self::{bucket::Bucket, shared::SharedStorage};
 use crate::{
     Trial,
-    harness::{conda, ports, process::Process, tools::require, wait::until},
+    harness::{conda, installed, ports, process::Process, tools::require, wait::until},
 };
 
 /// The secret key that the server accepts. Distinctive, so that tests can search for leaks.
@@ -39,6 +39,8 @@ const START_LIMIT: Duration = Duration::from_secs(120);
 enum Server {
     SeaweedFs(PathBuf),
     Minio(PathBuf),
+    /// The root of the unpacked packages.
+    Ceph(PathBuf),
 }
 
 impl Server {
@@ -48,10 +50,20 @@ impl Server {
             Ok("minio") => Self::Minio(
                 prefix("minio-2025.01.20", "minio-server=2025.01.20.14.49.07")?.join("bin/minio"),
             ),
+            Ok("ceph") => {
+                let packages = [
+                    "radosgw",
+                    "ceph-mon",
+                    "ceph-osd",
+                    "ceph-base",
+                    "ceph-common",
+                ];
+                Self::Ceph(installed::from_debian(trial, "ceph", &packages)?)
+            }
             Ok("seaweedfs" | "") | Err(_) => {
                 Self::SeaweedFs(prefix("seaweedfs-4.18", "seaweedfs=4.18")?.join("bin/weed"))
             }
-            Ok(other) => bail!("WEIR_S3_SERVER is {other}; expected seaweedfs or minio"),
+            Ok(other) => bail!("WEIR_S3_SERVER is {other}; expected seaweedfs, minio or ceph"),
         })
     }
 }
@@ -152,10 +164,20 @@ impl ObjectStorage {
         let command = match &self.server {
             Server::SeaweedFs(program) => self.seaweedfs(program),
             Server::Minio(program) => self.minio(program),
+            Server::Ceph(root) => self.ceph(root),
         };
         let log = self.dir.join("server.log");
         self.process = Some(Process::spawn(&self.trial, "S3 server", command, &log)?);
         Ok(())
+    }
+
+    fn ceph(&self, root: &Path) -> Command {
+        let mut command = Command::new("bash");
+        command.args(["-c", include_str!("object_storage/ceph.sh"), "ceph.sh"]);
+        command.current_dir(&self.dir).arg(root);
+        command.args(self.ports[..2].iter().map(ToString::to_string));
+        command.args([ACCESS_KEY, SECRET_KEY]);
+        command
     }
 
     fn minio(&self, program: &Path) -> Command {

@@ -7,6 +7,7 @@ mod disaster;
 mod eviction;
 mod fingerprints;
 mod maintenance;
+mod rare_requests;
 mod restricted_buckets;
 
 use std::time::Duration;

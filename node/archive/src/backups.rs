@@ -172,9 +172,11 @@ impl Draft {
             None => _ = bucket.put(name, vec![tail]).await?,
             Some(file) => {
                 let read = |part| file.read((part * PART_BYTES) as u64, PART_BYTES);
-                let parts = stream::iter(0..self.parts).then(read);
-                let parts = parts.chain(stream::iter([Ok(tail)]));
-                bucket.put_parts(name, parts.boxed()).await?;
+                let parts = || {
+                    let full = stream::iter(0..self.parts).then(read);
+                    full.chain(stream::iter([Ok(tail.clone())])).boxed()
+                };
+                bucket.put_parts(name, parts).await?;
             }
         }
         let (mut read, mut object) = (Sha256::new(), bucket.get(name, None).await?);

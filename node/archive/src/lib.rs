@@ -4,6 +4,7 @@
 //!   bucket   archive.json   the archive's id, and the cluster that may write
 //!            packs/…        immutable: a table, then compressed blobs
 //!            backups/…      the cluster's state
+//!            probes/…       test objects of `probe`, until it has deleted them
 //!
 //!   leader      archiver ─► round ─► history, writer, mark, collect, saver ─► bucket
 //!               saver ─► backups ─► bucket ─► audit ─► authenticity
@@ -17,7 +18,7 @@
 //! - The listing of the bucket is the only list of packs. Everything on the nodes is a cache.
 //! - A pack is deleted only after Raft has recorded it as retired, and nothing new relies on a
 //!   retired pack. So a former leader's late requests do no harm.
-//! - Nothing is written or deleted while the bucket has later history than the cluster.
+//! - No pack or backup is written or deleted while the bucket has later history than the cluster.
 //!
 //! Internal to Weir.
 
@@ -45,6 +46,7 @@ pub mod marker;
 mod objects;
 mod outcomes;
 mod pack;
+mod probe;
 mod queries;
 mod reader;
 mod round;
@@ -62,8 +64,8 @@ use std::sync::Arc;
 use weir_core::{NodeId, background, blob::ClusterBlobs, memory::MemoryShares};
 use weir_state::{ClusterState, Ref, RefKey, consensus::Consensus};
 
-pub use self::queries::Snapshot;
 pub(crate) use self::reader::ArchiveReader;
+pub use self::{probe::CANNOT_WRITE_BACKUPS, queries::Snapshot};
 use weir_server::spool::Spool;
 
 /// Size of a pack, unless memory is short.
@@ -114,6 +116,9 @@ impl Archive {
     pub fn start(self: &Arc<Self>) {
         background::spawn("archive-catalog", |task| {
             Arc::clone(&self.reader).follow(task)
+        });
+        background::spawn("archive-write-check", |task| {
+            probe::check_writes(Arc::clone(self), task)
         });
         background::spawn("archiver", |task| archiver::run(Arc::clone(self), task));
         background::spawn("archive-backups", |task| saver::run(Arc::clone(self), task));

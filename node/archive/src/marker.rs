@@ -17,6 +17,7 @@ use weir_state::{
 use super::{
     bucket::{Bucket, BucketError, Replaces},
     pack,
+    probe::try_all_requests,
 };
 
 const NAME: &str = "archive.json";
@@ -62,8 +63,21 @@ impl Marker {
         Ok(Some(marker))
     }
 
-    /// Makes a cluster the owner, unless the marker is no longer the one that was `found`.
+    /// Makes a cluster the owner, unless the marker is no longer the one that was `found`, or the
+    /// bucket fails one of the requests that an owner needs.
     pub async fn claim(
+        bucket: &Bucket,
+        found: Option<&Self>,
+        id: ArchiveId,
+        state: &ClusterState,
+    ) -> anyhow::Result<()> {
+        for warning in try_all_requests(bucket).await? {
+            tracing::warn!("{warning}");
+        }
+        Self::write(bucket, found, id, state).await
+    }
+
+    async fn write(
         bucket: &Bucket,
         found: Option<&Self>,
         id: ArchiveId,
@@ -132,7 +146,7 @@ pub(super) async fn check_owner(
         Some(marker) if marker.is_owned_by(cluster) => {
             match marker.weir_archive.cmp(&version_for(state)) {
                 Ordering::Equal => Ok(()),
-                Ordering::Less => Marker::claim(bucket, Some(&marker), config.id, state).await,
+                Ordering::Less => Marker::write(bucket, Some(&marker), config.id, state).await,
                 Ordering::Greater => bail!(
                     "the archive was written with a later cluster version; run `weir finalize`"
                 ),

@@ -21,7 +21,7 @@ use weir_state::{
 };
 
 use super::{
-    ArchiveParts,
+    ArchiveParts, CANNOT_WRITE_BACKUPS,
     bucket::{Bucket, BucketError},
     catalog::{ANY_COPY, Catalog, Read},
     checks::Checks,
@@ -50,6 +50,8 @@ pub struct ArchiveReader {
     pub(super) checks: Arc<Checks>,
     /// Why this node cannot read the bucket. A blocking mutex: never held across an await.
     trouble: Mutex<Option<BucketError>>,
+    /// Why this node cannot write backups. A blocking mutex: never held across an await.
+    write_trouble: Mutex<Option<BucketError>>,
     /// Held during a refresh.
     refreshing: tokio::sync::Mutex<()>,
     /// Changes at the end of every refresh, even a failed one.
@@ -91,6 +93,7 @@ impl ArchiveReader {
             tables: Arc::new(tables),
             checks: Arc::default(),
             trouble: Mutex::default(),
+            write_trouble: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
             loaded: watch::Sender::default(),
             wanted: Notify::new(),
@@ -110,13 +113,20 @@ impl ArchiveReader {
         Catalog::empty(bucket, Arc::clone(&self.tables), Arc::clone(&self.checks))
     }
 
-    /// Why this node cannot read the bucket; empty if it can, or there is none.
+    /// Why this node cannot read the bucket or write backups; empty if it can, or does not need to.
     pub fn trouble(&self) -> String {
-        let trouble = self.trouble.lock();
-        trouble
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default()
+        match (&*self.trouble.lock(), &*self.write_trouble.lock()) {
+            (Some(error), _) => error.to_string(),
+            (None, Some(error)) => format!("{CANNOT_WRITE_BACKUPS} to the bucket: {error}"),
+            (None, None) => String::new(),
+        }
+    }
+
+    pub(super) fn set_write_trouble(&self, trouble: Option<BucketError>) {
+        let was_failing = mem::replace(&mut *self.write_trouble.lock(), trouble.clone()).is_some();
+        if let Some(error) = trouble.filter(|_| !was_failing) {
+            tracing::warn!(%error, "this node cannot write backups to the archive; will retry");
+        }
     }
 
     /// Keeps the catalog current, and checks this node's access, until the node stops.
@@ -193,11 +203,15 @@ impl ArchiveReader {
 
     /// A client of this bucket. Does not wait for a refresh, which may be stuck.
     pub(super) async fn bucket(&self, config: &BucketConfig) -> Result<Bucket, BucketError> {
-        let known = self.loaded.borrow().catalog_of(config);
-        match known {
-            Some(catalog) => Ok(catalog.bucket),
+        match self.loaded_bucket(config) {
+            Some(bucket) => Ok(bucket),
             None => Bucket::open(config).await,
         }
+    }
+
+    /// The client that this node's tasks share, once a listing of this bucket has succeeded.
+    pub(super) fn loaded_bucket(&self, config: &BucketConfig) -> Option<Bucket> {
+        Some(self.loaded.borrow().catalog_of(config)?.bucket)
     }
 
     /// The current catalog, or a new one if there is none.

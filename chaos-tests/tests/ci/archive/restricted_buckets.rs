@@ -46,11 +46,12 @@ fn a_bucket_that_denies_deletions_is_not_flooded_with_backups() {
         let (old, new) = (release("urn:old", 1), release("urn:new", 2));
         let fleet = cluster_with(trial, &proxied, &[&old])?;
         set_archive(&fleet, &proxied, &["--grace", "1s"])?;
+        let (pack, _) = bucket.list("packs/")?.pop().context("no pack")?;
         ask(&fleet, 0, &["ref", "unpin", &old.uri])?;
         until("a denied deletion of the pack", STEP_LIMIT, || {
             sync(&fleet)?;
             let mut requests = proxy.take_requests().into_iter();
-            Ok(requests.find(|it| it.method == "DELETE" && it.target.contains("packs/")))
+            Ok(requests.find(|it| it.method == "DELETE" && it.target.ends_with(&pack)))
         })?;
 
         let before = bucket.list("backups/")?;

@@ -80,7 +80,11 @@ impl Stage {
         match self {
             Self::WritePack => |it| it.method == "PUT" && it.target.contains("/packs/"),
             Self::ReadPack => |it| it.method == "GET" && it.target.contains("/packs/"),
-            Self::WriteBackup => |it| it.method == "PUT" && it.target.contains("/backups/"),
+            Self::WriteBackup => |it| {
+                it.method == "PUT"
+                    && it.target.contains("/backups/")
+                    && !it.target.contains("/probe?")
+            },
             Self::DeletePack => |it| it.method == "DELETE" && it.target.contains("/packs/"),
         }
     }

@@ -3,8 +3,10 @@
 //! `object_store` signs requests and parses responses. `transport` sends them, and explains
 //! failures; `credentials` and `roles` supply the keys.
 
+mod conditional;
 mod credentials;
 mod location;
+mod multipart;
 mod rejection;
 mod roles;
 #[cfg(test)]
@@ -22,11 +24,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::{
-    FutureExt, Stream, StreamExt, TryStreamExt,
+    FutureExt, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use object_store::{
-    BackoffConfig, GetOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion,
+    BackoffConfig, GetOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
     aws::{AmazonS3Builder, Checksum},
     path::Path,
 };
@@ -37,10 +39,11 @@ use weir_net::{
 };
 use weir_state::archive::BucketConfig;
 
+pub(crate) use self::conditional::Replaces;
 pub use self::location::Location;
 use self::{
-    credentials::Credentials, rejection::Rejection, roles::Role, transport::Transport,
-    versions::Versions,
+    credentials::Credentials, multipart::WithoutChecksums, rejection::Rejection, roles::Role,
+    transport::Transport, versions::Versions,
 };
 
 /// Time without a byte sent or received after which a request fails.
@@ -82,6 +85,11 @@ impl BucketError {
     pub(crate) fn is_rejection(&self) -> bool {
         matches!(self, Self::Rejected { .. })
     }
+
+    /// `true` if the cause may be a header that the service does not support, or requires.
+    fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Rejected { status, .. } if [400, 501].contains(status))
+    }
 }
 
 pub(crate) type ObjectStream = BoxStream<'static, Result<Bytes, BucketError>>;
@@ -107,19 +115,12 @@ impl Tag {
     }
 }
 
-/// The state of an object that a conditional write replaces.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Replaces {
-    Nothing,
-    /// The object with this ETag, if the service has them.
-    Object(Option<String>),
-}
-
 /// A client of the bucket. Cheap to clone. Every request ends soon after the bucket stops making
 /// progress.
 #[derive(Clone)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
+    without_checksums: Arc<WithoutChecksums>,
     prefix: Path,
     /// None for a store that is not S3.
     versions: Option<Arc<Versions>>,
@@ -151,8 +152,6 @@ impl Bucket {
             .with_bucket_name(&location.bucket)
             .with_region(&config.region)
             .with_http_connector(transport.clone())
-            // Buckets with Object Lock require one.
-            .with_checksum_algorithm(Checksum::SHA256)
             .with_retry(RETRIES)
             // Not every service has it.
             .with_disable_bulk_delete(true);
@@ -165,7 +164,10 @@ impl Bucket {
             Some(role) => role.provider(config, stall_timeout)?,
             None => Arc::new(Credentials::load(&config.credentials)?),
         };
-        let store = builder.with_credentials(credentials).build()?;
+        let builder = builder.with_credentials(credentials);
+        let without_checksums = WithoutChecksums::new(Arc::new(builder.clone().build()?));
+        // Buckets with Object Lock require a checksum.
+        let store = builder.with_checksum_algorithm(Checksum::SHA256).build()?;
         let versions = Versions {
             transport,
             credentials: Arc::clone(store.credentials()),
@@ -174,6 +176,7 @@ impl Bucket {
         Ok(Self {
             versions: Some(Arc::new(versions)),
             store: Arc::new(store),
+            without_checksums,
             repeats_name: config
                 .endpoint
                 .as_deref()
@@ -187,6 +190,7 @@ impl Bucket {
     pub fn of(store: Arc<dyn ObjectStore>) -> Self {
         let prefix = Path::default();
         Self {
+            without_checksums: WithoutChecksums::new(Arc::clone(&store)),
             store,
             prefix,
             versions: None,
@@ -197,34 +201,6 @@ impl Bucket {
     /// Writes an object with one request.
     pub async fn put(&self, name: &str, buffers: Vec<Bytes>) -> Result<Tag, BucketError> {
         self.put_in_mode(name, buffers, PutMode::Overwrite).await
-    }
-
-    /// Writes an object unless it has changed. A service without conditional writes just writes it,
-    /// and a lost response looks like a conflict, so callers read the object back.
-    pub(crate) async fn put_if(
-        &self,
-        name: &str,
-        bytes: Bytes,
-        replaces: Replaces,
-    ) -> Result<(), BucketError> {
-        let mode = match replaces {
-            Replaces::Nothing => PutMode::Create,
-            Replaces::Object(None) => PutMode::Overwrite,
-            Replaces::Object(e_tag) => PutMode::Update(UpdateVersion {
-                e_tag,
-                version: None,
-            }),
-        };
-        match self.put_in_mode(name, vec![bytes.clone()], mode).await {
-            Err(BucketError::Rejected {
-                status: 400 | 501, ..
-            }) => self.put(name, vec![bytes]).await.map(drop),
-            Ok(_)
-            | Err(BucketError::Rejected {
-                status: 409 | 412, ..
-            }) => Ok(()),
-            Err(error) => Err(error),
-        }
     }
 
     async fn put_in_mode(
@@ -251,32 +227,6 @@ impl Bucket {
             error => failure("write", name, &error),
         })?;
         Ok(Tag::of(written.e_tag.as_deref()))
-    }
-
-    /// Writes an object with a request for each part. All parts but the last must have the same
-    /// size, of at least 5 MiB.
-    pub(crate) async fn put_parts(
-        &self,
-        name: &str,
-        parts: impl Stream<Item = std::io::Result<Bytes>>,
-    ) -> anyhow::Result<()> {
-        let failed = |error| failure("write", name, &error);
-        let upload = self.store.put_multipart(&self.path(name)?).await;
-        let mut upload = upload.map_err(failed)?;
-        let sending = async {
-            let mut parts = std::pin::pin!(parts);
-            while let Some(part) = parts.try_next().await? {
-                upload.put_part(part.into()).await.map_err(failed)?;
-            }
-            upload.complete().await.map_err(failed)?;
-            Ok(())
-        };
-        let sent = sending.await;
-        if sent.is_err() {
-            // The parts would be billed forever. The first error is the one to report.
-            let _ = upload.abort().await;
-        }
-        sent
     }
 
     /// Reads an object, or a range of it, with one request. A range ends at the object's end at

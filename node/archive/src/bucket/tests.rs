@@ -225,6 +225,54 @@ async fn a_service_without_conditional_writes_gets_a_plain_one() {
 }
 
 #[tokio::test]
+async fn a_rejected_replacement_is_repeated_only_while_the_object_is_unchanged() {
+    // The statuses of the writes, and the number of requests after which the object has changed.
+    for (statuses, changes_after, requests) in [
+        ([412, 200, 200], 1, 2),
+        ([412, 200, 200], 9, 3),
+        ([412, 412, 200], 3, 4),
+        ([412, 412, 200], 9, 5),
+        ([409, 200, 200], 9, 1),
+    ] {
+        let fake = Fake::start(STALL_TIMEOUT, move |number| match number % 2 {
+            0 => response(statuses[number / 2], &[], ""),
+            _ if number < changes_after => response(200, &[], "{}"),
+            _ => Response::builder()
+                .header("etag", "\"2\"")
+                .body("{}".into())
+                .ok(),
+        });
+        let (fake, replaces) = (fake.await, Replaces::Object(Some("\"1\"".into())));
+        let written = fake.bucket.put_if("archive.json", "{}".into(), replaces);
+        written.await.unwrap();
+        assert_eq!(fake.requests.lock().len(), requests, "{statuses:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_with_an_unsupported_part_is_aborted_and_starts_over() {
+    let fake = Fake::start(STALL_TIMEOUT, |number| match number {
+        2 => response(501, &[], "<Error><Code>NotImplemented</Code></Error>"),
+        _ => response(
+            200,
+            &[],
+            format!("<R><UploadId>{number}</UploadId><ETag>1</ETag></R>"),
+        ),
+    });
+    let fake = fake.await;
+    let parts = || stream::iter(["abc", "d"].map(|part| Ok(Bytes::from(part)))).boxed();
+    fake.bucket.put_parts("b", parts).await.unwrap();
+    let mut requests = fake.requests.lock().split_off(3);
+    requests.retain(|request| !request.starts_with("POST"));
+    let expected = [
+        "DELETE /cache/team%20a/b?uploadId=0 - 0",
+        "PUT /cache/team%20a/b?partNumber=1&uploadId=4 - 3",
+        "PUT /cache/team%20a/b?partNumber=2&uploadId=4 - 1",
+    ];
+    assert_eq!(requests, expected);
+}
+
+#[tokio::test]
 async fn a_server_that_stalls_before_or_within_its_response_fails_the_request() {
     for has_begun in [false, true] {
         let fake = Fake::start(Duration::from_millis(100), move |number| {
