@@ -76,18 +76,15 @@ fn a_purge_stays_pending_and_names_a_locked_pack_until_its_version_is_deleted() 
         set_legal_hold(&bucket, &pack, "ON")?;
 
         let (hash, admin) = (Digest::of(&leaky.files[0]).hex(), &fleet.node(0).admin);
-        let purge = [
-            "blob",
-            "purge",
-            &hash,
-            "--yes",
-            "--include-pinned",
-            "--timeout",
-            "5s",
-        ];
+        let purge = ["blob", "purge", &hash, "--yes", "--include-pinned"];
         let purge = [&purge[..], &["--node", admin]].concat();
+        // Each attempt is a new purge, so its timeout must grow until a slow bucket's round fits.
+        let mut seconds = 5;
         eventually("the purge to name the pack", STEP_LIMIT, || {
-            let (exit, printed) = fleet.begin_weir(0, &purge)?.end(STEP_LIMIT)?;
+            let timeout = format!("--timeout={seconds}s");
+            seconds *= 2;
+            let words = [&purge[..], &[timeout.as_str()]].concat();
+            let (exit, printed) = fleet.begin_weir(0, &words)?.end(STEP_LIMIT)?;
             assert_eq!(exit.code(), Some(3), "{printed}");
             says(&printed, &pack)
         })?;
