@@ -28,9 +28,10 @@ fn the_counts_are_those_of_buildstream_and_ccache() {
         let mut expected = build_with_buildstream(trial, &balancer.url)?;
         says(&fleet.get(0, "/ui/builds")?.1, "BuildStream: ")?;
         says(&fleet.get(0, "/ui/")?.1, "BuildStream: ")?;
-        // Three hits, and three misses by two keys each. Sources and checks before pushes are omitted.
+        // There are three hits and three misses. A miss counts twice if its two keys reach two nodes.
         fleet.wait_status(0, "the hit rate of elements", |status| {
-            status["last_hour"]["hits"] == 3 && status["last_hour"]["lookups"] == 9
+            status["last_hour"]["hits"] == 3
+                && matches!(status["last_hour"]["lookups"].as_u64(), Some(6..=9))
         })?;
         expected.insert(0, compile_with_ccache(trial, &balancer.url)?);
         eventually("the clients' counts", STEP_LIMIT, || {

@@ -20,7 +20,6 @@ use weir_core::{Keyspace, clock::unix_seconds};
 use weir_proto::cluster::build_entry::{Cache as Noted, Outcome};
 use weir_replication::retention::Suspect;
 use weir_server::{
-    build_log::SOURCE_PREFIX,
     listen::caller::Caller,
     telemetry::metrics::{Cache, Lookup, Lookups, Unconfirmed},
 };
@@ -54,9 +53,6 @@ pub struct RefFinder {
     archived: Arc<ArchivedRefs>,
     mirror: Arc<RefMirror>,
     lookups: Lookups,
-    /// Counts BuildStream's lookups of sources, and those before a push. They save no build, so the
-    /// hit rate omits them, as the Builds page does.
-    auxiliary_lookups: Lookups,
 }
 
 /// The refs of one call: one for each URI, with the same qualifiers, in the instance of
@@ -142,7 +138,6 @@ impl RefFinder {
         archived: Arc<ArchivedRefs>,
         mirror: Arc<RefMirror>,
     ) -> Self {
-        let lookups = Lookups::default();
         Self {
             consensus,
             settings,
@@ -151,8 +146,7 @@ impl RefFinder {
             leaderless,
             archived,
             mirror,
-            auxiliary_lookups: lookups.outside_hit_rate(),
-            lookups,
+            lookups: Lookups::default(),
         }
     }
 
@@ -193,16 +187,9 @@ impl RefFinder {
         mirror: Option<&RefMirror>,
     ) -> Result<RefLookup, Error> {
         let available = self.settings.ref_reads() == ReadMode::Available;
-        let begins_with = |prefix| names.uris.first().is_some_and(|it| it.starts_with(prefix));
-        // To pull, BuildStream names one key at a time.
-        let precedes_push = names.uris.len() > 1 && begins_with(PREFIX);
-        let lookups = match precedes_push || begins_with(SOURCE_PREFIX) {
-            true => &self.auxiliary_lookups,
-            false => &self.lookups,
-        };
         let unconfirmed = |reason| {
             names.note(caller, Outcome::Unreachable);
-            lookups.count_unconfirmed(reason);
+            self.lookups.count_unconfirmed(reason);
             Ok(RefLookup::Unconfirmed(reason))
         };
         match caller.check_pull() {
@@ -210,7 +197,10 @@ impl RefFinder {
             Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
             checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
         }
-        if precedes_push {
+        // To pull, BuildStream names one key at a time.
+        if let [first, _, ..] = names.uris
+            && first.starts_with(PREFIX)
+        {
             caller.connection().note(|noted| noted.precedes_push = true);
         }
         let keys = names.keys(caller);
@@ -248,7 +238,7 @@ impl RefFinder {
             }
             Err(error) => (Lookup::Unreachable, Err(error)),
         };
-        lookups.count(Cache::Refs, outcome);
+        self.lookups.count(Cache::Refs, outcome);
         names.note(caller, outcome.into());
         found
     }

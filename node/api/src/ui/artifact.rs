@@ -126,7 +126,10 @@ async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -
     let pins = BTreeSet::from_iter(pins.into_iter().flatten().flatten());
     html! {
         @for (name, end) in &pins {
-            p { "the pin " (releases::link(instance, name)) ", which ends " (releases::end(*end, now)) }
+            p {
+                "the pin " (releases::link(instance, name))
+                @if *end == u64::MAX { ", with no expiry" } @else { ", until " (releases::end(*end, now)) }
+            }
         }
         @for rule in &rules { p { "the rule " b { (text(rule)) } } }
         @if !is_known {

@@ -23,13 +23,14 @@ use weir_core::{
     memory,
 };
 use weir_proto::cluster::{
-    Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls, build_starts::Start,
+    Build, BuildClient, BuildQuery, BuildRecords, Rebuild, RejectedCalls, build_entry::Outcome,
+    build_starts::Start,
 };
 
 use self::recorded::Recorded;
 pub use self::{
     merge::merge,
-    recorded::{Class, NAMES_PER_CLASS, SOURCE_PREFIX},
+    recorded::{Class, NAMES_PER_CLASS},
 };
 use crate::listen::notes::Noted;
 
@@ -76,6 +77,9 @@ struct State {
     is_saved: bool,
     /// Probes of which the other nodes have not been told.
     starts: Vec<Start>,
+    /// The hits and lookups of all builds since the node started.
+    hits: u64,
+    lookups: u64,
 }
 
 #[derive(Default, Debug)]
@@ -96,6 +100,8 @@ impl Default for BuildLog {
                 bytes: 0,
                 is_saved: true,
                 starts: Vec::new(),
+                hits: 0,
+                lookups: 0,
             }),
             Notify::new(),
         )
@@ -165,6 +171,13 @@ impl BuildLog {
         state.trim();
     }
 
+    /// Returns the hits and the lookups since the node started, counted as builds count them: without
+    /// sources, repeated lookups, and checks before a push.
+    pub(crate) fn hits_and_lookups(&self) -> (u64, u64) {
+        let state = self.0.lock();
+        (state.hits, state.lookups)
+    }
+
     /// Waits for probes that the other nodes have to be told of.
     pub async fn next_starts(&self) -> Vec<Start> {
         self.1.notified().await;
@@ -226,7 +239,20 @@ impl State {
             client.builds.push_back(new);
             client.builds.len() - 1
         });
-        self.bytes = (self.bytes).saturating_add_signed(client.builds[current].add(call));
+        let recorded = &mut client.builds[current];
+        let Build { hits, misses, .. } = recorded.build;
+        // Callers without permission must not lower the cluster's hit rate.
+        let is_denied = call
+            .noted
+            .entry
+            .as_ref()
+            .is_some_and(|it| it.outcome() == Outcome::Denied);
+        self.bytes = (self.bytes).saturating_add_signed(recorded.add(call));
+        if !is_denied {
+            let build = &recorded.build;
+            self.hits += build.hits.saturating_sub(hits);
+            self.lookups += (build.hits + build.misses).saturating_sub(hits + misses);
+        }
     }
 
     fn trim(&mut self) {

@@ -23,8 +23,7 @@ const MAX_REJECTIONS: usize = 20;
 /// Projects that a build names.
 const MAX_PROJECTS: usize = 4;
 
-/// The start of the URIs of BuildStream's sources.
-pub const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
+const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
 
 /// How far back the other lookup of an element is searched, in entries.
 const RECENT_ENTRIES: usize = 64;

@@ -173,6 +173,10 @@ fn buildstream_counts_elements_however_a_balancer_spreads_their_lookups() {
         assert_eq!(counts(&builds), [[1, 1, 1]], "{spread:b}");
         assert_eq!(builds[0].sources, 2);
         assert_eq!(builds[0].projects, ["os"]);
+        if spread == 0 {
+            record(&nodes[0], "", 2_000, entry(Outcome::Denied, "secret"));
+            assert_eq!(nodes[0].hits_and_lookups(), (1, 2));
+        }
     }
 }
 

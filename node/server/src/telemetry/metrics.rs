@@ -53,10 +53,16 @@ impl Metrics {
     /// Traffic of clients since the start.
     #[doc(hidden)]
     pub fn traffic(&self) -> Traffic {
-        let (hits, misses) = (self.lookups.hits.get(), self.lookups.misses.get());
+        let (hits, lookups) = match self.activity.builds() {
+            Some(builds) => builds.hits_and_lookups(),
+            None => {
+                let totals = Lookup::ALL.map(|result| self.lookups.total(result));
+                (self.lookups.total(Lookup::Hit), totals.iter().sum())
+            }
+        };
         Traffic {
             hits,
-            lookups: hits + misses,
+            lookups,
             read_bytes: self.sizes.read.bytes(),
             written_bytes: self.sizes.written.bytes(),
             ..self.activity.requests()
@@ -268,9 +274,6 @@ impl DroppedPushes {
 /// Number of lookups by outcome. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Lookups {
-    /// The lookups behind the hit rate of the status and the dashboard.
-    hits: Counter,
-    misses: Counter,
     results: Family<LookupLabels, Counter>,
     unconfirmed: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -284,8 +287,6 @@ struct LookupLabels {
 impl Default for Lookups {
     fn default() -> Self {
         let lookups = Self {
-            hits: Counter::default(),
-            misses: Counter::default(),
             results: Family::default(),
             unconfirmed: Family::default(),
         };
@@ -309,10 +310,6 @@ impl Lookups {
     /// Counts a lookup.
     pub fn count(&self, cache: Cache, result: Lookup) {
         self.of(cache, result).inc();
-        match result {
-            Lookup::Hit => self.hits.inc(),
-            _ => self.misses.inc(),
-        };
     }
 
     /// Counts a lookup of a ref that was answered as a miss; its result is `unreachable`.
@@ -322,15 +319,11 @@ impl Lookups {
         self.unconfirmed.get_or_create(&labels).inc();
     }
 
-    /// Returns a handle whose lookups count in the metrics, but not in the hit rate.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn outside_hit_rate(&self) -> Self {
-        Self {
-            hits: Counter::default(),
-            misses: Counter::default(),
-            ..self.clone()
-        }
+    fn total(&self, result: Lookup) -> u64 {
+        Cache::ALL
+            .iter()
+            .map(|cache| self.of(*cache, result).get())
+            .sum()
     }
 
     fn of(&self, cache: Cache, result: Lookup) -> impl std::ops::Deref<Target = Counter> {
