@@ -56,6 +56,7 @@ nav:
   - Sample files: deploy/index.md
 - Operate:
   - operations/cluster.md
+  - operations/apply.md
   - operations/retention.md
   - operations/storage.md
   - operations/upstream.md
@@ -128,3 +129,7 @@ nav:
     - adr/0041-releases-and-push-rules.md
     - adr/0042-reverts-are-derived-from-the-history.md
     - adr/0043-signed-backups.md
+    - adr/0044-founding-is-explicit.md
+    - adr/0045-acme-recovery.md
+    - adr/0046-apply-and-revoked-tokens.md
+    - adr/0047-operators-on-the-client-port.md

@@ -90,6 +90,7 @@ pub(crate) fn with_machines(
     for machine in [WORKSTATION, "developer"] {
         copy_from_checkout(EXAMPLE, &runner.home(machine)?)?;
     }
+    symlink(program::chaos()?, runner.home(WORKSTATION)?.join("chaos"))?;
     storage.wait_ready()?;
     test(&runner)
 }

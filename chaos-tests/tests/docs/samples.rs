@@ -29,7 +29,10 @@ const READ_YAML: &str = "import sys, yaml; assert type(yaml.safe_load(open(sys.a
 #[test]
 fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    for block in blocks_in("toml")? {
+    let mut blocks = blocks_in("toml")?;
+    // The guide passes this document to `weir apply`.
+    blocks.retain(|block| block.notes("file").all(|file| file != "cluster.toml"));
+    for block in blocks {
         read_toml(&block.text, dir.path()).with_context(|| block.place.clone())?;
     }
     for wrong in ["[tsl]\nkey = 'a'", "[[rule]]\nwho = 'anyone'\nmay = 'fly'"] {

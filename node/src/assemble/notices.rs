@@ -4,7 +4,7 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use weir_auth::access::{Access, AnonymousAccess, INITIAL_TOKEN};
+use weir_auth::access::{Access, AnonymousAccess, INITIAL_TOKEN, StoredRules};
 use weir_core::{
     task::{spawn, spawn_blocking},
     text_file,
@@ -73,7 +73,7 @@ impl Checks {
             notices.extend(self.private(&access));
             notices.extend(self.initial_token(&access));
         }
-        notices.extend(self.access_file(&state.access.text));
+        notices.extend(self.access_file(&StoredRules::parse(&state.access.text).text));
         let settings = self.options.settings.iter();
         notices.extend(settings.filter_map(|text| self.setting(text, &state.settings)));
         if self.options.has_join_token && self.founding.is_some() {

@@ -17,7 +17,10 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
     html! {
         header class=(health) {
             h1 { "The cluster is " (health) }
-            p { (status.facts().join(" · ")) }
+            p {
+                (status.facts().join(" · "))
+                @if let Some(anonymous) = &status.anonymous { " · " (anonymous.text) }
+            }
             ul { @for trouble in status.troubles() { li { (trouble) } } }
         }
         h2 { "Availability" }

@@ -124,7 +124,11 @@ mod tests {
                 denies_anonymous: true,
                 ..access(rules)
             };
-            for identity in [Identity::Anonymous, Identity::Expired] {
+            for identity in [
+                Identity::Anonymous,
+                Identity::Expired,
+                Identity::Rejected("unknown"),
+            ] {
                 let verdict = access.decide(&identity, 80, "");
                 for permission in [Permission::Pull, Permission::Push] {
                     assert!(verdict.check(permission, &identity, "").is_err());
@@ -132,6 +136,7 @@ mod tests {
                 assert_eq!(access.highest_right(&identity, 80), None);
             }
             let known = access.decide(&Identity::Token("ci".into()), 80, "");
+            assert!(!access.names(&Identity::Token("github:stranger".into()), 80));
             assert!(known.may >= Some(Permission::Push));
         }
     }

@@ -2,7 +2,7 @@
 
 use weir_state::refs::is_within;
 
-use super::{Access, Identity, Permission, document::Rule};
+use super::{Access, Identity, Permission, document::Rule, identity::Who};
 
 /// Verdict of the rules on a caller in an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,9 +96,20 @@ impl Access {
         self.rules.is_empty() && !self.denies_anonymous
     }
 
-    /// `true` if the caller is denied before any rule is tried. An expired token counts as none.
+    /// `true` if the caller is denied before any rule is tried. Invalid credentials count as none.
     fn excludes(&self, identity: &Identity) -> bool {
-        self.denies_anonymous && matches!(identity, Identity::Anonymous | Identity::Expired)
+        self.denies_anonymous
+            && matches!(
+                identity,
+                Identity::Anonymous | Identity::Expired | Identity::Rejected(_)
+            )
+    }
+
+    /// `true` if the rule that decides for an operator is not one for anyone.
+    #[doc(hidden)]
+    pub fn names(&self, identity: &Identity, port: u16) -> bool {
+        let rule = self.decide(identity, port, "").rule;
+        rule.is_some_and(|number| !self.rules[number - 1].who.contains(&Who::Anyone))
     }
 
     /// The highest right that a rule gives a caller, in whichever instance.

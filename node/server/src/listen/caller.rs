@@ -104,12 +104,10 @@ impl Connection {
             );
         }
         let rules = &self.access.as_ref().ok_or(Denied::NoRules)?.rules;
-        let rule_of = |identity| rules.decide(identity, self.local_port, "").rule;
         let reason = match &self.identity {
             // An issuer such as GitHub signs tokens (`ISSUER:SUBJECT`) for anybody.
             Identity::Token(name)
-                if name.contains(':')
-                    && rule_of(&self.identity) == rule_of(&Identity::Anonymous) =>
+                if name.contains(':') && !rules.names(&self.identity, self.local_port) =>
             {
                 return forbidden("operators need an access rule that names their OIDC token");
             }
