@@ -124,8 +124,9 @@ impl Handshake {
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
-                connection.is_secure =
-                    !connection.route.is_remote || self.proxies.allow_insecure_push;
+                // A sidecar grants no local rights, but its hop to this node stays on this machine.
+                let is_local = address.ip().to_canonical().is_loopback();
+                connection.is_secure = is_local || self.proxies.allow_insecure_push;
                 let link = self.link(&place);
                 let stream = Either::Left(http2::prepare_for_client(stream, link.clone())?);
                 Ok(Accepted::new(stream, link, connection, None, place))
