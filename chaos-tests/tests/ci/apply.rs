@@ -83,7 +83,8 @@ fn a_document_is_applied_only_if_it_is_valid_and_its_risks_are_confirmed() {
             printed.contains("# CI pushes.") && !printed.contains("sha256"),
             "{printed}"
         );
-        for same in [&whole, &printed, RETENTION, &whole.replace('\'', "\"")] {
+        let respelled = whole.replace("'push'", "'Write'").replace("30d", "30 days");
+        for same in [&whole, &printed, RETENTION, &respelled] {
             ensure_unchanged(&fleet, same)?;
         }
 

@@ -9,6 +9,13 @@ use weir_state::refs::is_within;
 use super::rules::{Keep, Rule, Rules};
 
 impl Rules {
+    /// Returns `true` if the two documents differ only in comments, layout or spelling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_equivalent_to(&self, other: &Self) -> bool {
+        self.rules == other.rules
+    }
+
     /// Returns the names of the rules that protect something which `new` may not protect.
     #[doc(hidden)]
     #[must_use]

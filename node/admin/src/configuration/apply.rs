@@ -13,6 +13,7 @@ use weir_proto::cluster::{
     self as proto, AddUpstreamRequest, ApplyRequest, ApplyResponse, Rules, SetArchiveRequest,
     apply_request::Access as AccessPart, apply_response::Part,
 };
+use weir_replication::retention::rules::Rules as RetentionRules;
 use weir_server::listen::caller::Connection;
 use weir_state::{
     ClusterState, Command, Response, Settings,
@@ -297,10 +298,15 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Drops a change of rules that affects only their comments or layout.
+/// Drops a change of rules that affects only their comments, layout or spelling.
 fn ignoring_layout(state: &ClusterState, mut change: Change) -> Change {
-    change.command.take_if(|command| {
-        describe(state, command).is_some_and(|diff| diff.old.is_empty() && diff.new.is_empty())
+    change.command.take_if(|command| match command {
+        Command::SetAccess { text, .. } => Access::are_equivalent(&state.access.text, text),
+        Command::SetRetention { text, .. } => {
+            let old = RetentionRules::parse(&state.retention.rules.text);
+            matches!((old, RetentionRules::parse(text)), (Ok(old), Ok(new)) if old.is_equivalent_to(&new))
+        }
+        _ => false,
     });
     change
 }

@@ -41,6 +41,20 @@ impl AccessChanges {
     }
 }
 
+impl Access {
+    /// Returns `true` if both documents are valid, and differ only in comments, layout or spelling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn are_equivalent(one: &str, other: &str) -> bool {
+        let meaning = |text: &str| {
+            let access = Self::parse(text).ok()?;
+            let issuers: Issuers = toml::from_str(&text.replace("\r\n", "\n")).ok()?;
+            Some((access.rules, access.tokens, access.instances, issuers.jwt))
+        };
+        meaning(one).is_some_and(|one| Some(one) == meaning(other))
+    }
+}
+
 fn tokens_only_in(one: &Access, other: &Access) -> Vec<String> {
     let tokens = one.tokens.iter();
     let tokens = tokens.filter(|(hash, _)| !other.tokens.contains_key(*hash));

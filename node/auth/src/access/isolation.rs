@@ -22,7 +22,7 @@ use super::Access;
 pub const SPACES: &str = "kv";
 
 /// An instance, with those below it, and the namespace of its blobs.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Instance {
     pub(super) name: String,
     namespace: u32,
