@@ -16,7 +16,7 @@ use weir_chaos_tests::{
     Trial, mutants::table::Mutant, process, pypi, run::target::Target, tools::require,
 };
 use weir_cluster::retention::rules::Rules;
-use weir_node::{access::Access, config::Config};
+use weir_node::{access::Access, cli::ClusterDocument, config::Config};
 
 use crate::{LIMIT, blocks::Block, pages};
 
@@ -29,10 +29,7 @@ const READ_YAML: &str = "import sys, yaml; assert type(yaml.safe_load(open(sys.a
 #[test]
 fn samples_in_toml_are_taken_by_their_parsers() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut blocks = blocks_in("toml")?;
-    // The guide passes this document to `weir apply`.
-    blocks.retain(|block| block.notes("file").all(|file| file != "cluster.toml"));
-    for block in blocks {
+    for block in blocks_in("toml")? {
         read_toml(&block.text, dir.path()).with_context(|| block.place.clone())?;
     }
     for wrong in ["[tsl]\nkey = 'a'", "[[rule]]\nwho = 'anyone'\nmay = 'fly'"] {
@@ -79,6 +76,8 @@ fn read_toml(text: &str, dir: &Path) -> Result<()> {
         let file = dir.join("target.toml");
         fs::write(&file, &text)?;
         Target::load(&file)?;
+    } else if has("[archive]") {
+        ClusterDocument::parse(&text, dir)?;
     } else if has("[[rule]]") && !has("who") {
         Rules::parse(&text)?;
     } else if has("[[") {

@@ -114,7 +114,7 @@ pub fn minutes_warning(text: &str) -> Option<String> {
 /// `true` for the ways to write that something has no end.
 #[must_use]
 pub fn is_forever(text: &str) -> bool {
-    ["forever", "forever"].contains(&&*text.trim().to_lowercase())
+    text.trim().eq_ignore_ascii_case("forever")
 }
 
 impl RuleEntry {

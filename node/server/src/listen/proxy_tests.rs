@@ -182,7 +182,7 @@ async fn callers_behind_a_sidecar_have_no_local_rights() {
         .connect(serve(PortSettings::admin, "").await)
         .await
         .unwrap();
-    assert_eq!(ask(&mut stream, "").await.unwrap(), "127.0.0.6");
+    assert_eq!(ask(&mut stream, "").await.unwrap(), "127.0.0.6 push");
 }
 
 #[tokio::test]
