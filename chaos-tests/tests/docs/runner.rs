@@ -116,6 +116,7 @@ impl<S: Site> Runner<S> {
         Ok(())
     }
 
+    #[expect(clippy::print_stdout, reason = "authors copy sample output from it")]
     fn run_once(
         &self,
         machine: &str,

@@ -64,17 +64,17 @@ impl Marker {
     }
 
     /// Makes a cluster the owner, unless the marker is no longer the one that was `found`, or the
-    /// bucket fails one of the requests that an owner needs.
+    /// bucket fails one of the requests that an owner needs. Returns warnings about failed requests
+    /// that the archive can work without.
     pub async fn claim(
         bucket: &Bucket,
         found: Option<&Self>,
         id: ArchiveId,
         state: &ClusterState,
-    ) -> anyhow::Result<()> {
-        for warning in try_all_requests(bucket).await? {
-            tracing::warn!("{warning}");
-        }
-        Self::write(bucket, found, id, state).await
+    ) -> anyhow::Result<Vec<String>> {
+        let warnings = try_all_requests(bucket).await?;
+        Self::write(bucket, found, id, state).await?;
+        Ok(warnings)
     }
 
     async fn write(

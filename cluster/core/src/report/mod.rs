@@ -45,7 +45,7 @@ pub struct Report {
     /// Reason why it takes no part in Raft: it takes no pushes of refs, and may not vote.
     /// Empty if it does.
     pub raft_trouble: String,
-    /// Reason why it cannot read the archive's bucket; empty if it can, or there is none.
+    /// Reason why it cannot use the archive's bucket; empty if it can, or there is none.
     pub archive_trouble: String,
     /// Reason why it has not caught up with the retention marks although it has a leader, so that
     /// it evicts nothing; empty otherwise.

@@ -281,7 +281,10 @@ impl<'a> Plan<'a> {
         for (name, step) in std::mem::take(&mut self.steps) {
             let result = match step {
                 Step::Propose(command) => sources.cluster.propose(*command).await,
-                Step::Archive(change) => sources.commit_archive(before, *change).await.map(drop),
+                Step::Archive(change) => sources
+                    .commit_archive(before, *change, &mut self.warnings)
+                    .await
+                    .map(drop),
             };
             if let Err(status) = result {
                 let progress = match done.is_empty() {

@@ -153,11 +153,12 @@ fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     (!why.is_empty()).then(|| Degraded::new(format!("marks:{id}"), "P7", what, until))
 }
 
-/// A node on which archived refs are misses once their blobs are evicted.
+/// A node on which archived refs are misses once their blobs are evicted, or that could not
+/// write backups as the leader.
 fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     reports.view.state().archive.as_ref()?;
     let (why, name) = (&reports.report(id)?.archive_trouble, reports.name(id));
-    let what = format!("{name} cannot read the archive: {}", printable(why));
+    let what = format!("{name} cannot use the archive: {}", printable(why));
     let until = "it has working credentials and reaches the bucket";
     (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
 }

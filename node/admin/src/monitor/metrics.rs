@@ -62,7 +62,12 @@ pub(crate) fn text(me: NodeId, metrics: &Metrics, own: &Report, reports: &Member
         page.gauge(
             "archive_readable",
             "1 if this node can read the bucket",
-            u64::from(own.archive_trouble.is_empty()),
+            u64::from(
+                own.archive_trouble.is_empty()
+                    || own
+                        .archive_trouble
+                        .starts_with(weir_archive::CANNOT_WRITE_BACKUPS),
+            ),
         );
     }
     page.encode()

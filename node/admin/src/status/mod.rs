@@ -242,7 +242,7 @@ pub struct NodeStatus {
     /// The reason why it takes no pushes of refs, and may not vote either; empty if it does both.
     #[serde(default)]
     pub raft_trouble: String,
-    /// The reason why it cannot read the archive's bucket; empty if it can, or there is none.
+    /// The reason why it cannot use the archive's bucket; empty if it can, or there is none.
     #[serde(default)]
     pub archive_trouble: String,
     /// `true` if it evicts blobs that a node with more room keeps.

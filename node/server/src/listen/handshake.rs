@@ -286,6 +286,7 @@ mod tests {
             port: Port::Peer,
             tls: PortTls::BetweenNodes(tls),
             plain: false,
+            public_admin: false,
             proxies: Proxies::default(),
             connections: Connections::new(
                 Port::Peer,

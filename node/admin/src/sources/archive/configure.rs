@@ -44,7 +44,10 @@ impl Sources {
     pub(crate) async fn set_archive(&self, request: SetArchiveRequest) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let change = self.archive_change(&state, request).await?;
-        self.commit_archive(&state, change).await
+        let mut warnings = Vec::new();
+        let mut message = self.commit_archive(&state, change, &mut warnings).await?;
+        message.extend(warnings.iter().map(|it| format!("\nwarning: {it}")));
+        Ok(message)
     }
 
     /// Validates the options, and reads the bucket to decide whether this cluster may use it.
@@ -114,6 +117,7 @@ impl Sources {
         &self,
         state: &ClusterState,
         change: ArchiveChange,
+        warnings: &mut Vec<String>,
     ) -> Result<String, Status> {
         let command = change.command();
         let ArchiveChange {
@@ -134,7 +138,7 @@ impl Sources {
         }
         // Writing the marker also proves the permission to write.
         let claimed = Marker::claim(&bucket, found.as_ref(), config.id, state);
-        claimed.await.map_err(failure)?;
+        warnings.extend(claimed.await.map_err(failure)?);
         self.cluster.propose(command).await?;
         let mut message = format!(
             "pinned refs, and refs kept by a rule with archive = true, are archived in {url}"
