@@ -21,8 +21,8 @@ services:
       - /etc/weir:/run/secrets:ro
     env_file: .env
     environment:
-      # On an empty volume, the node waits for `weir init` or a join token. The second line keeps
-      # images up to version 1.2 from creating a cluster.
+      # On an empty volume, the node waits for `weir init --private` or a join token. The second line
+      # keeps images up to version 1.2 from creating a cluster.
       - WEIR_JOIN_ONLY=true
       - WEIR_CREATE=false
       - WEIR_JOIN_TOKEN=${WEIR_JOIN_TOKEN:-}

@@ -8,7 +8,7 @@ use weir_chaos_tests::harness::program;
 const COMMAND: &str = "weir init";
 
 /// Each of these gives a new cluster its access rules.
-const FLAGS: [&str; 3] = ["--secure", "--access", "--restore"];
+const FLAGS: [&str; 4] = ["--secure", "--private", "--access", "--restore"];
 
 const ROOTS: [&str; 5] = ["README.md", "deploy", "docs", "node/samples", "node/src"];
 

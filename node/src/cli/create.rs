@@ -58,7 +58,7 @@ pub(super) struct Create {
     /// Never create a cluster, even with --create
     ///
     /// If the data directory is empty, the node joins with --join-token. Without a valid token, it
-    /// prints what to do, and waits until `weir init` or `weir join` has created it.
+    /// prints what to do, and waits until `weir init --private` or `weir join` has created it.
     #[arg(long, env = waiting::VARIABLE)]
     join_only: bool,
 

@@ -73,7 +73,7 @@ fn instructions(config: &Config) -> String {
          weir join-token create | ssh {name} 'WEIR_JOIN_TOKEN=$(cat) docker compose up --detach'\n\
          Only if there is no cluster yet, create it on one machine:\n  \
          ssh {name} docker exec weir weir init --private\n\
-         Without Compose, run `weir join` or `weir init` with this node's configuration."
+         Without Compose, run `weir join` or `weir init --private` with this node's configuration."
     )
 }
 
