@@ -33,7 +33,7 @@ jobs:
 
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
       image: rust:1.95-bookworm
       # The fault rig needs namespaces, loop devices, FUSE and TUN.

@@ -8,10 +8,15 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 
 use crate::{
     Trial,
-    harness::{process::run, program, tools::require},
+    harness::{
+        process::run,
+        program,
+        tools::{Missing, require},
+    },
 };
 
 /// The commit of the last release. Raise it after each.
@@ -33,12 +38,29 @@ pub fn program(trial: &Trial) -> Result<PathBuf> {
     given.map_or_else(|| build(trial, LAST), |given| Ok(given.into()))
 }
 
+/// Checks that the last release is given or can be built, which it cannot in a shallow clone.
+pub fn available() -> Result<(), Missing> {
+    let mut git = Command::new("git");
+    git.current_dir(program::workspace())
+        .args(["cat-file", "-e", LAST]);
+    let has_commit = git.output().is_ok_and(|output| output.status.success());
+    match has_commit || env::var_os(PROGRAM_VARIABLE).is_some() {
+        true => Ok(()),
+        false => Err(Missing(format!(
+            "commit {LAST} is missing: git fetch --unshallow"
+        ))),
+    }
+}
+
 pub fn before_compression(trial: &Trial) -> Result<PathBuf> {
     build(trial, BEFORE_COMPRESSION)
 }
 
 /// The first call builds the program, and keeps it in cargo's target directory.
 fn build(trial: &Trial, commit: &str) -> Result<PathBuf> {
+    // Tests that run at the same time would share the directory of the sources.
+    static BUILDING: Mutex<()> = Mutex::new(());
+    let _building = BUILDING.lock();
     let weir = program::target_dir()?.join(format!("weir-{commit}"));
     if weir.is_file() {
         return Ok(weir);

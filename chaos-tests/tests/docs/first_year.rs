@@ -20,7 +20,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    harness::{docker::Docker, last_release, object_storage, tools::require},
+    harness::{docker::Docker, last_release, object_storage, program, tools::require},
 };
 
 use crate::{
@@ -85,6 +85,20 @@ fn every_step_of_the_guide_can_be_repeated_in_docker() {
     });
 }
 
+/// `.ci/run` runs this early, since the linters later hold cargo's lock at the lowest priority.
+#[test]
+fn the_last_release_builds_without_replacing_this_one() {
+    Trial::run("docs-last-release", YEAR_TIMEOUT, |trial| {
+        last_release::available()?;
+        let (new, old) = (program::weir(trial)?, last_release::program(trial)?);
+        ensure!(
+            fs::read(old)? != fs::read(new)?,
+            "the programs are the same"
+        );
+        Ok(())
+    });
+}
+
 #[test]
 fn the_first_year_follows_the_manual() {
     Trial::run("docs-year", YEAR_TIMEOUT, |trial| year(trial, None));
@@ -114,6 +128,7 @@ fn guide(runner: &Runner<Deployment>) -> Result<()> {
 
 fn year(trial: &Trial, engine: Option<&Docker>) -> Result<()> {
     require("prometheus", "prometheus")?;
+    last_release::available()?;
     let old = last_release::program(trial)?;
     let pages = pages()?
         .into_iter()

@@ -29,7 +29,7 @@ const DIRECTORY: &str = "probes";
 /// Time after which a node repeats a successful check, since keys and policies change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Longest pause after a check that failed or could not run.
+/// The longest pause after a check that failed or could not run.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Sends every kind of request that the owner of an archive needs, and verifies its effect. The
