@@ -22,7 +22,7 @@ const TRACE_PREFIX: &str = "+run ";
 /// The pages may name the machines `cache-1` to `cache-5`.
 pub(crate) const MAX_MACHINES: u8 = 5;
 
-/// With these variables, a command would use other files, CAs or networks than the trial's.
+/// These variables would make a command use other files, CAs or networks than the trial's.
 const FOREIGN_VARIABLES: [&str; 12] = [
     "SSL_CERT_FILE",
     "SSL_CERT_DIR",

@@ -174,7 +174,7 @@ impl Create {
                     mark.display()
                 );
             }
-            // With --join-only, `weir init` may be at work in the directory already.
+            // A join-only node leaves the directory alone, since `weir init` may be writing to it.
             if !self.join_only {
                 DataDir::prepare(data)?;
             }

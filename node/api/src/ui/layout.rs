@@ -43,7 +43,7 @@ pub struct Page {
 /// Where a page is, and who looks at it.
 pub struct Frame<'a> {
     pub viewer: &'a Connection,
-    /// Its name below `/ui/`; none for the admin port's dashboard, which is one level up.
+    /// The name of the page below `/ui/`. It is none for the admin port's dashboard, which is one level up.
     pub page: Option<&'a str>,
     pub instance: Option<&'a str>,
     pub has_session: bool,

@@ -52,7 +52,7 @@ impl Bucket {
             }
             match self.put_in_mode(name, vec![bytes.clone()], mode).await {
                 Err(BucketError::Rejected { status: 412, .. }) => {}
-                // With 409, another write is in progress, which a read may not show yet.
+                // Status 409 means that another write is in progress, which a read may not show yet.
                 Ok(_) | Err(BucketError::Rejected { status: 409, .. }) => break,
                 Err(error) if error.is_unsupported() => {
                     return self.put(name, vec![bytes]).await.map(drop);

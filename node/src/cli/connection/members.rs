@@ -42,7 +42,7 @@ impl Members {
             return Ok(advertised);
         }
         let resolved = Self::resolved(node, status).await?;
-        // With too few addresses, the name is that of a load balancer or of a single node.
+        // A name with too few addresses belongs to a load balancer or to a single node.
         match resolved.found.len() + resolved.unidentified.len() < advertised.found.len() {
             true => Ok(advertised),
             false => Ok(resolved),
