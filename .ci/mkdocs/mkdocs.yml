@@ -101,7 +101,6 @@ nav:
     - adr/0013-refs-in-a-sorted-table.md
     - adr/0014-placement-has-no-memory.md
     - adr/0015-mimalloc-without-large-pages.md
-    - adr/0016-openraft-without-histograms.md
     - adr/0017-degraded-clusters-and-builds.md
     - adr/0018-nodes-compare-their-history.md
     - adr/0019-guards-around-openraft.md

@@ -28,6 +28,7 @@ mod format1;
 mod histories;
 mod identity;
 mod import;
+mod mixed_versions;
 mod nightly_images;
 mod oidc;
 mod pin_upgrade;

@@ -10,7 +10,7 @@ use weir_chaos_tests::{
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Libraries have held tens of MiB for statistics that nobody reads (docs/adr/0016).
+/// Libraries have held tens of MiB for statistics that nobody reads.
 #[test]
 fn an_idle_node_holds_little_memory() {
     Trial::run("fleet-idle", LIMIT, |trial| {

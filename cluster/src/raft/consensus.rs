@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
 use tokio::{
-    sync::{RwLock, Semaphore, mpsc, oneshot, watch},
+    sync::{Semaphore, mpsc, oneshot, watch},
     time::{Instant, timeout, timeout_at},
 };
 use tracing::{Instrument, Span};
@@ -84,7 +84,6 @@ pub struct RaftConsensus {
     pub(super) barriers: mpsc::Sender<Waiter<()>>,
     /// Permits for snapshots that are being received.
     pub(super) receiving: Arc<Semaphore>,
-    pub(super) appending: Arc<RwLock<()>>,
     pub(super) in_flight: InFlight,
     /// Taken when Raft stops. A blocking mutex: held for one `take`.
     pub(super) threads: Mutex<Option<Threads>>,
@@ -129,7 +128,6 @@ impl RaftConsensus {
             contact: self.contact.clone(),
             addresses: self.addresses.clone(),
             clocks: self.clocks.clone(),
-            appending: Arc::clone(&self.appending),
             in_flight: self.in_flight.clone(),
             pacing: self.network.pacing(),
             receiving: Arc::clone(&self.receiving),

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use weir_core::disk::Disk;
 use weir_state::{Ref, RefKey, records::Row};
 
@@ -11,7 +11,9 @@ use super::{
     ref_store::{Position, decode_key, encode_key},
     snapshot::{SnapshotHeader, Snapshots},
     state_machine::CommittedState,
-    transport::messages::{ForwardResponse, ReadIndexResponse, StreamHeader},
+    transport::messages::{
+        AppendResponse, Candidacy, ForwardResponse, ReadIndexResponse, StreamHeader,
+    },
     types::{Entry, Proposal, SnapshotMeta, TypeConfig, Vote},
 };
 
@@ -23,9 +25,9 @@ pub(crate) fn value(input: &[u8]) {
     let check = match kind % 14 {
         0 => check::<Entry>,
         1 => check::<Vote>,
-        2 => check::<VoteRequest<TypeConfig>>,
+        2 => check::<Candidacy>,
         3 => check::<AppendEntriesRequest<TypeConfig>>,
-        4 => check::<AppendEntriesResponse<TypeConfig>>,
+        4 => check::<AppendResponse>,
         5 => check::<SnapshotMeta>,
         6 => check::<SnapshotResponse<TypeConfig>>,
         7 => check::<SnapshotHeader>,

@@ -4,9 +4,8 @@
 use std::{future::Future, time::Duration};
 
 use futures::FutureExt;
-use openraft::{
-    AsyncRuntime, OptionalSend, impls::TokioRuntime, rt::deterministic_rng::DeterministicRng,
-};
+use openraft::{AsyncRuntime, OptionalSend, rt::deterministic_rng::DeterministicRng};
+use openraft_rt_tokio::TokioRuntime;
 use weir_core::entropy;
 
 type Seeded = DeterministicRng<TokioRuntime>;

@@ -245,7 +245,6 @@ impl RaftConsensus {
             contact,
             addresses,
             clocks,
-            appending: Arc::default(),
             unknown_voter: UnknownVoter::default(),
             removal_notice,
             election_min,

@@ -86,8 +86,7 @@ pub struct RaftNode {
 #[cfg(test)]
 use super::seeded_runtime::Runtime;
 #[cfg(not(test))]
-#[allow(deprecated, reason = "the crate it moved to is one more name to pin")]
-type Runtime = openraft::impls::TokioRuntime;
+type Runtime = openraft_rt_tokio::TokioRuntime;
 
 openraft::declare_raft_types!(
     /// Type parameters of openraft.

@@ -13,8 +13,7 @@ use std::{
 use openraft::{
     EntryPayload,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-        VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
     },
 };
 use weir_core::{
@@ -47,6 +46,7 @@ use super::{Codec, decode, encode};
 use crate::raft::{
     ref_store::Position,
     snapshot::{SnapshotHeader, Snapshots},
+    transport::messages::{AppendResponse, Candidacy},
     types::{
         CommittedLeaderId, Entry, LogId, Membership, Proposal, RaftNode, StoredMembership,
         TypeConfig, Vote,
@@ -619,7 +619,7 @@ fn releases_and_the_history_stay_as_they_are() {
 fn messages_stay_as_they_are() {
     let (vote, last) = (Vote::new(3, 9), Some(log_id(2, 5)));
     let request = VoteRequest::<TypeConfig>::new(vote, last);
-    check("vote request", &request);
+    check("vote request", &Candidacy::from(request));
     let response = VoteResponse::<TypeConfig>::new(vote, last, true);
     check("vote response", &response);
     let payloads = [
@@ -643,10 +643,10 @@ fn messages_stay_as_they_are() {
     };
     check("append request", &request);
     for response in [
-        AppendEntriesResponse::<TypeConfig>::Success,
-        AppendEntriesResponse::PartialSuccess(last),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote),
+        AppendResponse::Success,
+        AppendResponse::PartialSuccess(last),
+        AppendResponse::Conflict,
+        AppendResponse::HigherVote(vote),
     ] {
         check("append response", &response);
     }

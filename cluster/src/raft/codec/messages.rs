@@ -1,9 +1,6 @@
 //! Forms of openraft's messages between nodes.
 
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 use weir_core::Error;
 
@@ -12,23 +9,24 @@ use super::{
     raft_types::{LogIdForm, VoteForm},
 };
 use crate::raft::{
-    transport::messages::StreamHeader,
+    transport::messages::{AppendResponse, Candidacy, StreamHeader},
     types::{Entry, SnapshotMeta, TypeConfig, Vote},
 };
 
-impl Codec for VoteRequest<TypeConfig> {
+impl Codec for Candidacy {
     type Form<'a> = (VoteForm, Option<LogIdForm>, bool);
     type OwnedForm = (VoteForm, Option<LogIdForm>, bool);
 
     fn form(&self) -> Self::Form<'_> {
-        let last = self.last_log_id.form();
-        (self.vote.form(), last, self.leadership_transfer)
+        (self.vote.form(), self.last_log_id.form(), self.is_transfer)
     }
 
-    fn from_form((vote, last, transfer): Self::OwnedForm) -> Result<Self, Error> {
-        let mut request = Self::new(Vote::from_form(vote)?, Option::from_form(last)?);
-        request.leadership_transfer = transfer;
-        Ok(request)
+    fn from_form((vote, last, is_transfer): Self::OwnedForm) -> Result<Self, Error> {
+        Ok(Self {
+            vote: Vote::from_form(vote)?,
+            last_log_id: Option::from_form(last)?,
+            is_transfer,
+        })
     }
 }
 
@@ -89,7 +87,7 @@ pub(crate) enum AppendedForm {
     HigherVote(VoteForm),
 }
 
-impl Codec for AppendEntriesResponse<TypeConfig> {
+impl Codec for AppendResponse {
     type Form<'a> = AppendedForm;
     type OwnedForm = AppendedForm;
 

@@ -242,16 +242,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let mut entries = self.read(start..end, READ_BYTES).await?;
-        // openraft may purge what a replication still reads, and would send later entries in its
-        // place. The gap would end Raft on the follower.
-        if entries
-            .first()
-            .is_some_and(|first| first.log_id.index != start)
-        {
-            entries.clear();
-        }
-        Ok(entries)
+        self.read(start..end, READ_BYTES).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -2,14 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{ServerState, async_runtime::WatchReceiver, raft::VoteRequest};
+use openraft::{ServerState, async_runtime::WatchReceiver};
 use weir_core::NodeId;
 
 use super::leader_liveness::quorum_age;
-use crate::raft::{
-    consensus::RaftConsensus,
-    types::{CommittedLeaderId, LogId, Vote},
-};
+use crate::raft::consensus::RaftConsensus;
 
 /// Pause between checks whether a majority is left that could elect another leader.
 const HANDOVER_POLL: Duration = Duration::from_millis(100);
@@ -23,31 +20,15 @@ impl RaftConsensus {
         }
         let voters = metrics.membership_config.membership().voter_ids();
         let others: BTreeSet<u64> = voters.filter(|id| *id != self.me.0).collect();
-        if let Some(to) = self.most_current(&others) {
-            self.transfer(to).await;
-        }
+        self.hand_over_to(&others).await;
     }
 
-    /// Transfers leadership to one of these voters, and steps down if none takes it. openraft would
-    /// reject all writes from then on and never call an election, even if no other node can win one.
+    /// Transfers leadership to the most up-to-date of these voters. If it does not take over,
+    /// openraft starts an election, which this node can win again.
     pub(crate) async fn hand_over_to(&self, voters: &BTreeSet<u64>) {
-        let term = self.metrics().current_term;
-        let Some(to) = self.most_current(voters) else {
-            return;
-        };
-        self.transfer(to).await;
-        let metrics = self.metrics();
-        if metrics.state != ServerState::Leader || metrics.current_term != term {
-            return;
+        if let Some(to) = self.most_current(voters) {
+            self.transfer(to).await;
         }
-        // openraft has no call to step down, but a vote in the next term has that effect. It counts
-        // only if the successor asks for it, and then its log is checked as usual.
-        let last = metrics.last_log_index;
-        let last = last.map(|index| LogId::new(CommittedLeaderId::new(term), index));
-        let mut request = VoteRequest::new(Vote::new(term + 1, to), last);
-        request.leadership_transfer = true;
-        // An error means that Raft has stopped.
-        let _ = self.raft.vote(request).await;
     }
 
     /// The one of these voters that has most of the log.

@@ -1,9 +1,11 @@
 //! Answers to Weir's own messages between Raft nodes.
 
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
+use weir_core::Error;
 use weir_state::Response;
 
-use crate::raft::types::{Proposal, SnapshotMeta, Vote};
+use crate::raft::types::{LogId, Proposal, SnapshotMeta, TypeConfig, Vote};
 
 /// A message that says nothing. It is an empty list, which is kept for its bytes on the wire.
 pub(super) type Empty = Vec<Proposal>;
@@ -52,4 +54,103 @@ pub(crate) enum ReadIndexResponse {
 pub(crate) struct StreamHeader {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
+}
+
+/// A request for a vote or a pre-vote, in the form that all releases exchange.
+pub(crate) struct Candidacy {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+    /// Whether the leader of the preceding term told the candidate to take over.
+    pub(crate) is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for Candidacy {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        Self {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            is_transfer: request.leadership_transfer_from.is_some(),
+        }
+    }
+}
+
+impl Candidacy {
+    /// Converts the message for a voter whose current vote is `own_vote`.
+    ///
+    /// A voter ignores its leader's lease only for a transfer that this leader has ordered. The
+    /// message does not name the leader, but a successor campaigns for the next term, and a term
+    /// has only one leader.
+    pub(super) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let next_term = own_vote.leader_id.term.checked_add(1);
+        let is_from_own_leader =
+            self.is_transfer && own_vote.committed && next_term == Some(self.vote.leader_id.term);
+        let mut request = VoteRequest::new(self.vote, self.last_log_id);
+        request.leadership_transfer_from = is_from_own_leader.then_some(own_vote);
+        request
+    }
+}
+
+/// A follower's response to entries or to a heartbeat, in the form that all releases exchange.
+pub(crate) enum AppendResponse {
+    /// The follower has stored all entries of the request.
+    Success,
+    /// The follower has stored the entries up to this one. No release sends this.
+    PartialSuccess(Option<LogId>),
+    /// The follower does not have the entry that precedes those of the request.
+    Conflict,
+    /// The follower has a later vote than the leader.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl AppendResponse {
+    /// Converts the message for the leader, which takes the log IDs from the request it sent.
+    pub(super) fn into_result(
+        self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, Error> {
+        Ok(match (self, request.prev_log_id) {
+            (Self::Success, _) => Ok(request.last_log_id()),
+            (Self::PartialSuccess(last), _) => Ok(last),
+            (Self::HigherVote(vote), _) => Err(AppendError::HigherVote(vote)),
+            (Self::Conflict, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
+            (Self::Conflict, None) => {
+                let reason = "a follower reported a conflict before the first log entry";
+                return Err(Error::Invalid(reason.into()));
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_transfer_from_the_voters_own_leader_overrides_its_lease() {
+        let authority = |is_transfer, own_vote| {
+            let candidacy = Candidacy {
+                vote: Vote::new(5, 2),
+                last_log_id: None,
+                is_transfer,
+            };
+            candidacy.into_request(own_vote).leadership_transfer_from
+        };
+        let leader = Vote::new_committed(4, 1);
+        assert_eq!(authority(true, leader), Some(leader));
+        assert_eq!(authority(false, leader), None);
+        for other in [3, 5, u64::MAX].map(|term| Vote::new_committed(term, 1)) {
+            assert_eq!(authority(true, other), None, "{other}");
+        }
+        assert_eq!(authority(true, Vote::new(4, 1)), None, "it is no leader");
+    }
 }

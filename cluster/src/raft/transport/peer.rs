@@ -12,8 +12,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-        VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest,
+        VoteResponse,
     },
 };
 use tokio::time::Instant;
@@ -22,7 +22,12 @@ use weir_core::Error;
 use weir_proto::cluster::{Payload as Message, raft_client::RaftClient};
 use weir_replication::peer::dial::Channel;
 
-use super::{ADDRESS_KEY, QUORUM_KEY, messages::Empty, network::Network, pacing::UNPACED_LEARNERS};
+use super::{
+    ADDRESS_KEY, QUORUM_KEY,
+    messages::{AppendResponse, Candidacy, Empty},
+    network::Network,
+    pacing::UNPACED_LEARNERS,
+};
 use crate::raft::{
     codec::Codec,
     membership::{gate::Stage, leader_liveness::quorum_age},
@@ -30,10 +35,9 @@ use crate::raft::{
     types::{TypeConfig, Vote},
 };
 
-/// Deadline of a message with entries: the follower's fsync, and the way there and
-/// back. openraft gives them three quarters of a heartbeat interval, and what
-/// does not fit in that it would send again for ever. It ends heartbeats after
-/// an interval itself.
+/// Timeout of a message with entries, which includes the round trip and the follower's fsync.
+/// openraft suggests three quarters of a heartbeat interval, with which entries that take longer
+/// would be sent again forever.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Client of one other node.
@@ -115,7 +119,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         if self.skips_heartbeat(option.soft_ttl()) {
             // As if it were lost. A made-up success could count for a node that has just become
             // a voter.
@@ -127,7 +131,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let is_heartbeat =
             self.next_heartbeat.is_some() || pacing.wait(self.to, self.is_paced(), &request).await;
         let metrics = self.network.shared.metrics.get();
-        self.call(&request, APPEND_DEADLINE, |mut peer, mut message| {
+        // openraft sends no further heartbeat to this node until the current one has returned.
+        let deadline = match self.next_heartbeat {
+            Some(_) => option.hard_ttl(),
+            None => APPEND_DEADLINE,
+        };
+        let call = self.call(&request, deadline, |mut peer, mut message| {
             if let Some(metrics) = metrics {
                 let age = quorum_age(&metrics.borrow_watched());
                 let age_ms = age.map_or(u64::MAX, |age| age.as_millis() as u64);
@@ -137,8 +146,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 message.metadata_mut().insert(ADDRESS_KEY, address);
             }
             async move { peer.append_entries(message).await }
-        })
-        .await
+        });
+        let response: AppendResponse = call.await?;
+        response.into_result(&request).map_err(rpc_error)
     }
 
     async fn vote(
@@ -148,7 +158,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.network.require(Stage::votes).map_err(rpc_error)?;
         self.call(
-            &request,
+            &Candidacy::from(request),
             option.soft_ttl(),
             |mut peer, message| async move { peer.vote(message).await },
         )
@@ -162,7 +172,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.network.require(Stage::votes).map_err(rpc_error)?;
         self.call(
-            &request,
+            &Candidacy::from(request),
             option.soft_ttl(),
             |mut peer, message| async move { peer.pre_vote(message).await },
         )

@@ -8,13 +8,16 @@ use std::{
     time::Duration,
 };
 
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
+use openraft::{
+    async_runtime::WatchReceiver,
+    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest},
+};
 use tokio::{
-    sync::{RwLock, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::timeout,
 };
 use tonic::{Request, Response, Status, Streaming};
-use weir_core::{ClusterId, Error, NodeId, blocking, task::spawn};
+use weir_core::{ClusterId, Error, NodeId, blocking};
 use weir_proto::cluster::{
     Payload as Message, SnapshotChunk,
     raft_server::{Raft as RaftApi, RaftServer},
@@ -24,7 +27,7 @@ use weir_state::ClusterState;
 
 use super::{
     ADDRESS_KEY, CANNOT_CALL_KEY, CLOCK_KEY, MESSAGE_LIMIT_BYTES, QUORUM_KEY,
-    messages::{Empty, StreamHeader},
+    messages::{AppendResponse, Candidacy, Empty, StreamHeader},
 };
 use crate::raft::{
     Raft,
@@ -40,7 +43,7 @@ use crate::raft::{
     proposals::{in_flight::InFlight, propose_as_leader, read_index::read_index_as_leader},
     snapshot::Snapshot,
     state_machine::StateMachine,
-    types::{Proposal, TypeConfig, Vote},
+    types::{Proposal, TypeConfig},
 };
 
 /// Deadline of the sender of a snapshot for the next block.
@@ -65,8 +68,6 @@ pub struct Service {
     pub(crate) contact: Contact,
     pub(crate) addresses: Addresses,
     pub(crate) clocks: Clocks,
-    /// Shared while entries are appended, exclusive while a snapshot is installed.
-    pub(crate) appending: Arc<RwLock<()>>,
     pub(crate) in_flight: InFlight,
     pub(crate) pacing: super::Pacing,
     pub(crate) receiving: Arc<Semaphore>,
@@ -102,25 +103,14 @@ impl Service {
         outcome
     }
 
-    /// Hands a snapshot to Raft while nothing else happens to the log. openraft panics if it applies
-    /// entries between accepting a snapshot and installing it, which it does while earlier writes
-    /// are pending; and it acknowledges a snapshot that it does not need before those are on disk.
-    async fn install(
-        self,
-        vote: Vote,
-        snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
-        let _alone = self.appending.write().await;
-        // Raft responds to an empty message when all earlier writes are on disk.
-        let flush = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        self.raft.append_entries(flush).await.map_err(stopped)?;
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        installed.map_err(stopped)
+    /// Admits and decodes a request for a vote or a pre-vote.
+    fn read_vote_request(
+        &self,
+        request: Request<Message>,
+    ) -> Result<VoteRequest<TypeConfig>, Status> {
+        self.admit_candidate(request.metadata())?;
+        let candidacy: Candidacy = decode(request)?;
+        Ok(candidacy.into_request(self.raft.metrics().borrow_watched().vote))
     }
 }
 
@@ -144,14 +134,12 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 #[tonic::async_trait]
 impl RaftApi for Service {
     async fn vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        self.admit_candidate(request.metadata())?;
-        let request: VoteRequest<TypeConfig> = decode(request)?;
+        let request = self.read_vote_request(request)?;
         self.answer(&self.raft.vote(request).await.map_err(stopped)?)
     }
 
     async fn pre_vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
-        self.admit_candidate(request.metadata())?;
-        let request: VoteRequest<TypeConfig> = decode(request)?;
+        let request = self.read_vote_request(request)?;
         self.answer(&self.raft.pre_vote(request).await.map_err(stopped)?)
     }
 
@@ -171,10 +159,8 @@ impl RaftApi for Service {
         let age_ms = identity::value(&metadata, QUORUM_KEY).unwrap_or(0);
         self.liveness
             .record(&request.vote, Duration::from_millis(age_ms));
-        let appending = self.appending.read().await;
         let appended = self.raft.append_entries(request).await.map_err(stopped)?;
-        drop(appending);
-        let mut response = self.answer(&appended)?;
+        let mut response = self.answer(&AppendResponse::from(appended))?;
         let fault = leader.and_then(|leader| self.contact.fault_with(leader));
         if fault == Some(FollowerFault::CannotCall) {
             response.metadata_mut().insert(CANNOT_CALL_KEY, 1.into());
@@ -230,9 +216,8 @@ impl RaftApi for Service {
             meta: head.meta,
             snapshot: received,
         };
-        // In a task of its own, since it has to keep entries out even if the sender gives up.
-        let installing = spawn(self.clone().install(head.vote, snapshot));
-        self.answer(&installing.await.map_err(stopped)??)
+        let installed = self.raft.install_full_snapshot(head.vote, snapshot).await;
+        self.answer(&installed.map_err(stopped)?)
     }
 
     async fn forward(&self, request: Request<Message>) -> Result<Response<Message>, Status> {

@@ -106,7 +106,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
 
     // Well formed, but meant for another node or cluster.
     for (cluster, to) in [(CLUSTER, NodeId(8)), (ClusterId(2), ME)] {
-        let data = codec::encode(&VoteRequest::<TypeConfig>::new(Vote::new(91, 8), None));
+        let data = codec::encode(&Candidacy::from(VoteRequest::new(Vote::new(91, 8), None)));
         let mut request = Request::new(Message { data: data.into() });
         identity::stamp(&mut request, cluster, NodeId(8), to);
         let status = client.vote(request).await.unwrap_err();
