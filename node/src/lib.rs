@@ -13,6 +13,7 @@ pub mod config;
 pub mod data_dir;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod panics;
 pub mod serve;
 pub mod telemetry;
 

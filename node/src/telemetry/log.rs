@@ -7,8 +7,7 @@
 //! panics and the final error all go through one [`LogQueue`].
 
 use std::{
-    backtrace::{Backtrace, BacktraceStatus},
-    env, io, panic,
+    env, io,
     sync::{
         LazyLock,
         atomic::{AtomicBool, Ordering},
@@ -31,7 +30,10 @@ use super::{
     log_targets::with_moved_targets,
     repeats::{self, Repeats, WithoutRepeats},
 };
-use crate::config::{LogConfig, LogFormat, log_filter};
+use crate::{
+    config::{LogConfig, LogFormat, log_filter},
+    panics::abort_on_panic,
+};
 
 /// `true` once Raft is being stopped.
 static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
@@ -67,17 +69,10 @@ pub(super) fn start_writer() -> io::Result<()> {
     thread::Builder::new()
         .name("log-repeats".into())
         .spawn(summarise)?;
-    panic::set_hook(Box::new(|panic| {
-        let thread = thread::current();
-        let mut text = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            text += &format!("\n{backtrace}");
-        }
-        write_line(&text);
-        // A release build aborts next.
+    abort_on_panic(|text| {
+        write_line(text);
         flush();
-    }));
+    });
     Ok(())
 }
 

@@ -3,8 +3,8 @@
 //!
 //! sled finds its rows whole after a process was killed, since the kernel keeps
 //! what was written. It promises nothing after the machine lost power, as it
-//! never syncs, and damage that it meets may end the process (release builds
-//! abort on a panic). A small file beside the rows therefore names the current
+//! never syncs, and damage that it meets may end the process (a panic always
+//! does). A small file beside the rows therefore names the current
 //! database, and how it was closed:
 //!
 //! ```text

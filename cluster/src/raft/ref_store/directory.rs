@@ -9,7 +9,6 @@
 use std::{
     fs::{self, File},
     io,
-    panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -68,9 +67,10 @@ impl RefStoreDirectory {
             );
             return Ok(None);
         }
+        // sled may panic on a damaged file, which ends the process. The next start sees this marker.
         self.marker.set_opening(&state)?;
         let dir = folder.path();
-        match open_rows(folder) {
+        match SledRefStore::open(folder) {
             Ok(rows) => {
                 rows.make_current()?;
                 Ok(Some(rows))
@@ -104,13 +104,13 @@ impl RefStoreDirectory {
         fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
         File::open(new.path())?.sync_all()?;
         remove(&old)?;
-        let rows = open_rows(new)?;
+        let rows = SledRefStore::open(new)?;
         rows.make_current()?;
         Ok(rows)
     }
 
     fn create_empty(&self) -> io::Result<SledRefStore> {
-        open_rows(self.new_directory())
+        SledRefStore::open(self.new_directory())
     }
 
     fn new_directory(&self) -> DatabaseDir {
@@ -145,13 +145,6 @@ impl RowStores for RefStoreDirectory {
     fn create_spare(&self) -> io::Result<Arc<dyn RowStore>> {
         Ok(Arc::new(self.create_empty()?))
     }
-}
-
-fn open_rows(folder: DatabaseDir) -> io::Result<SledRefStore> {
-    // Recovery of a damaged file may panic (sled issue 1387). Where a panic
-    // ends the process instead, the next start sees it by the marker.
-    let opened = catch_unwind(AssertUnwindSafe(|| SledRefStore::open(folder)));
-    opened.unwrap_or_else(|_| Err(io::Error::other("opening it panicked")))
 }
 
 impl DatabaseDir {
