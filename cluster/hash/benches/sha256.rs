@@ -1,4 +1,5 @@
-//! SHA-256 on one core, for each path that this processor can run. The paths take turns.
+//! Measures single-core SHA-256 throughput for each backend that this processor supports. Runs of
+//! the backends are interleaved.
 
 #![expect(clippy::print_stdout, reason = "it prints its table")]
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
@@ -13,7 +14,7 @@ use weir_hash::{Backend, Batch, Sha256};
 const BYTES: usize = 2 << 20;
 const ROUNDS: usize = 101;
 
-/// The chunks of one window of an upload, in KiB.
+/// Sizes in KiB of the chunks in one window of an upload.
 const CHUNKS: [usize; 7] = [259, 260, 381, 442, 229, 263, 214];
 
 type Work = fn(Backend, &[u8]);

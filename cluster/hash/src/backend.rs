@@ -1,33 +1,34 @@
-//! The choice of code for this processor.
+//! Selection of the SHA-256 implementation for this processor.
 
 use std::{env, error::Error, fmt, sync::LazyLock};
 
 use crate::lanes::{Avx2, ShaNi};
 
-/// The variable that lists paths which must not be used, separated by commas.
+/// Environment variable with a comma-separated list of hashing implementations that must not be
+/// used.
 pub const DISABLE_VARIABLE: &str = "WEIR_DISABLE_HASHING";
 
 const SHA_NI: &str = "sha-ni";
 const AVX2: &str = "avx2";
 const AWS_LC: &str = "aws-lc";
 
-/// The code that computes SHA-256.
+/// A combination of SHA-256 implementations: one for single messages and one for batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backend {
     pub(crate) single: Single,
     pub(crate) many: Many,
 }
 
-/// The code for one message.
+/// The implementation that hashes a single message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Single {
-    /// It uses the SHA extensions where there are any, and portable code elsewhere.
+    /// The `sha2` crate, which uses the SHA extensions if available and portable code otherwise.
     Sha2,
-    /// It has assembly for processors without them.
+    /// AWS-LC, which has assembly code for processors without the SHA extensions.
     AwsLc,
 }
 
-/// The code for several messages.
+/// The implementation that hashes a batch of messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Many {
     OneByOne,
@@ -35,13 +36,13 @@ pub(crate) enum Many {
     Avx2(Avx2),
 }
 
-/// A word in [`DISABLE_VARIABLE`] that names no path.
+/// Error for an entry in [`DISABLE_VARIABLE`] that is not the name of an implementation.
 #[derive(Debug)]
 pub struct UnknownPath(String);
 
 impl Backend {
-    /// The one that this process uses. An invalid variable disables nothing: programs report it
-    /// with [`Self::from_environment`].
+    /// Returns the backend that this process uses. An invalid environment variable is ignored here;
+    /// programs report it by calling [`Self::from_environment`].
     #[must_use]
     pub fn selected() -> Self {
         static SELECTED: LazyLock<Backend> =
@@ -49,13 +50,13 @@ impl Backend {
         *SELECTED
     }
 
-    /// The fastest that [`DISABLE_VARIABLE`] allows.
+    /// Returns the fastest backend that [`DISABLE_VARIABLE`] allows.
     pub fn from_environment() -> Result<Self, UnknownPath> {
         let list = env::var_os(DISABLE_VARIABLE).unwrap_or_default();
         Self::without(&list.to_string_lossy())
     }
 
-    /// The fastest that uses none of the listed paths.
+    /// Returns the fastest backend that uses none of the implementations in `list`.
     pub fn without(list: &str) -> Result<Self, UnknownPath> {
         let words = list.split(|it: char| it == ',' || it.is_whitespace());
         let paths = words.filter(|word| !word.is_empty()).map(|word| {
@@ -67,7 +68,7 @@ impl Backend {
         Ok(Self::fastest(&paths.collect::<Result<Vec<_>, _>>()?))
     }
 
-    /// Every one that this processor can run, the fastest first.
+    /// Returns all backends that this processor supports, fastest first.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let lists: [&[_]; 5] = [

@@ -1,4 +1,5 @@
-//! The hashes of several messages. Each takes a lane, and the next follows when it is done.
+//! Parallel hashing of several messages. Each message occupies one lane, and the next message takes
+//! over the lane when it finishes.
 
 use std::{array, cmp::Reverse};
 
@@ -9,20 +10,20 @@ use crate::{
     lanes::Lanes,
 };
 
-/// Messages that are hashed together.
+/// A batch of messages that are hashed in parallel.
 pub struct Batch<'a> {
     backend: Backend,
     jobs: Vec<Job<'a>>,
 }
 
-/// A message and how far it is hashed.
+/// A message and the progress of its hash computation.
 struct Job<'a> {
     message: &'a [u8],
     tail: Tail,
     state: State,
-    /// Blocks that the state includes.
+    /// Number of blocks that have been hashed into `state`.
     done: usize,
-    /// The result, if the code for one message has computed it.
+    /// The final hash, if it was computed by the single-message implementation.
     hash: Option<[u8; 32]>,
 }
 
@@ -38,11 +39,11 @@ impl<'a> Batch<'a> {
         Self { backend, jobs }
     }
 
-    /// The hash of each message, in order.
+    /// Finishes the batch, and returns the hash of each message in order.
     #[must_use]
     pub fn finish(mut self) -> Vec<[u8; 32]> {
         let mut open: Vec<_> = self.jobs.iter_mut().filter(|job| job.left() > 0).collect();
-        // The short ones go last, so that all lanes end at about the same time.
+        // Hash the shortest messages last, so that all lanes finish at about the same time.
         open.sort_by_key(|job| Reverse(job.left()));
         match self.backend.many {
             Many::OneByOne => open.iter_mut().for_each(|job| job.run_alone(self.backend)),
@@ -53,8 +54,9 @@ impl<'a> Batch<'a> {
         self.jobs.iter().map(hash).collect()
     }
 
-    /// Adds blocks to the state of another message, and uses the second lane meanwhile. Vector
-    /// lanes are too slow for that: they would delay the other message.
+    /// Hashes `blocks` into the `state` of an unrelated message, and advances this batch in the
+    /// second SHA-NI lane at the same time. AVX2 lanes are not used for this, because they would
+    /// slow down the unrelated message.
     pub(crate) fn accompany(&mut self, state: &mut State, mut blocks: &[Block]) {
         if let Many::ShaNi(lanes) = self.backend.many {
             for job in &mut self.jobs {
@@ -71,7 +73,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Finishes jobs, which are sorted by descending length.
+/// Runs `jobs` to completion. They must be sorted by descending length.
 fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [&mut Job<'_>]) {
     // A message that is much longer than the others would leave their lanes idle.
     let mut total: usize = jobs.iter().map(|job| job.left()).sum();
@@ -113,12 +115,12 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// The number of blocks that are not hashed yet.
+    /// Returns the number of blocks that remain to be hashed.
     fn left(&self) -> usize {
         self.message.len() / BLOCK_BYTES + self.tail.count - self.done
     }
 
-    /// Those of them that are adjacent in memory.
+    /// Returns the next run of unhashed blocks that is contiguous in memory.
     fn next_blocks(&self) -> &[Block] {
         let (body, _) = self.message.as_chunks();
         match self.done.checked_sub(body.len()) {

@@ -1,7 +1,7 @@
 //! SHA-256 with the fastest code for the processor, chosen at run time (docs/adr/0039).
 //!
 //! The rounds of one message depend on each other, and so leave most of a core idle. A [`Batch`]
-//! hashes several messages at once, each in a *lane* of the processor.
+//! hashes several messages in parallel, each in its own *lane*.
 //!
 //! This is a crate of its own so that it is optimised in every profile. For the same reason,
 //! nothing public here is generic.
@@ -26,13 +26,14 @@ const INITIAL_STATE: State = [
     0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19,
 ];
 
-/// Hashes one message.
+/// Returns the SHA-256 hash of one message.
 #[must_use]
 pub fn sha256(message: &[u8]) -> [u8; 32] {
     Sha256::digest(Backend::selected(), message)
 }
 
-/// The last one or two blocks of a message: the bytes that fill no block, and the padding.
+/// The final one or two blocks of a message: the trailing bytes that do not fill a block, followed
+/// by the padding.
 struct Tail {
     blocks: [Block; 2],
     count: usize,

@@ -1,4 +1,4 @@
-//! The hash of one message that comes in pieces.
+//! Incremental hashing of a single message.
 
 use std::slice;
 
@@ -9,18 +9,19 @@ use crate::{
     BLOCK_BYTES, Backend, Batch, Block, INITIAL_STATE, State, Tail, backend::Single, hash_of,
 };
 
-/// A hash that is being computed.
+/// An incremental SHA-256 computation.
 pub struct Sha256(Stream);
 
 enum Stream {
-    /// Its state is accessible, so it can take a lane beside other messages.
+    /// An implementation with accessible state, so that the message can share a kernel with a
+    /// batch.
     Blocks(Blocks),
     AwsLc(Box<Context>),
 }
 
 struct Blocks {
     state: State,
-    /// Begins with the bytes that fill no block yet.
+    /// Holds the received bytes that do not yet fill a block.
     buffer: Block,
     received: u64,
 }
@@ -58,7 +59,8 @@ impl Sha256 {
         }
     }
 
-    /// As [`Self::update`], and hashes as much of a batch as the processor can in the same time.
+    /// Like [`Self::update`], but also hashes as much of `batch` as the processor can in the same
+    /// time.
     pub fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
         match &mut self.0 {
             Stream::Blocks(blocks) => blocks.update(bytes, |state, it| batch.accompany(state, it)),

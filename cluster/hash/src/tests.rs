@@ -1,4 +1,4 @@
-//! Every path that this processor can run is compared with `sha2`.
+//! Compares every backend that this processor supports with the `sha2` crate.
 
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use sha2::Digest;
@@ -22,7 +22,8 @@ fn on_each_backend(check: impl Fn(Backend, &mut StdRng, &[u8])) {
     }
 }
 
-/// A message of any alignment. Its length is spread evenly over the orders of magnitude.
+/// Returns a random slice of `bytes` with arbitrary alignment. Lengths are spread evenly over the
+/// orders of magnitude.
 fn message<'a>(random: &mut StdRng, bytes: &'a [u8]) -> &'a [u8] {
     let limit = 1 << random.random_range(0..=16);
     &bytes[random.random_range(0..1 << 16)..][..random.random_range(0..limit)]

@@ -1,5 +1,5 @@
-//! Eight messages in AVX2 registers: the algorithm of FIPS 180-4, section 6.2.2, where each word is
-//! a vector with one element for each message.
+//! Hashes eight messages in parallel with AVX2. This is the algorithm of FIPS 180-4, section 6.2.2,
+//! with each word replaced by a vector that has one element per message.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32 as add, _mm256_and_si256 as and, _mm256_extract_epi32,
@@ -23,7 +23,7 @@ macro_rules! rotate {
     };
 }
 
-/// An array with the value of an expression for each lane. Unlike `map`, it is always inlined.
+/// Builds an array by evaluating an expression for each lane. Unlike `map`, it is always inlined.
 macro_rules! each_lane {
     ($lane:ident => $value:expr) => {
         each_lane!($lane => $value; 0 1 2 3 4 5 6 7)
@@ -33,7 +33,7 @@ macro_rules! each_lane {
     };
 }
 
-/// All lanes have the same number of blocks.
+/// Hashes the blocks of each lane into its state. All lanes must have the same number of blocks.
 #[target_feature(enable = "avx2")]
 pub(super) fn compress(states: &mut [State; 8], blocks: [&[Block]; 8]) {
     let mut state = transpose(each_lane!(LANE => vector(states[LANE])));
@@ -45,7 +45,7 @@ pub(super) fn compress(states: &mut [State; 8], blocks: [&[Block]; 8]) {
         schedule[8..16].copy_from_slice(&transpose(each_lane!(LANE => load(block[LANE], 1))));
         let mut variables = state;
         for first in (0..64).step_by(8) {
-            // Unrolled, so that moving the variables on by one costs nothing.
+            // Unrolled, so that rotating the working variables costs nothing.
             each_lane!(STEP => round(&mut variables, &mut schedule, first + STEP));
         }
         state = each_lane!(WORD => add(state[WORD], variables[WORD]));
@@ -79,7 +79,7 @@ fn round(variables: &mut Vectors, w: &mut [__m256i; 64], t: usize) {
     *variables = [add(t1, add(sum0, majority)), a, b, c, add(d, t1), e, f, g];
 }
 
-/// The eight big-endian words in one half of a block.
+/// Loads the eight big-endian words in one half of a block.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn load(block: &Block, half: usize) -> __m256i {
@@ -89,7 +89,7 @@ fn load(block: &Block, half: usize) -> __m256i {
     _mm256_shuffle_epi8(bytes, _mm256_setr_epi64x(low, high, low, high))
 }
 
-/// Exchanges the rows and columns of eight times eight words.
+/// Transposes an 8 by 8 matrix of words.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn transpose([r0, r1, r2, r3, r4, r5, r6, r7]: Vectors) -> Vectors {

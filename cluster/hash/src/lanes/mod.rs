@@ -1,7 +1,8 @@
-//! Code that hashes blocks of several messages at once.
+//! Kernels that hash blocks of several messages in parallel.
 //!
-//! The kernels are safe Rust: they read slices, and use no pointers. Only calling one is unsafe,
-//! since the processor must have its instructions. A value of [`ShaNi`] or [`Avx2`] proves that.
+//! The kernels are safe Rust: they read slices and use no pointers. Only calling one is unsafe,
+//! because the processor must support its instructions. A value of [`ShaNi`] or [`Avx2`] proves
+//! that it does.
 
 #![cfg_attr(
     target_arch = "x86_64",
@@ -17,12 +18,12 @@ mod sha_ni;
 
 use crate::{Block, State};
 
-/// A kernel with `N` lanes.
+/// A kernel that hashes `N` messages in parallel, one in each lane.
 pub(crate) trait Lanes<const N: usize>: Copy {
     /// The factor by which one lane is slower than the code for a single message.
     const SLOWDOWN: usize;
 
-    /// Adds the first `count` blocks of each lane to its state.
+    /// Hashes the first `count` blocks of each lane into that lane's state.
     fn compress(self, states: &mut [State; N], blocks: [&[Block]; N], count: usize);
 }
 

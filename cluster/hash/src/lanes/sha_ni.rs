@@ -1,5 +1,5 @@
-//! Two messages on the SHA extensions. A round instruction has to wait for the one before it, and
-//! the other message's runs in that time.
+//! Hashes two messages in parallel with the SHA extensions. Each round instruction has to wait for
+//! the previous one, and the other message's round runs during that wait.
 
 use std::arch::x86_64::{
     __m128i, _mm_add_epi32, _mm_alignr_epi8, _mm_extract_epi32, _mm_set_epi32, _mm_set_epi64x,
@@ -65,7 +65,7 @@ fn load(block: &Block) -> Schedule {
     [words(0), words(2), words(4), words(6)]
 }
 
-/// The most significant word comes first.
+/// Builds a vector from four words, most significant first.
 #[inline]
 #[target_feature(enable = "sha,sse4.1")]
 fn vector([a, b, c, d]: [u32; 4]) -> __m128i {
