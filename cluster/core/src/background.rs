@@ -12,8 +12,9 @@
 //! });
 //! ```
 //!
-//! The loop belongs to the task because what wakes it differs: a timer, a change of the agreed
-//! state, a queue, a signal. The list belongs to the process, which is one node.
+//! Each task has its own loop, because tasks are woken by different events: a timer, a change of
+//! the agreed state, a queue or a signal. The task list is global to the process, which runs one
+//! node.
 
 use std::{
     fmt::Display,
@@ -30,7 +31,7 @@ use tokio::{
 
 use crate::{task, throttle::DutyCycle};
 
-/// Most characters of an error that are kept.
+/// Maximum length of a recorded error message, in characters.
 const MAX_ERROR_CHARS: usize = 500;
 
 static TASKS: Mutex<Vec<Weak<Entry>>> = Mutex::new(Vec::new());
@@ -43,7 +44,7 @@ where
     task::spawn(body(Task::new(name)))
 }
 
-/// The tasks of this process, by name.
+/// Returns the status of all background tasks of this process, sorted by name.
 #[must_use]
 pub fn list() -> Vec<TaskStatus> {
     let entries: Vec<_> = TASKS.lock().iter().filter_map(Weak::upgrade).collect();
@@ -57,22 +58,22 @@ pub fn list() -> Vec<TaskStatus> {
 #[serde(default)]
 pub struct TaskStatus {
     pub name: String,
-    /// The time that the current run has taken so far; none while the task waits.
+    /// Elapsed time of the current run, or `None` while the task is idle.
     pub running_seconds: Option<u64>,
-    /// Runs that have ended since the node's start, and those of them that failed.
+    /// Number of runs completed since the node started. `failures` counts the ones that failed.
     pub runs: u64,
     pub failures: u64,
-    /// The time since the last run ended, and the time that it took.
+    /// Time since the last run ended. `last_run_ms` is the duration of that run.
     pub last_run_seconds_ago: Option<u64>,
     pub last_run_ms: Option<u64>,
     /// `true` if the last run failed.
     pub failing: bool,
-    /// The error of the last run that failed, and the time since then.
+    /// Error message of the most recent failed run. `last_error_seconds_ago` is its age.
     pub last_error: Option<String>,
     pub last_error_seconds_ago: Option<u64>,
 }
 
-/// A task's entry in the list.
+/// A handle through which a background task records its runs in the task list.
 pub struct Task(Arc<Entry>);
 
 struct Entry {
@@ -85,14 +86,14 @@ struct History {
     running_since: Option<Instant>,
     runs: u64,
     failures: u64,
-    /// Its end and its duration.
+    /// End time and duration of the last run.
     last_run: Option<(Instant, Duration)>,
     is_failing: bool,
     last_error: Option<(Instant, String)>,
 }
 
 impl Task {
-    /// For work on a thread of its own. Asynchronous work uses [`spawn`].
+    /// Registers a task that runs on its own thread. Asynchronous tasks use [`spawn`] instead.
     #[must_use]
     pub fn new(name: &'static str) -> Self {
         let history = Mutex::default();
@@ -120,7 +121,7 @@ impl Task {
         Run(&self.0, None)
     }
 
-    /// Pauses in proportion to the last run.
+    /// Sleeps for a time proportional to the duration of the last run.
     pub async fn pause(&self, cycle: DutyCycle) {
         let last_run = self.0.history.lock().last_run;
         sleep(cycle.pause(last_run.map_or(Duration::ZERO, |(_, took)| took))).await;

@@ -1,8 +1,8 @@
-//! Blocking work: threads for hashing, disk I/O and slow drops, so that it delays
-//! no request.
+//! Runs blocking work such as hashing, disk I/O and slow drops on other threads, so that it does
+//! not delay requests.
 //!
-//! A simulated thread (see `weir_cluster::simulation`) does all of it on the spot, so that a
-//! run depends on its seed alone.
+//! In a simulation (see `weir_cluster::simulation`) all such work runs inline, so that a run
+//! depends only on its seed.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -23,12 +23,12 @@ use crate::{task::spawn_blocking, throttle::DutyCycle};
 #[cfg(feature = "testing")]
 use crate::entropy;
 
-/// A third of the usual share of a contended CPU. Less would starve uploads on a machine that also
-/// runs builds.
+/// Niceness of the compute threads, which gives them a third of the normal share of a contended
+/// CPU. A lower priority would starve uploads on a machine that also runs builds.
 const COMPUTE_NICENESS: i32 = 5;
 
-/// Runs blocking work on Tokio's pool of threads for it. Fails only if the work
-/// panicked or the runtime shuts down.
+/// Runs `work` on Tokio's blocking thread pool. Fails only if the work panics or the runtime shuts
+/// down.
 pub async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
@@ -39,8 +39,9 @@ pub async fn run<T: Send + 'static>(
     spawn_blocking(work).await
 }
 
-/// As [`run`], for work on many bytes that only needs a CPU, such as hashing. It gets one thread per
-/// core, at a lower priority, so that small requests preempt it. It must hold no lock.
+/// Like [`run`], for CPU-bound work on large inputs, such as hashing. It runs on a pool with one
+/// thread per core at a lower priority, so that small requests preempt it. The work must not hold a
+/// lock.
 pub async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
@@ -53,7 +54,8 @@ pub async fn compute<T: Send + 'static>(
             .build()
             .ok()
     });
-    // A runtime with one thread may have a paused clock, which waits only for its own threads.
+    // A single-threaded runtime may have a paused clock, which only waits for that runtime's own
+    // blocking threads.
     if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
         && let Some(threads) = &*THREADS
     {
@@ -64,8 +66,8 @@ pub async fn compute<T: Send + 'static>(
     run(work).await
 }
 
-/// Runs short work that may wait for the disk on the calling thread; other tasks of
-/// that thread move to another one meanwhile.
+/// Runs short work that may block on the disk on the calling thread. The thread's other tasks move
+/// to another thread in the meantime.
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(feature = "testing")]
     if entropy::simulated::is_on() {
@@ -73,21 +75,23 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        // There is no other thread.
+        // There is no other thread to move tasks to.
         _ => work(),
     }
 }
 
-/// Throttle of long blocking work: it takes half of a core or of the disk at most, in short turns.
+/// Limits long blocking work to half of a core or of the disk's time, by alternating short slices
+/// of work with pauses.
 ///
-/// The tempting alternative, a thread of low priority, does nothing for the disk, never ends on
-/// a busy machine, and holds up those who wait for its locks.
+/// A low-priority thread would not work: it does not limit disk use, never finishes on a busy
+/// machine, and blocks other threads that wait for its locks.
 pub struct Throttle {
     working_since: Instant,
 }
 
 impl Throttle {
-    /// Shortest turn: less than a request takes, more than a sleep costs.
+    /// Minimum duration of a work slice. It is shorter than a request, and longer than the overhead
+    /// of a sleep.
     const MIN_SLICE: Duration = Duration::from_micros(500);
     const CYCLE: DutyCycle = DutyCycle::new(1.0, Duration::from_millis(10));
 
@@ -96,7 +100,7 @@ impl Throttle {
         Self { working_since }
     }
 
-    /// Sleeps for as long as was worked, if a turn is over.
+    /// Sleeps for as long as the current work slice has lasted, once it has reached `MIN_SLICE`.
     pub fn rest(&mut self) {
         #[cfg(feature = "testing")]
         if entropy::simulated::is_on() {
@@ -110,8 +114,8 @@ impl Throttle {
     }
 }
 
-/// Value that is dropped on a thread of its own, since that may take long: a
-/// database, for example, which is closed and removed.
+/// A wrapper that drops its value on a separate thread. Use it for values that are slow to drop,
+/// such as a database that must be closed and deleted.
 pub struct BackgroundDrop<T: Send + 'static>(Option<T>);
 
 impl<T: Send + 'static> BackgroundDrop<T> {
@@ -146,7 +150,7 @@ impl<T: Send + 'static> Drop for BackgroundDrop<T> {
             return drop(value);
         }
         let thread = thread::Builder::new().name("weir-aside".into());
-        // Where no thread can be had it is dropped here, with the closure.
+        // If no thread can be spawned, the value is dropped here along with the closure.
         let _ = thread.spawn(move || drop(value));
     }
 }

@@ -1,6 +1,7 @@
 //! This node's wall clock, for logs, certificates and other events of its own.
 //!
-//! It may be wrong by years. Whatever expires for the whole cluster uses `consensus::cluster_now`.
+//! The clock may be wrong by years. Anything with a cluster-wide expiry uses
+//! `consensus::cluster_now` instead.
 
 use std::{
     sync::Arc,
@@ -15,18 +16,18 @@ pub fn system_now() -> SystemTime {
     SystemTime::now()
 }
 
-/// Unix time in seconds.
+/// Returns the current Unix time in seconds.
 pub fn unix_now() -> u64 {
     unix_seconds(system_now())
 }
 
-/// Seconds since 1970; 0 for earlier times.
+/// Converts `time` to Unix seconds. Times before 1970 become 0.
 pub fn unix_seconds(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }
 
-/// Seconds from now until a Unix second; 0 if it has passed.
+/// Returns the seconds from now until the given Unix time, or 0 if it has passed.
 pub fn seconds_until(unix_second: u64) -> u64 {
     unix_second.saturating_sub(unix_now())
 }

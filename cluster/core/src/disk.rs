@@ -1,17 +1,17 @@
 //! Disk interface: a directory of files, real or simulated.
 //!
-//! Everything that must survive a crash is written through [`Disk`], so that
-//! the same code runs on the real disk ([`RealDisk`]) and, in tests, on one
-//! kept in memory that records every operation and can be cut off after any of
-//! them. Calls block; callers keep them off the async threads.
+//! Everything that must survive a crash is written through [`Disk`]. The same code then runs on the
+//! real disk ([`RealDisk`]) and, in tests, on an in-memory disk that records every operation and
+//! can simulate a power cut after any of them. All calls block, so callers must keep them off the
+//! async threads.
 //!
-//! Durability is what POSIX promises and no more:
+//! The durability guarantees are only those of POSIX:
 //!
-//! - bytes written to a file are there only after [`DiskFile::sync`];
-//! - a file that was created, renamed or removed is so only after
-//!   [`Disk::sync_dir`] of the directory it is in (and of each directory it moved between);
-//! - after a failed sync nothing may be assumed about the file, and the sync
-//!   may not be tried again (the kernel forgets the lost pages).
+//! - Bytes written to a file are durable only after [`DiskFile::sync`].
+//! - Creating, renaming or removing a file is durable only after [`Disk::sync_dir`] on its
+//!   directory (on both directories, for a move).
+//! - After a failed sync the file's content is unknown, and the sync must not be retried, because
+//!   the kernel forgets which pages were lost.
 //!
 //! Paths are relative to the root of the disk.
 
@@ -32,7 +32,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags},
 };
 
-/// A directory of files.
+/// Blocking file operations within one root directory.
 pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file to read and write it.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -40,12 +40,12 @@ pub trait Disk: Send + Sync + 'static {
     /// Creates a file, which must not exist yet.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Gives a file a new name, replacing the file that had it.
+    /// Renames a file, replacing any existing file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Creates a directory and those above it that are missing; fine if it exists.
+    /// Creates a directory and any missing parents. Succeeds if the directory already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Removes a directory if it is empty.
@@ -53,45 +53,45 @@ pub trait Disk: Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The files in a directory (no directories), in no order. A missing directory is
-    /// [`io::ErrorKind::NotFound`].
+    /// Lists the files in a directory, without subdirectories and in no particular order. Fails
+    /// with [`io::ErrorKind::NotFound`] if the directory is missing.
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// Makes creations, renames and removals in a directory durable. Any but the root has to be
-    /// opened for it, which may fail at the limit of open files.
+    /// Makes creations, renames and removals in a directory durable. Any directory other than the
+    /// root has to be opened first, which can fail at the open file limit.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Size of the underlying volume.
+    /// Returns the size of the underlying volume.
     fn total_bytes(&self) -> io::Result<u64>;
 
-    /// Bytes that may still be written to the underlying volume.
+    /// Returns the number of bytes that can still be written to the underlying volume.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Files that may still be created on the underlying volume, whatever room
-    /// there is for their bytes; [`u64::MAX`] where it sets no limit.
+    /// Returns the number of free inodes on the underlying volume, regardless of free space, or
+    /// [`u64::MAX`] if the volume has no such limit.
     fn free_files(&self) -> io::Result<u64>;
 
-    /// Frees a part of the space that was reserved for a full volume; `true` if there
-    /// was any.
+    /// Releases part of the space that was reserved for when the volume is full. Returns `false` if
+    /// no reserved space is left.
     fn release_reserve(&self) -> bool {
         false
     }
 
-    /// Fails if the path of the root leads elsewhere than it did at first: its
-    /// volume was unmounted, or the directory moved or removed.
+    /// Fails if the root path no longer refers to the directory that was opened, because the volume
+    /// was unmounted or the directory was moved or removed.
     fn check_root(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// `true` if an operation failed because the volume is full, or because the process has
-/// reached a limit. The volume is not damaged then, and the same may succeed later.
+/// Returns `true` if an operation failed because the volume is full or the process has reached a
+/// resource limit. The volume is not damaged in that case, and the operation may succeed later.
 #[must_use]
 pub fn is_shortage(error: &io::Error) -> bool {
     is_full(error) || is_process_limit(error)
 }
 
-/// `true` if the volume is full: it has no room for bytes or for files.
+/// Returns `true` if the error means that the volume is out of space or inodes.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(
@@ -100,15 +100,15 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// `true` if the process, or the machine, has reached its limit of open files or
-/// memory, which says nothing about the volume.
+/// Returns `true` if the process or the machine has run out of file descriptors or memory. Such an
+/// error says nothing about the volume.
 #[must_use]
 pub fn is_process_limit(error: &io::Error) -> bool {
     is_open_file_limit(error) || error.kind() == io::ErrorKind::OutOfMemory
 }
 
-/// `true` if the process, or the machine, has reached its limit of open files. No sync
-/// fails so, only calls that open a file, and these change nothing then.
+/// Returns `true` if the process or the machine has reached its open file limit. Syncs never fail
+/// this way. Only calls that open a file do, and they then have no effect.
 #[must_use]
 pub fn is_open_file_limit(error: &io::Error) -> bool {
     use rustix::io::Errno;
@@ -117,7 +117,7 @@ pub fn is_open_file_limit(error: &io::Error) -> bool {
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// A file in a directory.
+/// The name and size of a file in a directory listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirEntry {
     pub name: String,
@@ -129,31 +129,31 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Reads up to `buffer.len()` bytes; fewer only at the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Fills the buffer if all of its bytes are in memory, so that nobody waits for the disk.
-    /// `false` if they are not, or if that cannot be told: then only [`Self::read_at`] helps.
+    /// Fills the buffer from the page cache without waiting for the disk. Returns `false` if some
+    /// bytes are not cached or that cannot be determined; the caller must then use
+    /// [`Self::read_at`].
     fn read_cached(&self, buffer: &mut [u8], offset: u64) -> bool;
 
     /// Writes all of `data`, growing the file if need be.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes the parts one after another from `offset`, in as few calls as can be.
+    /// Writes the parts consecutively from `offset`, in as few system calls as possible.
     fn write_parts_at(&self, parts: &[io::IoSlice<'_>], offset: u64) -> io::Result<()>;
 
     /// Makes everything written to this file durable (fdatasync).
     fn sync(&self) -> io::Result<()>;
 
-    /// Reserves space for the first `len` bytes and makes the file that long,
-    /// zeros where nothing was written. Some file systems reserve nothing: there
-    /// a later write may fail for want of room.
+    /// Preallocates the first `len` bytes and extends the file to that length with zeros. Some file
+    /// systems cannot preallocate, so a later write may still run out of space.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Cuts the file off, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
     fn len(&self) -> io::Result<u64>;
 
-    /// Device and inode of the file: they differ from those of every other file that
-    /// exists at the same time, open ones without a name included.
+    /// Returns the file's device and inode numbers. They are unique among all files that exist at
+    /// the same time, including open files that have been unlinked.
     fn id(&self) -> io::Result<(u64, u64)>;
 
     fn is_empty(&self) -> io::Result<bool> {
@@ -176,8 +176,8 @@ pub fn read_exact_at(file: &dyn DiskFile, len: usize, offset: u64) -> io::Result
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Writes `len` zeros from the offset `from` on. A sync of bytes that were written before costs half
-/// as much as one of reserved space, whose first use the file system has to log.
+/// Writes `len` zeros starting at offset `from`. Syncing previously written space costs half as
+/// much as syncing preallocated space, whose first use the file system has to journal.
 pub fn write_zeros(file: &dyn DiskFile, from: u64, len: u64) -> io::Result<()> {
     let mut parts = Vec::new();
     let mut left = len as usize;
@@ -192,8 +192,7 @@ pub fn write_zeros(file: &dyn DiskFile, from: u64, len: u64) -> io::Result<()> {
     file.write_parts_at(&parts, from)
 }
 
-/// Replaces a small file as a whole: after a crash it has the old or the new
-/// content, never a mixture.
+/// Replaces a small file atomically: after a crash it has either the old or the new content.
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new(""));
     let mut temp = path.as_os_str().to_owned();
@@ -210,18 +209,18 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<
     disk.sync_dir(dir)
 }
 
-/// A directory of the machine's file system.
+/// A [`Disk`] backed by a directory of the machine's file system.
 ///
-/// It is opened once and all else is done relative to it. The tempting
-/// alternative, to join paths to that of the root, writes to whatever lies
-/// below the mount point once the volume is unmounted.
+/// The directory is opened once, and all operations are relative to its descriptor. Joining paths
+/// to the root path instead would write to the directory under the mount point once the volume is
+/// unmounted.
 pub struct RealDisk {
     root: PathBuf,
     folder: Result<OwnedFd, Errno>,
 }
 
 impl RealDisk {
-    /// Uses a directory that exists; if it does not, every call fails.
+    /// Opens an existing directory. If it does not exist, every later call fails.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root = root.into();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -305,12 +304,12 @@ impl Disk for RealDisk {
             let entry = entry?;
             let flags = AtFlags::SYMLINK_NOFOLLOW;
             let stat = match rustix::fs::statat(&directory, entry.file_name(), flags) {
-                // Removed since.
+                // The file was removed after it was listed.
                 Err(Errno::NOENT) => continue,
                 other => other?,
             };
             let is_file = FileType::from_raw_mode(stat.st_mode).is_file();
-            // A name that is not UTF-8 is none of ours.
+            // Weir creates no files with names that are not UTF-8.
             if let (true, Ok(name)) = (is_file, entry.file_name().to_str()) {
                 entries.push(DirEntry {
                     name: name.to_owned(),
@@ -341,7 +340,7 @@ impl Disk for RealDisk {
 
     fn free_files(&self) -> io::Result<u64> {
         let stat = rustix::fs::fstatvfs(self.folder()?)?;
-        // File systems that make inodes as they are needed know of none.
+        // File systems that allocate inodes on demand report a total of zero.
         Ok(match stat.f_files {
             0 => u64::MAX,
             _ => stat.f_favail,
@@ -442,14 +441,14 @@ impl DiskFile for RealFile {
     }
 
     fn uncache(&self, offset: u64, len: u64) {
-        // Only advice: where it cannot be followed the read is as good as any.
+        // This is only advice. If the kernel ignores it, the next read is still correct.
         let len = std::num::NonZeroU64::new(len);
         let _ = rustix::fs::fadvise(&self.0, offset, len, Advice::DontNeed);
     }
 }
 
-/// Makes a file `len` bytes long where space cannot be reserved (NFS before 4.2, ext3,
-/// many file systems in user space).
+/// Extends a file to `len` bytes on file systems that cannot preallocate (NFS before 4.2, ext3, and
+/// many FUSE file systems).
 fn extend(file: &fs::File, len: u64) -> io::Result<()> {
     static TOLD: Once = Once::new();
     TOLD.call_once(|| {

@@ -1,8 +1,8 @@
 //! Random numbers for everything outside the policy code, which takes a seeded
 //! generator as a parameter.
 //!
-//! A simulated thread (see `weir_cluster::simulation`) has one seeded generator for all that
-//! runs on it, so that a run depends on its seed alone.
+//! In a simulation (see `weir_cluster::simulation`), everything on the thread shares one seeded
+//! generator, so that a run depends only on its seed.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -14,12 +14,12 @@ use rand::{
 /// Random number generator of this thread. Not for secrets.
 pub struct ThreadEntropy;
 
-/// The random number generator of this thread.
+/// Returns the random number generator of this thread.
 pub fn rng() -> ThreadEntropy {
     ThreadEntropy
 }
 
-/// A uniformly distributed random value.
+/// Returns a uniformly distributed random value.
 pub fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,
@@ -65,12 +65,12 @@ pub mod simulated {
         GENERATOR.set(Some(StdRng::seed_from_u64(seed)));
     }
 
-    /// Makes this thread an ordinary one again.
+    /// Ends the simulation on this thread, which then uses unseeded random numbers again.
     pub fn end() {
         GENERATOR.set(None);
     }
 
-    /// `true` on a thread that is simulated.
+    /// Returns `true` if this thread is running a simulation.
     pub(crate) fn is_on() -> bool {
         GENERATOR.with_borrow(Option::is_some)
     }

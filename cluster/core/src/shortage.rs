@@ -1,23 +1,23 @@
-//! Resources that the process has lacked for a while, for its status.
+//! Tracks sustained resource shortages, for the node's status.
 //!
-//! Whoever rejects or delays work for lack of one calls [`note`]. A limit that the operator has
-//! configured, or a caller that exceeds its fair share, is no shortage.
+//! Code that rejects or delays work because a resource is exhausted calls [`note`]. Reaching a
+//! limit that the operator configured, or a caller exceeding its fair share, is not a shortage.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time after which a shortage is reported.
+/// Minimum duration of a shortage before it is reported.
 const LASTING: Duration = Duration::from_secs(60);
 
-/// Time without a note after which a shortage has ended.
+/// Time without a new occurrence after which a shortage is considered to have ended.
 const GAP: Duration = Duration::from_secs(20);
 
-// A blocking mutex: held to read or change some times.
+// The blocking mutex is held only to read or update a few timestamps.
 static NOTED: Mutex<Shortages> = Mutex::new(Shortages([None; Resource::ALL.len()]));
 
-/// A finite resource other than those of the store, which reports its own.
+/// A resource that can run out. The store reports shortages of its own resources separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resource {
     Memory,
@@ -28,7 +28,7 @@ pub enum Resource {
 impl Resource {
     const ALL: [Self; 3] = [Self::Memory, Self::OpenFiles, Self::TemporaryFiles];
 
-    /// Its name, with the remedy.
+    /// Returns the resource's name, with advice on how to resolve a shortage.
     fn description(self) -> &'static str {
         match self {
             Self::Memory => "memory for clients (raise its memory limit, or add a node)",
@@ -40,12 +40,13 @@ impl Resource {
     }
 }
 
-/// Notes that work was just rejected or delayed for lack of a resource.
+/// Records that work was just rejected or delayed because `resource` is exhausted.
 pub fn note(resource: Resource) {
     NOTED.lock().note(resource, Instant::now());
 }
 
-/// The resources that have been lacking for a minute, each with its remedy; empty for none.
+/// Describes the shortages that have lasted at least a minute, each with its remedy. Returns an
+/// empty string if there are none.
 #[must_use]
 pub fn lasting() -> String {
     let lasting = NOTED.lock().lasting(Instant::now());
@@ -53,7 +54,7 @@ pub fn lasting() -> String {
     descriptions.join(" and ")
 }
 
-/// The first and the last note of each resource.
+/// The times of the first and latest occurrence of each resource's shortage.
 struct Shortages([Option<(Instant, Instant)>; Resource::ALL.len()]);
 
 impl Shortages {

@@ -1,5 +1,5 @@
-//! Text files as editors and shells save them: UTF-8 with or without a byte order mark, or the
-//! UTF-16 that PowerShell's `>` writes.
+//! Reads text files in the encodings that editors and shells produce: UTF-8 with or without a byte
+//! order mark, and the UTF-16 that PowerShell's `>` writes.
 
 use std::{
     fs::File,
@@ -7,10 +7,10 @@ use std::{
     path::Path,
 };
 
-/// Size limit of configuration, rules, keys, tokens and certificates.
+/// Maximum size of a file with configuration, rules, keys, tokens or certificates.
 pub const MAX_BYTES: u64 = 16 << 20;
 
-/// Reads a file of at most [`MAX_BYTES`]. Errors do not name it.
+/// Reads a text file of at most [`MAX_BYTES`]. Errors do not include the path.
 pub fn read(path: &Path) -> io::Result<String> {
     read_from(File::open(path)?, MAX_BYTES)
 }
@@ -25,8 +25,8 @@ pub fn read_from(source: impl Read, limit: u64) -> io::Result<String> {
     decode(&bytes)
 }
 
-/// Decodes text, and removes the byte order marks at the start of lines: joined files have one
-/// where each began. Lines that all end in CR alone get LF.
+/// Decodes text and removes byte order marks at the start of any line, since concatenated files
+/// have one for each original file. Converts CR line endings to LF if the text contains no LF.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,

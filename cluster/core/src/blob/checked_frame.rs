@@ -1,27 +1,29 @@
-//! Parts of an upload in both forms, so that a blob is compressed once and stored so by every owner.
+//! Parts of an upload in both plain and compressed form, so that a blob is compressed only once and
+//! every owner stores the same frames.
 
 use bytes::Bytes;
 
 use super::{FRAME_BYTES, Frame};
 use crate::{Digest, Error, blocking};
 
-/// zstd level for uploads, whose clients wait. Level 3 takes half as long again, for a twentieth
-/// fewer bytes.
+/// zstd compression level for uploads. It is low because the client is waiting: level 3 takes 50%
+/// longer and saves only 5% more bytes.
 const LEVEL: i32 = 1;
 
-/// Fewer bytes would shrink by a few at best.
+/// Minimum size of a blob that is worth compressing. Smaller blobs would shrink by a few bytes at
+/// best.
 pub const MIN_COMPRESSED_BYTES: usize = 256;
 
-/// Bytes of one sample, and bytes for which one is taken.
+/// The compressibility test takes a sample of `SAMPLE_BYTES` from every `SAMPLED_BYTES` of input.
 const SAMPLE_BYTES: usize = 1 << 10;
 const SAMPLED_BYTES: usize = 64 << 10;
 
-/// Consecutive bytes of a blob, and perhaps a zstd frame that was seen on this node to decompress
-/// to them. Whoever verifies the bytes has verified the frame.
+/// Consecutive bytes of a blob, optionally with a zstd frame that this node has confirmed to
+/// decompress to them. Verifying the plain bytes therefore also verifies the frame.
 #[derive(Clone, Debug)]
 pub struct CheckedFrame {
     plain: Bytes,
-    /// Well formed, and shorter than `plain`.
+    /// The compressed form, which is always well formed and shorter than `plain`.
     zstd: Option<Bytes>,
 }
 
@@ -32,7 +34,7 @@ impl From<Bytes> for CheckedFrame {
 }
 
 impl CheckedFrame {
-    /// Compresses at most [`FRAME_BYTES`], unless they do not shrink.
+    /// Compresses a buffer of at most [`FRAME_BYTES`]. Incompressible data is left in plain form.
     #[must_use]
     pub fn compress(plain: Bytes) -> Self {
         if !may_shrink(&plain) {
@@ -43,7 +45,7 @@ impl CheckedFrame {
         Self { plain, zstd }
     }
 
-    /// Decompresses a frame; `None` if it is damaged.
+    /// Decompresses a frame. Returns `None` if it is damaged.
     #[must_use]
     pub fn decode(frame: Frame) -> Option<Self> {
         let zstd = frame.is_storable().then(|| frame.encoded().clone());
@@ -51,7 +53,8 @@ impl CheckedFrame {
         Some(Self { plain, zstd })
     }
 
-    /// As [`Self::decode`] for a frame of this blob, without delaying other tasks.
+    /// Like [`Self::decode`], but decompresses on a compute thread so that other tasks are not
+    /// delayed. A damaged frame is reported as corruption of `digest`.
     pub async fn receive(frame: Frame, digest: Digest) -> Result<Self, Error> {
         if let Frame::Plain(plain) = frame {
             return Ok(plain.into());
@@ -76,7 +79,7 @@ impl CheckedFrame {
         self.zstd.is_some()
     }
 
-    /// The shorter form.
+    /// Returns the compressed form if there is one, and otherwise the plain form.
     #[must_use]
     pub fn into_frame(self) -> Frame {
         let len = self.plain.len() as u32;
@@ -86,8 +89,8 @@ impl CheckedFrame {
         }
     }
 
-    /// The zstd frame, if it can be stored at this offset of a blob of `size` bytes: stored frames
-    /// begin at the multiples of [`FRAME_BYTES`].
+    /// Returns the zstd frame if it can be stored at `offset` in a blob of `size` bytes. Stored
+    /// frames must start at multiples of [`FRAME_BYTES`].
     #[must_use]
     pub fn storable_at(&self, offset: u64, size: u64) -> Option<&Bytes> {
         let len = size.saturating_sub(offset).min(FRAME_BYTES as u64);
@@ -96,8 +99,8 @@ impl CheckedFrame {
     }
 }
 
-/// `false` if samples of the bytes look random, as those of compressed files do. That takes a
-/// hundredth of the time of compressing a frame.
+/// Estimates whether `bytes` are compressible. Returns `false` if all samples look random, as those
+/// of compressed files do. The test takes about 1% of the time needed to compress a frame.
 #[must_use]
 pub fn may_shrink(bytes: &[u8]) -> bool {
     let middle = |part: &[u8]| {
@@ -108,7 +111,7 @@ pub fn may_shrink(bytes: &[u8]) -> bool {
     bytes.len() < MIN_COMPRESSED_BYTES || bytes.chunks(part_bytes).any(middle)
 }
 
-/// `true` if a fifth more pairs of bytes are equal than among random ones.
+/// Returns `true` if the sample has over 20% more pairs of equal bytes than random data would.
 fn is_uneven(sample: &[u8]) -> bool {
     let (mut counts, mut equal_pairs) = ([0_u16; 256], 0);
     for byte in sample {
@@ -146,7 +149,7 @@ mod tests {
         for (offset, size) in [(0, size), (frame + 1, size + 1), (frame, size + 1)] {
             assert_eq!(last.storable_at(offset, size), None, "{offset} of {size}");
         }
-        // A store would take it for plain bytes.
+        // A store would mistake a frame that is no shorter than its content for plain bytes.
         let noise = sample(1, 5_000);
         let bytes = zstd::bulk::compress(&noise, 1).unwrap().into();
         let longer = CheckedFrame::decode(Frame::Zstd { bytes, len: 5_000 }).unwrap();

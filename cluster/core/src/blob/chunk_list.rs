@@ -6,8 +6,9 @@
 //! table    version u8, then for each chunk: hash [32], size u32
 //! ```
 //!
-//! Numbers are big-endian. The record has a fixed size and its blob's hash, so its key follows from
-//! the blob's, and one lookup covers both forms of a blob. The table is an ordinary blob.
+//! Numbers are big-endian. The record has a fixed size and the same hash as its blob, so its key
+//! can be derived from the blob's digest, and one lookup finds a blob whether or not it is chunked.
+//! The table is an ordinary blob.
 
 use super::{SMALL_BLOB_BYTES, Verified};
 use crate::{
@@ -18,24 +19,25 @@ use crate::{
 const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 36;
 
-/// The chunks that a blob is stored as.
+/// The list of chunks that make up a chunked blob.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkList {
     record: ListRecord,
     chunks: Vec<Digest>,
 }
 
-/// The record of a chunk list.
+/// The fixed-size record that links a chunked blob to its chunk table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ListRecord {
     pub blob: Digest,
     pub table: Digest,
-    /// `true` for a section of an unfinished upload. Then `blob` names no content.
+    /// `true` if the record describes a section of an unfinished upload. In that case `blob` is not
+    /// a content digest.
     pub is_partial: bool,
 }
 
 impl ListRecord {
-    /// The key of the record of a blob.
+    /// Returns the key under which the chunk list record of `blob` is stored.
     #[must_use]
     pub fn key(blob: impl Into<BlobHash>) -> Digest {
         let blob = blob.into();
@@ -94,8 +96,8 @@ impl ChunkList {
         (Self { record, chunks }, [table, record.encode()])
     }
 
-    /// Decodes the table of a record. Its hash is checked again, since it decides the bytes of the
-    /// whole blob.
+    /// Decodes the chunk table that `record` refers to. The table's hash is verified again, because
+    /// the table determines the content of the whole blob.
     pub fn decode(record: ListRecord, table: &[u8]) -> Result<Self, Error> {
         let damaged = || Error::Corrupt(record.table);
         let intact = table.split_first().filter(|_| record.table.is_of(table));
@@ -117,25 +119,25 @@ impl ChunkList {
             .ok_or_else(damaged)
     }
 
-    /// The chunks in order. One may occur several times.
+    /// Returns the chunks in order. The same chunk may occur more than once.
     #[must_use]
     pub fn chunks(&self) -> &[Digest] {
         &self.chunks
     }
 
-    /// The blob that lists the chunks.
+    /// Returns the digest of the chunk table.
     #[must_use]
     pub fn table(&self) -> Digest {
         self.record.table
     }
 
-    /// The blob that the chunks add up to.
+    /// Returns the digest of the whole blob.
     #[must_use]
     pub fn blob(&self) -> Digest {
         self.record.blob
     }
 
-    /// Everything that is stored for the blob: record, table and chunks.
+    /// Returns the digests of everything that is stored for the blob: record, table and chunks.
     pub fn parts(&self) -> impl Iterator<Item = Digest> {
         let own = [ListRecord::key(self.record.blob), self.record.table];
         own.into_iter().chain(self.chunks.iter().copied())

@@ -60,8 +60,8 @@ pub trait ClusterBlobs: BlobStore {
     /// Reports on the copy of each owner of a blob, and of every other node that holds one.
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus>;
 
-    /// As [`Self::locate`], for the copies that are stored under exactly this digest. With `read`,
-    /// each holder also verifies its copy on disk, and a damaged one is [`Error::Corrupt`].
+    /// Like [`Self::locate`], but only for copies stored under exactly this digest. If `read` is
+    /// set, each holder also verifies its copy on disk and reports damage as [`Error::Corrupt`].
     #[doc(hidden)]
     async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
         let mut copies = self.locate(stored).await;
@@ -72,21 +72,23 @@ pub trait ClusterBlobs: BlobStore {
         copies
     }
 
-    /// The lists of those blobs that are stored as chunks. They take 0.02 % of the blobs' size.
+    /// Returns the chunk lists of those `blobs` that are stored as chunks. A list takes about 0.02%
+    /// of the size of its blob.
     async fn stored_as(&self, blobs: &[Digest]) -> Result<HashMap<Digest, Arc<ChunkList>>, Error>;
 
-    /// Opens a blob as a stream. [`Error::NotFound`] only if it is certainly absent.
+    /// Opens a blob as a stream. Returns [`Error::NotFound`] only if the blob is certainly absent.
     async fn peek(&self, blob: Digest) -> Result<BlobStream, Error>;
 
-    /// Reads a blob into memory, from another copy if one fails midway. [`Error::NotFound`] only
-    /// if it is certainly absent.
+    /// Reads a blob into memory, switching to another copy if one fails midway. Returns
+    /// [`Error::NotFound`] only if the blob is certainly absent.
     async fn peek_whole(&self, blob: Digest) -> Result<Bytes, Error>;
 
     /// Reads blobs into memory with few messages. Best effort: a blob that is omitted from the
     /// result may still be readable with [`Self::peek_whole`].
     async fn peek_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Bytes>;
 
-    /// As [`Self::peek_batch`] for small blobs, with the frames as they are stored, unchecked.
+    /// Like [`Self::peek_batch`], but returns the stored frames of small blobs without verifying
+    /// them.
     async fn peek_frames_batch(&self, blobs: &[Digest]) -> HashMap<Digest, Vec<super::Frame>> {
         let read = self.peek_batch(blobs).await.into_iter();
         read.map(|(blob, bytes)| (blob, vec![super::Frame::Plain(bytes)]))
@@ -111,11 +113,11 @@ pub struct Presence {
     pub lost: BTreeSet<Digest>,
     /// The blobs that were found, with the seconds since the last use of any copy.
     pub idle: HashMap<Digest, u32>,
-    /// `true` if so much storage did not respond that it may hold every copy of a durable blob.
+    /// `true` if the nodes that did not respond could hold every copy of a durably stored blob.
     pub may_hide_blobs: bool,
 }
 
-/// One node's copy of a blob.
+/// The status of one node's copy of a blob.
 #[derive(Debug)]
 pub struct CopyStatus {
     pub node: NodeId,
@@ -124,7 +126,8 @@ pub struct CopyStatus {
     pub idle_seconds: Result<Option<u32>, Error>,
 }
 
-/// Number of leading sizes that add up to at most `limit`. A larger first one counts too.
+/// Returns how many leading `sizes` add up to at most `limit`. The first size always counts, even
+/// if it exceeds the limit.
 pub fn batch_len(sizes: impl IntoIterator<Item = u64>, limit: u64) -> usize {
     let mut sum = 0_u64;
     let fits = |(index, size): &(usize, u64)| {

@@ -1,18 +1,20 @@
-//! Presence of blobs for readers, to whom one copy is enough.
+//! The result of a presence check for readers, which need only one copy of a blob.
 
-/// What the owners of some blobs hold, by indices into the digests that were asked for.
+/// Replication status of the queried blobs. Blobs are identified by their index in the query.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Copies {
-    /// No node confirmed a copy. Only a read can tell whether one exists elsewhere.
+    /// Blobs of which no node confirmed a copy. Only a read can determine whether a copy exists
+    /// elsewhere.
     pub unseen: Vec<u32>,
-    /// Readable, but below the write quorum while a responding node has no copy.
+    /// Blobs that are readable but have fewer copies than the write quorum, and that a responding
+    /// node is missing.
     pub repairable: Vec<u32>,
-    /// `true` if any blob that was seen was confirmed by less than a write quorum.
+    /// `true` if any blob was found but confirmed by fewer nodes than the write quorum.
     pub has_scarce: bool,
 }
 
 impl Copies {
-    /// The result for a single store that lacks these blobs.
+    /// Returns the result for a single store in which the blobs at the given indices are missing.
     #[must_use]
     pub fn lacking(unseen: Vec<u32>) -> Self {
         Self {
@@ -21,7 +23,7 @@ impl Copies {
         }
     }
 
-    /// `true` if any blob was confirmed by less than a write quorum.
+    /// Returns `true` if any blob was confirmed by fewer nodes than the write quorum.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.has_scarce || !self.unseen.is_empty()

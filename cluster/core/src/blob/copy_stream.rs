@@ -8,11 +8,11 @@ use futures::{Stream, StreamExt, TryStreamExt, stream::BoxStream};
 use super::{CheckedFrame, Upload};
 use crate::Error;
 
-/// The side of a [`copy_stream`] that failed.
+/// Error of [`copy_stream`], which says whether the source or the upload failed.
 #[derive(Debug)]
 pub enum CopyError {
     Read(Error),
-    /// Includes [`Error::Mismatch`], although its cause is the source.
+    /// The upload failed. This includes [`Error::Mismatch`], although that is caused by the source.
     Write(Error),
 }
 
@@ -33,7 +33,7 @@ pub async fn copy_stream(
     copy_frames(source.map_ok(CheckedFrame::from), upload).await
 }
 
-/// As [`copy_stream`], for a source that also has the compressed form.
+/// Like [`copy_stream`], for a source that also provides the compressed form of the data.
 pub async fn copy_frames(
     source: impl Stream<Item = Result<CheckedFrame, Error>>,
     mut upload: Box<dyn Upload>,

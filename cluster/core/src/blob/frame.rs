@@ -1,7 +1,7 @@
 //! Frames: parts of a blob as they are stored, compressed or not.
 //!
-//! Frames are independent of each other. So a range needs only its own, and zstd frames in a row
-//! are a valid zstd stream.
+//! Frames are independent of each other. A range read therefore needs only the frames that it
+//! overlaps, and concatenated zstd frames form a valid zstd stream.
 
 use std::{cell::RefCell, pin::Pin};
 
@@ -12,13 +12,14 @@ use zstd::zstd_safe::{CCtx, DCtx, find_frame_compressed_size, get_frame_content_
 use super::BlobStream;
 use crate::{Digest, Error, blocking};
 
-/// Most bytes of a blob in one compressed frame.
+/// Maximum uncompressed size of a compressed frame, in bytes.
 pub const FRAME_BYTES: usize = 256 << 10;
 
-/// The frames of a whole blob, in order. It ends with an error if the rest cannot be read.
+/// A stream of the frames of a whole blob, in order. It ends with an error if a frame cannot be
+/// read.
 pub type FrameStream = Pin<Box<dyn Stream<Item = Result<Frame, Error>> + Send>>;
 
-/// Consecutive bytes of a blob.
+/// A consecutive part of a blob, either uncompressed or as one zstd frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Frame {
     Plain(Bytes),
@@ -30,13 +31,14 @@ pub enum Frame {
 }
 
 thread_local! {
-    /// Creating a context costs more than compressing a small blob.
+    /// zstd contexts are reused, because creating one costs more than compressing a small blob.
     static ENCODER: RefCell<CCtx<'static>> = RefCell::new(CCtx::create());
     static DECODER: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
 }
 
 impl Frame {
-    /// Compresses at most [`FRAME_BYTES`]. The frame stays plain unless that saves a tenth.
+    /// Compresses a buffer of at most [`FRAME_BYTES`]. Returns a plain frame if compression saves
+    /// less than 10%.
     #[must_use]
     pub fn compress(plain: Bytes, level: i32) -> Self {
         debug_assert!(plain.len() <= FRAME_BYTES);
@@ -52,7 +54,7 @@ impl Frame {
         }
     }
 
-    /// Compresses any number of bytes, in as many frames as they need.
+    /// Compresses a buffer of any size, splitting it into as many frames as needed.
     #[must_use]
     pub fn compress_all(plain: &Bytes, level: i32) -> Vec<Self> {
         let parts = plain.chunks(FRAME_BYTES).map(|part| plain.slice_ref(part));
@@ -64,8 +66,8 @@ impl Frame {
         matches!(self, Self::Zstd { .. })
     }
 
-    /// `true` unless its headers show that it is damaged. For frames that are passed on without
-    /// decompressing them: a decoder rejects a frame that outgrows the size in its header.
+    /// Checks the frame's headers without decompressing it. This is enough for frames that are only
+    /// forwarded, because a decoder rejects a frame whose content exceeds the size in its header.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let Self::Zstd { bytes, len } = self else {
@@ -76,12 +78,12 @@ impl Frame {
             && get_frame_content_size(bytes).is_ok_and(|size| size == Some(u64::from(*len)))
     }
 
-    /// `true` for a zstd frame that a store can keep, and pass on to clients.
+    /// Returns `true` for a zstd frame that can be stored and served to clients as it is.
     pub(super) fn is_storable(&self) -> bool {
         self.encoded().len() < self.plain_len() && self.is_well_formed()
     }
 
-    /// Length of the part of the blob.
+    /// Returns the uncompressed length of the frame, in bytes.
     #[must_use]
     pub fn plain_len(&self) -> usize {
         match self {
@@ -90,7 +92,7 @@ impl Frame {
         }
     }
 
-    /// The bytes as they are stored or sent.
+    /// Returns the frame's bytes as they are stored or sent.
     #[must_use]
     pub fn encoded(&self) -> &Bytes {
         match self {
@@ -98,8 +100,8 @@ impl Frame {
         }
     }
 
-    /// The part of the blob; `None` if the frame is damaged. Never allocates more than the
-    /// declared length.
+    /// Returns the uncompressed bytes, or `None` if the frame is damaged. Never allocates more than
+    /// the declared length.
     #[must_use]
     pub fn decompress(self) -> Option<Bytes> {
         let (bytes, len) = match self {
@@ -112,8 +114,8 @@ impl Frame {
         (written == Ok(len)).then(|| plain.into())
     }
 
-    /// Joins the frames of a small blob. [`Error::Corrupt`] if one is damaged, or if they do not
-    /// add up to its size.
+    /// Decompresses and concatenates the frames of a small blob. Returns [`Error::Corrupt`] if a
+    /// frame is damaged, or if the total length differs from the blob's size.
     pub fn join(digest: Digest, frames: Vec<Self>) -> Result<Bytes, Error> {
         let len: u64 = frames.iter().map(|frame| frame.plain_len() as u64).sum();
         let frames = frames.into_iter().map(Self::decompress);
@@ -124,7 +126,8 @@ impl Frame {
         }
     }
 
-    /// Decompresses a frame of this blob on a blocking thread.
+    /// Decompresses the frame on a blocking thread. A damaged frame is reported as corruption of
+    /// `digest`.
     #[doc(hidden)]
     pub async fn into_plain(self, digest: Digest) -> Result<Bytes, Error> {
         if let Self::Plain(bytes) = self {
@@ -134,13 +137,14 @@ impl Frame {
         plain.map_err(interrupted)?.ok_or(Error::Corrupt(digest))
     }
 
-    /// The bytes of a blob from its frames. A damaged one is [`Error::Corrupt`].
+    /// Decompresses a stream of frames. A damaged frame yields [`Error::Corrupt`].
     #[doc(hidden)]
     pub fn decompress_stream(digest: Digest, frames: FrameStream) -> BlobStream {
         Box::pin(frames.and_then(move |frame| frame.into_plain(digest)))
     }
 
-    /// [`Self::join`] for each blob of a batch, on a blocking thread if any is compressed.
+    /// Applies [`Self::join`] to each blob of a batch, on a blocking thread if any frame is
+    /// compressed.
     #[doc(hidden)]
     pub async fn join_batch(
         digests: &[Digest],

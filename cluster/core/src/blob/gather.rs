@@ -1,32 +1,33 @@
-//! Gathering of the small pieces of an upload.
+//! Coalescing of the small pieces of an upload into larger buffers.
 //!
-//! Clients send as little as 16 KiB a message or frame. Each piece that is passed on costs a message
-//! between nodes or a switch of threads, and keeps the whole buffer alive in which it came. Longer
-//! pieces are passed on without a copy.
+//! Clients send as little as 16 KiB per message or frame. Forwarding a piece costs a message
+//! between nodes or a thread switch, and keeps alive the whole buffer in which the piece arrived.
+//! Large pieces are forwarded without copying.
 
 use std::mem;
 
 use bytes::Bytes;
 
-/// Pieces below this are copied together.
+/// Pieces smaller than this are copied into a shared buffer.
 const COPIED_BYTES: usize = 128 << 10;
 
-/// Most bytes of the pieces that are copied together.
+/// Maximum size of the buffer in which small pieces are coalesced.
 const GATHER_BYTES: usize = 2 * COPIED_BYTES;
 
-/// Bytes from which on memory for all of those is taken at once. Fewer are mostly the end of a
-/// message that did not fit into its frame, with a long piece behind it.
+/// Once more than this many bytes are buffered, the buffer's full capacity is allocated in one
+/// step. A smaller amount is usually the end of a message that did not fit into its frame, and is
+/// followed by a large piece.
 const FEW_BYTES: usize = 4 << 10;
 
-/// Small pieces that were not passed on yet.
+/// A buffer of small upload pieces that have not been forwarded yet.
 pub struct Gathered {
     copied: Vec<u8>,
-    /// Bytes of the blob that are still to come.
+    /// Number of bytes of the blob that have not arrived yet.
     left: u64,
 }
 
 impl Gathered {
-    /// For a blob of `size` bytes.
+    /// Creates an empty buffer for the upload of a blob of `size` bytes.
     #[must_use]
     pub fn new(size: u64) -> Self {
         Self {
@@ -35,8 +36,8 @@ impl Gathered {
         }
     }
 
-    /// Takes the next piece, and returns what is to be passed on now, in order. After the last
-    /// byte of the blob nothing is left here.
+    /// Adds the next piece, and returns the buffers that are ready to be forwarded, in order.
+    /// Nothing remains buffered after the last byte of the blob.
     pub fn add(&mut self, mut piece: Bytes) -> impl Iterator<Item = Bytes> + use<> {
         let coming = usize::try_from(self.left).unwrap_or(usize::MAX);
         self.left = self.left.saturating_sub(piece.len() as u64);
@@ -57,13 +58,14 @@ impl Gathered {
             .filter(|bytes| !bytes.is_empty())
     }
 
-    /// Counts bytes that the caller passes on itself, and returns what has to go before them.
+    /// Accounts for `len` bytes that the caller forwards itself. Returns any buffered bytes, which
+    /// must be forwarded first.
     pub fn skip(&mut self, len: usize) -> Option<Bytes> {
         self.left = self.left.saturating_sub(len as u64);
         Some(self.take()).filter(|bytes| !bytes.is_empty())
     }
 
-    /// Takes what is left here, of an upload that ends too early.
+    /// Removes and returns the buffered bytes, for example when an upload ends prematurely.
     pub fn take(&mut self) -> Bytes {
         mem::take(&mut self.copied).into()
     }

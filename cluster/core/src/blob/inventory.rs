@@ -1,12 +1,13 @@
-//! Inventory: the operations of a store that repair needs besides the three verbs.
+//! Inventory: the store operations that repair needs in addition to `find_missing`, `get` and
+//! `put`.
 //!
-//! Invariants every implementation keeps:
+//! Every implementation upholds these invariants:
 //!
-//! - [`Inventory::version`] changes with every blob that comes or goes, also
-//!   across restarts, so that equal versions mean equal content;
-//! - nothing here counts as a use: repair never makes a blob look wanted, or it
-//!   would fight eviction for ever;
-//! - a copy is dropped only while nobody renewed its lease since it was listed.
+//! - [`Inventory::version`] changes whenever a blob is added or removed, and across restarts, so
+//!   equal versions imply equal content.
+//! - Repair operations do not count as a use of a blob. Otherwise repair would keep undoing
+//!   eviction.
+//! - A copy is dropped only if its lease has not been renewed since it was listed.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -23,26 +24,26 @@ use crate::{
     },
 };
 
-/// Version of a store's content.
+/// A version that changes whenever a store's set of blobs changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Version {
-    /// Random number, minted when the store was opened.
+    /// Random number generated when the store was opened.
     pub opened: u64,
-    /// Number of blobs that came or went since.
+    /// Number of blobs added or removed since the store was opened.
     pub changes: u64,
 }
 
-/// Summary of the blobs of one slot in twelve bytes: equal summaries mean equal
-/// blobs, but for one chance in 2^64.
+/// A twelve-byte summary of the blobs in one slot. Equal summaries imply equal sets of blobs, with
+/// a collision probability of 1 in 2^64.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
     pub blobs: u32,
-    /// Sum of [`fingerprint`]s, modulo 2^64: the order does not matter, and
-    /// taking out is subtracting.
+    /// Sum of the blobs' [`fingerprint`]s modulo 2^64. The sum is independent of order, and a blob
+    /// is removed by subtracting its fingerprint.
     pub sum: u64,
 }
 
-/// Summaries of all slots, and the version that they belong to.
+/// The summaries of all slots, and the store version at which they were computed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Summaries {
     pub version: Version,
@@ -50,97 +51,100 @@ pub struct Summaries {
     pub slots: Vec<Summary>,
 }
 
-/// A blob that a node holds, with its age and lease there.
+/// A blob that a node holds, with its idle time, lease and retention mark on that node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Held {
     pub digest: Digest,
-    /// Seconds since its last use, while the store was open.
+    /// Seconds since the blob was last used, counting only time during which the store was open.
     pub idle_seconds: u32,
-    /// Seconds for which it may not be evicted.
+    /// Remaining seconds during which the blob cannot be evicted.
     pub lease_seconds: u32,
-    /// Retention pass that keeps it; 0 for none.
+    /// Number of the retention pass that marked the blob, or 0 if it is unmarked.
     pub pass: u32,
 }
 
-/// Answer of an owner that is offered a blob.
+/// An owner's response when another node offers it a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OfferVerdict {
-    /// It is here, leased for at least as long as there.
+    /// The owner has the blob, with a lease at least as long as that of the offered copy.
     Holds,
-    /// It would be evicted here by now: let it go.
+    /// The owner would have evicted the blob by now, so the offered copy can be dropped.
     Declines,
-    /// It is lacking here and will be fetched.
+    /// The owner is missing the blob and will fetch it.
     Wants,
 }
 
-/// A store whose content repair can compare, copy and reduce.
+/// A store whose blobs repair can list, copy and drop.
 #[async_trait]
 pub trait Inventory: BlobStore {
-    /// Current version of the content.
+    /// Returns the current version of the store's content.
     fn version(&self) -> Version;
 
-    /// `true` if it keeps compressible blobs compressed, so that uploads may as well arrive so.
+    /// Returns `true` if the store compresses blobs, in which case uploads should be sent to it
+    /// compressed.
     fn compresses(&self) -> bool {
         false
     }
 
-    /// Summaries of all slots.
+    /// Returns the summaries of all slots.
     fn summaries(&self) -> Summaries;
 
-    /// Lists the blobs of some slots, in no order.
+    /// Lists the blobs in the given slots, in no particular order.
     async fn list(&self, slots: &[Slot]) -> Result<Vec<Held>, Error>;
 
-    /// Seconds since the last use of each blob; none for one that is not here. Counts as no
-    /// use.
+    /// Returns the seconds since each blob was last used, or `None` for a missing blob. Does not
+    /// count as a use.
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error>;
 
-    /// Tells for each blob if it is here. One that is keeps its lease for at least
-    /// as long as given, also through a crash.
+    /// Returns whether each blob is present, and durably extends the lease of each present blob to
+    /// at least the given duration.
     async fn hold(&self, blobs: &[Held]) -> Vec<bool>;
 
-    /// `true` if this store has evicted blobs that were used later than this one,
-    /// so that it would soon evict it again. Never true of a leased blob, unless that is purged.
+    /// Returns `true` if this store has evicted blobs that were used more recently than `blob`, and
+    /// so would soon evict it too. Always `false` for a leased blob, unless it has been purged.
     fn declines(&self, blob: &Held) -> bool;
 
-    /// As [`BlobStore::get`] of the whole blob, without using it.
+    /// Reads a whole blob like [`BlobStore::get`], but does not count as a use.
     async fn read(&self, digest: Digest) -> Result<BlobStream, Error>;
 
-    /// As [`BlobStore::get_batch`], without using the blobs.
+    /// Like [`BlobStore::get_batch`], but does not count as a use of the blobs.
     async fn read_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>>;
 
-    /// As [`BlobStore::get_frames`], without using the blob.
+    /// Like [`BlobStore::get_frames`], but does not count as a use of the blob.
     async fn read_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
         Ok(plain_frames(self.read(digest).await?))
     }
 
-    /// As [`BlobStore::get_frames_batch`], without using the blobs.
+    /// Like [`BlobStore::get_frames_batch`], but does not count as a use of the blobs.
     async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         plain_frames_batch(self.read_batch(digests).await)
     }
 
-    /// Reads the stored copy of a blob past every cache, and hashes it. A damaged copy is
-    /// [`Error::Corrupt`]. The default is only right for a store without caches.
+    /// Reads the stored copy of a blob, bypassing all caches, and hashes it. Returns
+    /// [`Error::Corrupt`] for a damaged copy. The default implementation is only correct for a
+    /// store without caches.
     #[doc(hidden)]
     async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {
         let verified = verify_stream(digest, self.read(digest).await?);
         Ok(Box::pin(futures::stream::once(verified)))
     }
 
-    /// As [`BlobStore::put`], for a copy that keeps its age and lease.
+    /// Like [`BlobStore::put`], but the new copy inherits the age and lease given in `blob`.
     async fn adopt(&self, blob: Held) -> Result<Put, Error>;
 
-    /// As [`BlobStore::put_batch`], for copies that keep their age and lease.
+    /// Like [`BlobStore::put_batch`], but each new copy inherits the given age and lease.
     async fn adopt_batch(&self, blobs: Vec<(Verified, Held)>) -> Vec<Result<(), Error>>;
 
-    /// The newest record of an action's result that is here. Counts as a use of it.
+    /// Returns the newest locally stored record of an action's result. This counts as a use of the
+    /// record.
     async fn newest_result(
         &self,
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error>;
 
-    /// Drops copies, each unless its lease was renewed since it was listed so;
-    /// returns the number that went.
+    /// Drops the given copies, except those whose lease was renewed after they were listed. Returns
+    /// the number of copies dropped.
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error>;
 }
 
@@ -152,7 +156,7 @@ impl Summary {
 }
 
 impl Summaries {
-    /// Summaries of a store that holds nothing.
+    /// Returns the summaries of an empty store.
     #[must_use]
     pub fn empty(version: Version) -> Self {
         Self {
@@ -167,14 +171,14 @@ impl Summaries {
     }
 }
 
-/// Eight bytes of a hash that are not those its slot comes from, mixed with all else
-/// that a blob is known by. So one blob in two namespaces counts as two.
+/// Returns a 64-bit fingerprint of a digest. It mixes the size and keyspace with eight hash bytes
+/// that do not determine the slot, so the same content in two namespaces has two fingerprints.
 #[must_use]
 pub fn fingerprint(digest: &Digest) -> u64 {
     let mut bytes = [0; 8];
     let from = match digest.space.kind {
         BlobKind::Cas | BlobKind::ChunkList => 8,
-        // Versions of a result differ only behind their action's key.
+        // Versions of a result differ only in the bytes after the action key.
         BlobKind::ActionResult => 16,
     };
     bytes.copy_from_slice(&digest.hash[from..from + 8]);

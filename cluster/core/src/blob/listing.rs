@@ -1,42 +1,43 @@
-//! Differences between two inventories of a slot, found by comparing its parts.
+//! Finds the differences between two nodes' inventories of a slot by comparing parts of the slot.
 //!
-//! Two owners hold nearly the same of a slot. The asker sends a summary of each
-//! part of what it has; the other node lists the parts in which it has anything
-//! else. So a list costs as much as what differs. The tempting way, to list the
-//! whole slot, takes 10 MB for one blob among 200,000.
+//! Two owners of a slot hold nearly the same blobs. The requesting node sends a summary of each
+//! part, and the other node lists only the parts whose summaries differ from its own. The cost is
+//! therefore proportional to the difference. Listing the whole slot instead would take 10 MB to
+//! find one blob among 200,000.
 //!
-//! Pure.
+//! This module does no I/O.
 
 use std::collections::HashMap;
 
 use super::{Held, Summary};
 use crate::{Digest, Slot};
 
-/// Number of parts of a slot. Their summaries take 3 KiB; of 200,000 blobs, 800 are
-/// listed for one that differs, which takes 38 KB.
+/// Number of parts into which a slot is divided. Their summaries take 3 KiB. If one of 200,000
+/// blobs differs, about 800 are listed, which takes 38 KB.
 pub const PARTS: usize = 256;
-/// Largest number of blobs, 6 KiB, for which a slot is listed whole.
+/// Maximum number of blobs for which a slot is listed in full, without comparing parts. Such a list
+/// takes 6 KiB.
 const LISTED_WHOLE: usize = 128;
 
-/// Request for the blobs of a slot that differ.
+/// A request to list the blobs in those parts of a slot that differ from the requester's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlotQuery {
     pub slot: Slot,
-    /// Summaries of the asker's blobs in each of the [`PARTS`]; empty to have all
-    /// listed.
+    /// Summaries of the requesting node's blobs in each of the [`PARTS`]. If empty, the whole slot
+    /// is listed.
     pub parts: Vec<Summary>,
 }
 
-/// Answer to some slot queries.
+/// The response to a set of slot queries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     /// Summary of each slot that was queried.
     pub summaries: Vec<Summary>,
-    /// The blobs of parts that differ, in no order.
+    /// The blobs in the parts that differ, in no particular order.
     pub blobs: Vec<Held>,
 }
 
-/// Makes the queries for these slots, given the asker's own blobs in them.
+/// Builds the queries for `slots` from the requesting node's own blobs in them.
 #[must_use]
 pub fn queries(slots: &[Slot], own: &[Held]) -> Vec<SlotQuery> {
     let mut counts: HashMap<Slot, usize> = HashMap::new();
@@ -63,7 +64,7 @@ pub fn queries(slots: &[Slot], own: &[Held]) -> Vec<SlotQuery> {
     asked
 }
 
-/// Answers queries, given the blobs that this node holds in the slots.
+/// Builds the response to slot queries from the blobs that this node holds in those slots.
 #[must_use]
 pub fn answer(asked: &[SlotQuery], mut held: Vec<Held>) -> Listing {
     let places = places(asked);
@@ -96,7 +97,7 @@ fn places(asked: &[SlotQuery]) -> HashMap<Slot, usize> {
     slots.zip(0..).collect()
 }
 
-/// Part of a digest: the eight bits of the hash behind those of the slot.
+/// Returns the index of the part that a digest belongs to: the eight hash bits after the slot bits.
 fn part_of(digest: &Digest) -> usize {
     usize::from(digest.hash[1] & 3) << 6 | usize::from(digest.hash[2] >> 2)
 }
@@ -105,7 +106,7 @@ fn part_of(digest: &Digest) -> usize {
 mod tests {
     use super::*;
 
-    /// Blobs of the first two slots.
+    /// Returns test blobs that all fall into the first two slots.
     fn held(numbers: std::ops::Range<u32>) -> Vec<Held> {
         let digest = |number: u32| {
             let mut digest = Digest::of(&number.to_be_bytes());

@@ -1,15 +1,15 @@
 //! Blob storage interface, implemented by the local disk, the replicated cluster
 //! and the test doubles.
 //!
-//! Three verbs: `find_missing`, `get`, `put`, the latter two also for batches
-//! of small blobs. Beside them `size_of`, for clients that know a blob by its hash alone,
-//! and three questions whose answers differ only in a replicated store that is degraded.
-//! [`ClusterBlobs`] adds what retention needs, and is the seam for layers above replication.
+//! The basic operations are `find_missing`, `get` and `put`; the last two also have batch forms for
+//! small blobs. `size_of` serves clients that know only a blob's hash. Three further queries give
+//! different results only in a degraded replicated store. [`ClusterBlobs`] adds what retention
+//! needs, and is the interface for layers above replication.
 //!
-//! Invariants every implementation keeps (`testing::conformance` checks them):
+//! Every implementation upholds these invariants, which `testing::conformance` checks:
 //!
 //! - the empty blob is always present and never stored;
-//! - bytes that come out under a digest hash to it, also for a range;
+//! - bytes read under a digest match that digest, including in range reads;
 //! - only [`stage::Verified`] bytes, or an upload that matched, are ever stored;
 //! - when `put` has returned OK the blob is durable as the store is configured;
 //! - a failed or dropped upload leaves nothing behind, other than chunks.
@@ -50,89 +50,93 @@ pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};
 #[doc(hidden)]
 pub use verification::{VerifySteps, verify_stream};
 
-/// Largest blob that travels in batches and lives in segments. Above it a blob
-/// is streamed and lives in a file of its own.
+/// Maximum size of a blob that is sent in batches and stored in a segment. Larger blobs are
+/// streamed, and each is stored in its own file.
 pub const SMALL_BLOB_BYTES: u64 = 1 << 20;
 
-/// Largest buffer of a stream. Well under the 4 MiB that gRPC clients accept.
+/// Maximum size of one buffer in a stream. This is well below the 4 MiB message limit of gRPC
+/// clients.
 pub const STREAM_BUFFER_BYTES: usize = 1 << 20;
 #[doc(hidden)]
 pub use STREAM_BUFFER_BYTES as CHUNK_BYTES;
 
-/// First bytes of a streamed upload that are kept in memory, to send them again
-/// to another node. A longer upload keeps none of them once it is past this.
+/// Number of leading bytes of a streamed upload that are buffered, so that they can be resent to
+/// another node. The buffer is discarded once the upload exceeds this size.
 pub const REPLAY_BYTES: usize = 4 << 20;
 
-/// The bytes of a blob as a stream of non-empty buffers of at most [`STREAM_BUFFER_BYTES`].
-/// It ends with an error if the rest cannot be had; it never ends early with none.
+/// The bytes of a blob as a stream of non-empty buffers of at most [`STREAM_BUFFER_BYTES`]. If the
+/// blob cannot be read completely, the stream ends with an error; it is never silently truncated.
 pub type BlobStream = Pin<Box<dyn Stream<Item = Result<Bytes, Error>> + Send>>;
 
-/// A part of a blob: at most `length` bytes from `offset` on.
+/// A byte range of a blob: at most `length` bytes, starting at `offset`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ByteRange {
     pub offset: u64,
     pub length: u64,
 }
 
-/// Protection from eviction of a blob that is found or stored.
+/// Protection from eviction, granted to a blob when it is found or stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Lease {
-    /// Seconds from now. Kept coarsely: a lease may last a few minutes longer.
+    /// Duration of the lease from now. Expiry times are rounded, so a lease may last a few minutes
+    /// longer.
     pub seconds: u32,
-    /// Retention pass that keeps the blob until a later one has ended
-    /// (`weir_replication::retention`); 0 for none.
+    /// Number of the retention pass that protects the blob until a later pass has ended, or 0 for
+    /// none. See `weir_replication::retention`.
     pub pass: u32,
 }
 
-/// Answer to a request to upload a blob.
+/// A store's response to a request to upload a blob.
 pub enum Put {
-    /// It is there already, with its lease renewed.
+    /// The blob is already stored, and its lease has been renewed.
     Present,
-    /// Its bytes are wanted.
+    /// The blob is missing, and its bytes should be written to this upload.
     Upload(Box<dyn Upload>),
 }
 
-/// A store of blobs by digest. See the [module](self) for the rules that all keep.
+/// A content-addressed store of blobs. See the [module](self) for the invariants of all
+/// implementations.
 ///
-/// The store of another node may fail a batch as a whole: then each answer is the same
-/// error, see [`batch_outcome`].
+/// A remote store may fail a whole batch. Every result in the batch is then the same error; see
+/// [`batch_outcome`].
 #[async_trait]
 pub trait BlobStore: Send + Sync + 'static {
-    /// Finds the digests that are not here, as ascending indices. The lease of all
-    /// others is renewed before this returns. Digests may repeat.
+    /// Returns the indices of the missing digests, in ascending order. The leases of all other
+    /// blobs are renewed before this returns. `digests` may contain duplicates.
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error>;
 
-    /// Finds the size of the blob with this hash, which all else needs as well. `None` only if
-    /// the blob is certainly absent. Counts as no use.
+    /// Returns the size of the blob with this hash, which all other operations need as part of the
+    /// digest. Returns `None` only if the blob is certainly absent. Does not count as a use.
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error>;
 
-    /// Reads one blob as a stream. Errors: [`Error::NotFound`];
-    /// [`Error::OutOfRange`] if the range begins past the end (beginning at the end
-    /// is an empty stream).
+    /// Reads one blob as a stream. Fails with [`Error::NotFound`] if the blob is missing, and with
+    /// [`Error::OutOfRange`] if the range starts past its end. A range that starts exactly at the
+    /// end yields an empty stream.
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error>;
 
-    /// Reads whole blobs, each at most [`SMALL_BLOB_BYTES`] or the caller's own
-    /// limit; one answer per digest, in order.
+    /// Reads whole blobs, each no larger than [`SMALL_BLOB_BYTES`] or the caller's own limit.
+    /// Returns one result per digest, in order.
     async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>>;
 
-    /// As [`Self::get`] of the whole blob, but compressed frames stay compressed.
+    /// Reads a whole blob like [`Self::get`], but does not decompress compressed frames.
     async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
         Ok(plain_frames(self.get(digest, ByteRange::ALL).await?))
     }
 
-    /// As [`Self::get_batch`], but compressed frames stay compressed.
+    /// Like [`Self::get_batch`], but does not decompress compressed frames.
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         plain_frames_batch(self.get_batch(digests).await)
     }
 
-    /// Begins an upload.
+    /// Begins a streamed upload, unless the blob is already stored.
     async fn put(&self, digest: Digest) -> Result<Put, Error>;
 
-    /// Stores whole blobs; one answer per blob, in order, when all are durable.
+    /// Stores whole blobs. Returns one result per blob, in order, once all of them are durable.
     async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>>;
 
-    /// As [`Self::put_batch`], with at most this lease for blobs that may soon be garbage. A blob
-    /// that is stored already keeps a longer one, and any use extends it.
+    /// Like [`Self::put_batch`], but grants at most the given lease, for blobs that may soon be
+    /// garbage. A blob that is already stored keeps its lease if that is longer, and any use
+    /// extends the lease.
     async fn put_leased(&self, blobs: Vec<Verified>, _lease: Lease) -> Vec<Result<(), Error>> {
         self.put_batch(blobs).await
     }
@@ -143,7 +147,8 @@ pub trait BlobStore: Send + Sync + 'static {
         self.find_missing(digests, lease).await.map(Copies::lacking)
     }
 
-    /// `true` if a blob that had a write quorum of copies is still within reach. Sends no message.
+    /// Returns `true` if every blob that was stored on a write quorum still has a reachable copy.
+    /// Sends no messages.
     fn reaches_every_quorum(&self) -> bool {
         true
     }
@@ -155,45 +160,45 @@ pub trait BlobStore: Send + Sync + 'static {
     }
 }
 
-/// An upload under way. Dropping it aborts it and leaves nothing behind.
+/// An upload in progress. Dropping it aborts the upload and discards its data.
 #[async_trait]
 pub trait Upload: Send {
-    /// Hands over the next bytes. Returns when they are accepted into a bounded
-    /// buffer. After an error the upload is over.
+    /// Writes the next bytes, and returns once a bounded buffer has accepted them. The upload
+    /// cannot continue after an error.
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error>;
 
-    /// As [`Self::write`]. Nodes send and store the compressed form, if there is one.
+    /// Like [`Self::write`], but nodes send and store the frame's compressed form if it has one.
     #[doc(hidden)]
     async fn write_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
         self.write(frame.into_plain()).await
     }
 
-    /// As [`Self::write`], with the same bytes also as `frames`. An upload to another node sends
-    /// those instead, unchecked.
+    /// Like [`Self::write`], with the same bytes also provided as `frames`. An upload to another
+    /// node sends the frames instead of the buffer, without checking them.
     async fn write_compressed(&mut self, buffer: Bytes, _frames: &[Frame]) -> Result<(), Error> {
         self.write(buffer).await
     }
 
-    /// Ends the upload: all bytes were handed over. When it returns OK the
-    /// bytes matched and the blob is durable and visible.
+    /// Completes the upload after all bytes have been written. On success, the bytes matched the
+    /// digest and the blob is durable and visible.
     async fn commit(self: Box<Self>) -> Result<(), Error>;
 
-    /// Asks the upload, before its first byte, to record its progress in the cluster under this
-    /// name. `false` if it cannot: only a chunked upload stores anything before its end.
+    /// Makes the upload record its progress in the cluster under the given name. Must be called
+    /// before the first write. Returns `false` if this is unsupported: only a chunked upload stores
+    /// anything before it completes.
     fn record_progress(&mut self, _name: &str) -> bool {
         false
     }
 }
 
 impl ByteRange {
-    /// The whole blob.
+    /// The range that covers the whole blob.
     pub const ALL: Self = Self {
         offset: 0,
         length: u64::MAX,
     };
 
-    /// The part of a blob of `digest.size` bytes that this range covers, as
-    /// `start..end`.
+    /// Resolves this range to `start..end` within a blob of `digest.size` bytes.
     pub fn bytes_of(self, digest: Digest) -> Result<std::ops::Range<u64>, Error> {
         if self.offset > digest.size {
             return Err(Error::OutOfRange {
@@ -206,46 +211,47 @@ impl ByteRange {
 }
 
 impl Lease {
-    /// Default lease of finds, uploads and reads, where the cluster has agreed on
-    /// no other.
+    /// Default lease granted by lookups, uploads and reads, unless the cluster settings specify
+    /// another.
     pub const SHORT: Self = Self::of(3 * 60 * 60);
 
-    /// For [`BlobStore::put_leased`]: whatever the cluster has agreed.
+    /// Makes [`BlobStore::put_leased`] grant the full lease from the cluster settings.
     pub const WHOLE: Self = Self::of(u32::MAX);
 
-    /// The lease of a use.
+    /// Returns a lease of `seconds` without a retention mark, as granted when a blob is used.
     #[must_use]
     pub const fn of(seconds: u32) -> Self {
         Self { seconds, pass: 0 }
     }
 
-    /// The mark of a retention pass alone.
+    /// Returns a lease that consists only of the mark of retention pass `pass`.
     #[must_use]
     pub const fn kept(pass: u32) -> Self {
         Self { seconds: 0, pass }
     }
 
-    /// `true` if it comes with a use of the blob: all but the mark of a retention pass alone.
+    /// Returns `true` if the lease counts as a use of the blob. Only a bare retention mark does
+    /// not.
     #[must_use]
     pub const fn is_use(self) -> bool {
         self.seconds > 0 || self.pass == 0
     }
 }
 
-/// The buffers of a stream as plain frames.
+/// Wraps each buffer of a stream in a plain frame.
 #[must_use]
 pub fn plain_frames(stream: BlobStream) -> FrameStream {
     Box::pin(stream.map_ok(Frame::Plain))
 }
 
-/// Each blob of a batch as one plain frame.
+/// Wraps each non-empty blob of a batch in a single plain frame.
 #[must_use]
 pub fn plain_frames_batch(blobs: Vec<Result<Bytes, Error>>) -> Vec<Result<Vec<Frame>, Error>> {
     let frames = |bytes: Bytes| Vec::from_iter((!bytes.is_empty()).then_some(Frame::Plain(bytes)));
     blobs.into_iter().map(|blob| blob.map(frames)).collect()
 }
 
-/// Reads a stream into memory. For blobs whose size the caller has bounded.
+/// Reads a stream into memory. The caller must have limited the size of the blob.
 pub async fn collect(mut stream: BlobStream) -> Result<Bytes, Error> {
     use futures::StreamExt;
     let Some(first) = stream.next().await.transpose()? else {
@@ -263,9 +269,9 @@ pub async fn collect(mut stream: BlobStream) -> Result<Bytes, Error> {
     Ok(all.into())
 }
 
-/// Tells a batch that failed as a whole from one whose blobs failed: the node did not
-/// answer, or the epoch of the batch was over. Not for reads, in which an old epoch fails only
-/// the blobs that the node lacks.
+/// Separates the failure of a whole batch from failures of individual blobs. A whole batch fails if
+/// the node did not respond or the batch's epoch is stale. Do not use this for reads, where a stale
+/// epoch fails only the blobs that the node is missing.
 pub fn batch_outcome<T>(responses: Vec<Result<T, Error>>) -> Result<Vec<Result<T, Error>>, Error> {
     match responses.first() {
         Some(Err(error @ (Error::Unreachable { .. } | Error::StaleEpoch { .. }))) => {
@@ -275,12 +281,12 @@ pub fn batch_outcome<T>(responses: Vec<Result<T, Error>>) -> Result<Vec<Result<T
     }
 }
 
-/// Stores bytes from memory as a shared blob.
+/// Stores `bytes` as a blob in the shared keyspace, and returns its digest.
 pub async fn put_bytes(store: &dyn BlobStore, bytes: Bytes) -> Result<Digest, Error> {
     put_blob(store, Verified::of(bytes)).await
 }
 
-/// Stores a blob from memory, in a batch or as a stream by its size.
+/// Stores an in-memory blob, as a batch if it is small and as a stream otherwise.
 pub async fn put_blob(store: &dyn BlobStore, blob: Verified) -> Result<Digest, Error> {
     let digest = blob.digest();
     if digest.size <= SMALL_BLOB_BYTES {

@@ -1,7 +1,7 @@
 //! Hash verification of uploads, and types that prove it.
 //!
-//! [`Staged`], [`Verified`] and [`VerifiedPieces`] can only be made here, by hashing. A store asks
-//! for one before it commits, so verification can be neither forgotten nor done at the wrong place.
+//! [`Staged`], [`Verified`] and [`VerifiedPieces`] can only be created here, by hashing. A store
+//! requires one before it commits, so verification cannot be skipped or done in the wrong place.
 
 mod verified;
 
@@ -16,26 +16,26 @@ use crate::{
     types::{error::Mismatch, hasher::Hasher, key::HEAD_BYTES},
 };
 
-/// Hasher for the bytes of an upload.
+/// Verifies an upload against its digest by hashing the bytes as they arrive.
 pub struct Stage {
     digest: Digest,
     hasher: Hasher,
     received: u64,
-    /// The first bytes, which are in the hash of a record.
+    /// The first bytes of the upload. The digest of a record includes them verbatim.
     head: [u8; HEAD_BYTES],
 }
 
-/// A [`Stage`] that keeps the bytes, for a small blob. It hashes them as they come, so that
-/// little is left to do when the client waits for its answer.
+/// A [`Stage`] that also buffers the bytes of a small blob. It hashes them as they arrive, so that
+/// little work remains while the client waits for the response.
 pub struct BufferedStage {
     stage: Stage,
     gathered: Gathered,
     pieces: Vec<Bytes>,
-    /// The frames that came compressed, by their offset.
+    /// The frames that arrived compressed, keyed by their offset in the blob.
     compressed: BTreeMap<u64, Frame>,
 }
 
-/// Proof that all bytes of a stage hashed to its digest.
+/// Proof that the bytes passed to a `Stage` matched its digest.
 #[derive(Debug)]
 pub struct Staged {
     digest: Digest,
@@ -52,16 +52,16 @@ impl Stage {
         }
     }
 
-    /// Takes the next bytes; rejects those beyond the size of the digest
-    /// before anything is done with them.
+    /// Hashes the next bytes. Fails without processing them if they would exceed the size in the
+    /// digest.
     pub fn update(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.count(bytes)?;
         self.hasher.update(bytes);
         Ok(())
     }
 
-    /// As [`Self::update`], and computes the digests of chunks of the blob in the same pass.
-    /// `hand_on` gets the stage as soon as it is free for the next bytes.
+    /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass. `hand_on`
+    /// receives the stage as soon as it is ready for the next bytes.
     #[doc(hidden)]
     pub fn update_with_chunks(
         mut self,
@@ -89,13 +89,13 @@ impl Stage {
         Ok(())
     }
 
-    /// Bytes taken so far.
+    /// Returns the number of bytes received so far.
     #[must_use]
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// Ends the blob, and proves that its bytes match the digest.
+    /// Finishes hashing, and returns proof that the bytes match the digest.
     pub fn finish(self) -> Result<Staged, Error> {
         let got = self.received;
         if got < self.digest.size {
@@ -133,14 +133,14 @@ impl BufferedStage {
         }
     }
 
-    /// As [`Stage::update`].
+    /// Hashes the next piece like [`Stage::update`], and buffers it.
     pub fn update(&mut self, piece: Bytes) -> Result<(), Error> {
         self.stage.update(&piece)?;
         self.pieces.extend(self.gathered.add(piece));
         Ok(())
     }
 
-    /// As [`Self::update`], and keeps the compressed form too.
+    /// Like [`Self::update`], but also buffers the compressed form.
     #[doc(hidden)]
     pub fn update_frame(&mut self, frame: CheckedFrame) -> Result<(), Error> {
         let (plain, offset) = (frame.plain().clone(), self.stage.received);
@@ -150,7 +150,7 @@ impl BufferedStage {
         self.update(plain)
     }
 
-    /// Ends the blob, and proves that its bytes match the digest.
+    /// Finishes hashing, and returns the buffered blob if it matches the digest.
     pub fn finish(mut self) -> Result<VerifiedPieces, Error> {
         let Staged { digest } = self.stage.finish()?;
         let (pieces, mut frames) = (self.pieces, Vec::new());

@@ -1,28 +1,28 @@
 //! The process's limit of open files, and how a node divides it.
 //!
-//! Whatever grows with the load or with the store gets a share. The remaining quarter is for
-//! Raft, the peer and admin ports, and connections to other nodes, so that clients cannot take
-//! those away.
+//! Each use that grows with the load or the store size gets a fixed share. The remaining quarter is
+//! reserved for Raft, the peer and admin ports, and connections to other nodes, so that clients
+//! cannot starve them.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Most sealed segments that stay open: 256 GiB of the default size. Reading any other one costs
-/// an `open` more.
+/// Maximum number of sealed segments that stay open, which covers 256 GiB at the default segment
+/// size. Reading any other segment costs an additional `open` call.
 const SEGMENTS_MAX: usize = 4_096;
 
-/// Most open files for each use.
+/// The maximum number of open files for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenFiles {
     pub limit: usize,
-    /// Of all client ports together.
+    /// Maximum number of connections on all client ports combined.
     pub client_connections: usize,
-    /// Large blobs that are being read or written.
+    /// Maximum number of large blobs that are being read or written concurrently.
     pub large_blobs: usize,
     pub segments: usize,
 }
 
 impl OpenFiles {
-    /// The shares of the current limit.
+    /// Divides the process's current open file limit into shares.
     pub fn of_process() -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Self::of(limit.min(i32::MAX as u64) as usize)
@@ -39,19 +39,21 @@ impl OpenFiles {
         }
     }
 
-    /// Most temporary files of slow clients. They come out of the remaining quarter.
+    /// Returns the maximum number of temporary files for slow clients. They count against the
+    /// remaining quarter of the limit.
     #[must_use]
     pub fn temporary(&self) -> usize {
         (self.limit / 16).max(1)
     }
 
-    /// The smallest limit that allows so many client connections.
+    /// Returns the smallest open file limit that allows the given number of client connections.
     pub fn limit_for(client_connections: usize) -> usize {
         client_connections.div_ceil(3).saturating_mul(8)
     }
 }
 
-/// Raises the soft limit to the hard one. Many systems start processes with 1,024.
+/// Raises the soft open file limit to the hard limit. Many systems start processes with a soft
+/// limit of 1,024.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {

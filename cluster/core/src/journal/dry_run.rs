@@ -1,16 +1,16 @@
 //! A view of a disk that discards every change.
 //!
-//! An offline check can open files with the code that a node starts with, and so finds what that
-//! would find, while the cleanup after a crash leaves the disk as it is.
+//! This lets an offline check open files with the node's own startup code and find the same
+//! problems, without crash recovery modifying the disk.
 
 use std::{io, path::Path, sync::Arc};
 
 use crate::disk::{DirEntry, Disk, DiskFile};
 
-/// Reads from a disk. Changes succeed and have no effect, not even on later reads.
+/// A read-only wrapper around a disk. Writes succeed but have no effect, even on later reads.
 pub struct DryRun(pub Arc<dyn Disk>);
 
-/// A file of the disk, or none for one that was created, which is empty.
+/// A file of the underlying disk, or `None` for a newly created file, which reads as empty.
 struct DryRunFile(Option<Arc<dyn DiskFile>>);
 
 impl Disk for DryRun {
@@ -34,7 +34,7 @@ impl Disk for DryRun {
         Ok(())
     }
 
-    /// A missing directory counts as empty, since its creation was discarded.
+    /// Lists a directory. A missing one counts as empty, since its creation was discarded.
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         match self.0.list(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -2,9 +2,8 @@
 //!
 //! [`disk`] is the thin layer under everything that writes files.
 //!
-//! A [`Journal`] is a directory of segments, `<sequence>.segment`, each longer
-//! than its records by a stretch of zeros, so that a sync rarely has to write
-//! the file's length as well:
+//! A [`Journal`] is a directory of segments named `<sequence>.segment`. Each is padded with zeros
+//! after its records, so that a sync rarely has to update the file's length as well:
 //!
 //! ```text
 //! segment  ┌────────┬────────┬────────┬─────┬───────────────┐
@@ -16,26 +15,26 @@
 //!          │ kind (1) │ 0 (3) │ payload │ zeros to a multiple of 8
 //! ```
 //!
-//! Numbers are little-endian. A record's checksum covers the segment's sequence
-//! and the record's place in it as well, so that no bytes inside a payload pass
-//! for a record.
+//! Numbers are little-endian. A record's checksum also covers the segment's sequence number and the
+//! record's offset, so that bytes inside a payload cannot be mistaken for a record.
 //!
 //! Invariants:
 //!
-//! - A batch is what one write and one sync carry; the next batch is written
-//!   only after the sync succeeded. So a bad place may be cut off as a torn
-//!   tail unless a batch that begins behind it is there: then it had been
-//!   synced, and is damage. Each record names the start of its batch for this.
-//!   (The tempting rule, "a valid record behind a bad one means damage", takes
-//!   a batch whose first sector was lost for damage, and stops a healthy node.)
-//! - A segment is used only after it, its name and all before it are synced,
-//!   and says where the one before ends: so only the last can have a torn tail.
-//! - The first failed write or sync fences the journal for good. After a
-//!   failed sync the kernel may have dropped the bytes and yet show them; so the
-//!   last batch is written again when the journal is next opened.
-//! - A *mark* (a kind of [`FIRST_MARK`] and up) stands until the next of its
-//!   kind. The latest of each is repeated at the head of every segment, so that
-//!   old segments can be removed whole.
+//! - A batch is the data of one write and one sync, and the next batch is written only after that
+//!   sync has succeeded. Invalid bytes can therefore be truncated as a torn tail, unless a batch
+//!   that starts after them exists: then they had been synced, and are damage. For this purpose
+//!   each record contains the start offset of its batch. (The simpler rule "a valid record after an
+//!   invalid one means damage" would mistake a batch whose first sector was lost for damage, and
+//!   stop a healthy node.)
+//! - A segment is used only after its header, its directory entry and all earlier segments are
+//!   synced, and it records where the previous segment ends. Only the last segment can therefore
+//!   have a torn tail.
+//! - The first failed write or sync fences the journal: it accepts no more writes. After a failed
+//!   sync the kernel may still show bytes that it will never write, so the last batch is rewritten
+//!   when the journal is next opened.
+//! - A *mark* (a record of kind [`FIRST_MARK`] or higher) is valid until the next mark of the same
+//!   kind. The latest mark of each kind is repeated at the start of every segment, so that old
+//!   segments can be deleted entirely.
 
 #[doc(hidden)]
 pub mod dry_run;
@@ -66,33 +65,33 @@ pub use record::{FIRST_MARK, Position, Record};
 #[doc(hidden)]
 pub use crate::disk;
 
-/// Largest payload. The log's largest entry (one client message) is far below.
+/// Maximum payload size of a record. The largest Raft log entry (one client message) is far
+/// smaller.
 pub const MAX_PAYLOAD_BYTES: usize = 32 << 20;
 
-/// Most that [`JournalConfig::segment_bytes`] may ask for; offsets in a segment
-/// have 32 bits, and one is read whole when the journal is opened.
+/// Upper bound of [`JournalConfig::segment_bytes`]. Offsets in a segment are 32 bits wide, and each
+/// segment is read into memory in full when the journal is opened.
 const MAX_SEGMENT_BYTES: u64 = 512 << 20;
 
-/// Most bytes that wait to be written. Twice the largest payload, so that one is
-/// queued while another is written.
+/// Maximum number of bytes queued for writing. It is twice the maximum payload, so that one record
+/// can be queued while another is written.
 const QUEUE_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 
-/// Bytes that a queued record takes besides its payload.
+/// Memory overhead of a queued record in addition to its payload, in bytes.
 const QUEUED_RECORD_BYTES: usize = 256;
 
 /// Directory and segment size of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
-    /// The directory; created if missing.
+    /// Directory of the segment files. It is created if missing.
     pub dir: PathBuf,
-    /// A segment that has reached this many bytes is followed by a new one, if
-    /// the disk has room for another file.
+    /// Size at which a new segment is started, provided that the disk has space for another file.
     pub segment_bytes: u64,
 }
 
 impl JournalConfig {
-    /// Segments of 64 MiB: removal is coarse enough to be rare, and scanning
-    /// one when the journal is opened takes well under a second.
+    /// Returns a configuration with 64 MiB segments. At that size segments are rarely removed, and
+    /// scanning one when the journal is opened takes well under a second.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -101,7 +100,7 @@ impl JournalConfig {
     }
 }
 
-/// Error of a journal.
+/// Error from opening, reading or writing a journal.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum JournalError {
     /// A write or sync failed, now or earlier; nothing will be written again.
@@ -111,8 +110,7 @@ pub enum JournalError {
         #[source]
         source: Arc<io::Error>,
     },
-    /// Synced data is missing, or is not as it was written. The file is relative
-    /// to the disk.
+    /// Synced data is missing or has changed. `file` is relative to the root of the disk.
     #[error(
         "{} is damaged at offset {offset}: {what}. Durable state, including votes, is lost, so \
          this node must not continue with this data",
@@ -143,7 +141,7 @@ pub enum JournalError {
     },
     #[error("a record of {len} bytes is larger than {MAX_PAYLOAD_BYTES}")]
     TooLarge { len: usize },
-    /// Reading, or opening, failed; the journal is as it was.
+    /// Opening or reading a file failed. The journal is unchanged.
     #[error("cannot {doing} {}", file.display())]
     Io {
         doing: &'static str,
@@ -166,20 +164,19 @@ pub type Replay<'a> = &'a mut dyn FnMut(Position, u8, &[u8]) -> Result<(), BadRe
 /// Reason why a record cannot be replayed.
 #[derive(Debug)]
 pub enum BadRecord {
-    /// It is not what was written there.
+    /// The record's content differs from what was written.
     Damaged(String),
-    /// Another version wrote it.
+    /// The record was written by another version of the program.
     Unknown(String),
 }
 
-/// Callback for when records are durable, with their positions; or with an error
-/// if they may not be.
+/// Callback that receives the positions of records once they are durable, or an error if they may
+/// not be.
 pub type Done = Box<dyn FnOnce(Result<Vec<Position>, JournalError>) + Send>;
 
-/// A journal, to append to and to read. Clones are the same journal.
+/// A handle for appending to and reading from a journal. Clones share the same journal.
 ///
-/// When the last clone is dropped, what was appended is written, and then the
-/// thread that writes has ended.
+/// Dropping the last clone writes all queued records and waits for the writer thread to end.
 #[derive(Clone)]
 pub struct Journal {
     inner: Arc<Inner>,
@@ -187,24 +184,24 @@ pub struct Journal {
 
 struct Inner {
     shared: Arc<JournalState>,
-    // Both are taken in drop only.
+    // Both options are `None` only during `drop`.
     commands: Option<mpsc::UnboundedSender<Command>>,
     writer: Option<thread::JoinHandle<()>>,
 }
 
-/// State that handles and the writer thread share.
+/// State shared between the journal handles and the writer thread.
 struct JournalState {
     disk: Arc<dyn Disk>,
     config: JournalConfig,
     segments: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
-    /// Free bytes of the queue; they bound the channel.
+    /// One permit for each free byte in the write queue. This bounds the channel.
     room: Arc<Semaphore>,
     fenced: OnceLock<JournalError>,
 }
 
 impl Journal {
-    /// Opens the journal, begins one if the directory has none, and hands every
-    /// record in the order of appending to `replay`. Blocks.
+    /// Opens the journal, creating it if the directory has none, and passes every record to
+    /// `replay` in the order in which it was appended. This call blocks.
     ///
     /// Everything replayed is durable when this returns.
     pub fn open(
@@ -235,9 +232,9 @@ impl Journal {
         })
     }
 
-    /// Queues records, waiting while the queue is full. They are written in the
-    /// order of the calls, and `done` is called in that order too, on the
-    /// writer's thread; it must not block. After an error `done` was dropped uncalled.
+    /// Queues records, waiting while the queue is full. Records are written in call order. `done`
+    /// is called in the same order on the writer thread, and must not block. If this returns an
+    /// error, `done` is never called.
     pub async fn append(&self, records: Vec<Record>, done: Done) -> Result<(), JournalError> {
         let too_large = records.iter().map(|record| record.payload.len()).max();
         if let Some(len) = too_large.filter(|len| *len > MAX_PAYLOAD_BYTES) {
@@ -253,15 +250,16 @@ impl Journal {
         })
     }
 
-    /// Queues records without waiting and without an answer; does nothing if
-    /// there is no room or the journal is fenced.
+    /// Queues records without waiting and without a completion callback. Does nothing if the queue
+    /// is full or the journal is fenced.
     pub fn append_now(&self, records: Vec<Record>) {
         let bytes = (cost(&records) as usize).saturating_sub(QUEUED_RECORD_BYTES);
         self.try_append(bytes, || records);
     }
 
-    /// Queues the records that `make` returns, which take about `bytes`, without waiting and
-    /// without an answer. If there is no room, `make` is not called and this returns `false`.
+    /// Queues the records that `make` returns, which should total about `bytes`, without waiting
+    /// and without a completion callback. If the queue is full, returns `false` without calling
+    /// `make`.
     pub fn try_append(&self, bytes: usize, make: impl FnOnce() -> Vec<Record>) -> bool {
         let cost = (bytes + QUEUED_RECORD_BYTES).min(QUEUE_BYTES) as u32;
         let room = self.inner.shared.room.clone().try_acquire_many_owned(cost);
@@ -271,25 +269,25 @@ impl Journal {
                 done: Box::new(drop),
                 _room: room,
             };
-            // A failure shows in `fenced`.
+            // A failure is reported through `fenced`.
             let _ = self.send(command);
             true
         })
     }
 
-    /// The error since which nothing is written, if there was one.
+    /// Returns the error that fenced the journal, if any. A fenced journal accepts no more writes.
     #[must_use]
     pub fn fenced(&self) -> Option<&JournalError> {
         self.inner.shared.fenced.get()
     }
 
-    /// Removes the segments before `segment`, oldest first, after everything
-    /// queued is durable. The one being written stays in any case.
+    /// Removes the segments before `segment`, oldest first, once all queued records are durable.
+    /// The current segment is never removed.
     pub fn remove_before(&self, segment: u64, done: Done) -> Result<(), JournalError> {
         self.send(Command::RemoveBefore { segment, done })
     }
 
-    /// Reads a record back and checks it. Blocks.
+    /// Reads a record and verifies its checksum. This call blocks.
     pub fn read(&self, position: Position) -> Result<Vec<u8>, JournalError> {
         let shared = &self.inner.shared;
         let path = segment::path(&shared.config.dir, position.segment);
@@ -331,8 +329,8 @@ impl Journal {
     }
 }
 
-/// Bytes of room that records take in the queue. A group larger than the queue
-/// waits until it is alone.
+/// Returns the queue capacity that the records use, in bytes. A group larger than the queue counts
+/// as the whole queue, so it waits until the queue is empty.
 fn cost(records: &[Record]) -> u32 {
     let bytes = records
         .iter()
@@ -357,7 +355,7 @@ impl Drop for Inner {
             // A callback may hold the last clone; the writer cannot wait for itself.
             && writer.thread().id() != thread::current().id()
         {
-            // It panics only if a callback does, and that was reported there.
+            // The writer only panics if a callback does, and that panic has already been reported.
             let _ = writer.join();
         }
     }

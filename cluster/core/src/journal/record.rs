@@ -4,34 +4,34 @@ use std::path::{Path, PathBuf};
 
 use super::segment;
 
-/// First kind that is a mark: only the latest record of each such kind is valid.
+/// Lowest record kind that denotes a mark. Only the latest record of each such kind is valid.
 pub const FIRST_MARK: u8 = 0x80;
 
-/// Bytes before the payload.
+/// Size of the record header that precedes the payload.
 pub(super) const HEADER_BYTES: usize = 16;
 
-/// Records begin at multiples of this.
+/// Alignment of records within a segment, in bytes.
 pub(super) const ALIGNMENT: usize = 8;
 
-/// A record to append.
+/// A record to be appended to the journal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Not 0: zeros end a segment.
+    /// The record type. It is nonzero because zeros mark the end of a segment's records.
     pub kind: std::num::NonZeroU8,
     pub payload: Vec<u8>,
 }
 
-/// Position of a record.
+/// The location of a record in the journal: its segment, offset and payload length.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Position {
     pub segment: u64,
     pub offset: u32,
-    /// Length of the payload.
+    /// Length of the record's payload, in bytes.
     pub len: u32,
 }
 
 impl Position {
-    /// The file it is in, of a journal in that directory.
+    /// Returns the path of the segment file that contains the record, for a journal in `dir`.
     #[must_use]
     pub fn file(self, dir: &Path) -> PathBuf {
         segment::path(dir, self.segment)
@@ -41,16 +41,16 @@ impl Position {
         stored_len(self.len as usize)
     }
 
-    /// Offset of the next record.
+    /// Returns the offset of the next record.
     pub(super) fn end(self) -> u64 {
         u64::from(self.offset) + self.stored_len() as u64
     }
 }
 
-/// A record read from a segment, whole by its checksum.
+/// A record that was read from a segment and has a valid checksum.
 pub(super) struct ParsedRecord<'a> {
     pub(super) kind: u8,
-    /// Offset of the batch that it was written in.
+    /// Start offset of the batch in which the record was written.
     pub(super) batch: u32,
     pub(super) payload: &'a [u8],
 }
@@ -74,8 +74,8 @@ pub(super) fn header(segment: u64, offset: u32, batch: u32, record: &Record) -> 
     header
 }
 
-/// Reads the record at the start of `bytes`, if it is one that was written at
-/// `offset` of that segment.
+/// Parses the record at the start of `bytes`. Returns `None` unless it is intact and was written at
+/// `offset` in the given segment.
 pub(super) fn check(segment: u64, offset: u32, bytes: &[u8]) -> Option<ParsedRecord<'_>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
@@ -109,7 +109,7 @@ mod tests {
 
     use super::{super::segment::Header, *};
 
-    /// Raft's log and the leases of blobs are written in these.
+    /// The Raft log and blob leases are stored in this format.
     #[test]
     fn headers_of_segments_and_records_stay_as_they_are() {
         let head = Header {
@@ -126,7 +126,7 @@ mod tests {
             kind: NonZeroU8::MIN,
             payload: b"weir".to_vec(),
         };
-        // Segment, place in it, length, start of the batch, kind.
+        // Segment, offset, length, start of the batch, kind.
         let numbers = [3, 0, 48, 4, 40, 1].map(u32::to_le_bytes);
         let covered = [numbers.as_flattened(), b"weir"].concat();
         let crc = crc32c::crc32c(&covered).to_le_bytes();

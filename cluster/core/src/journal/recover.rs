@@ -14,8 +14,8 @@ use super::{
 };
 use crate::disk::{Disk, DiskFile, read_exact_at, write_zeros};
 
-/// Longest segment that is accepted. One is at most as long as configured plus a
-/// record.
+/// Maximum size of a segment that recovery accepts. A valid segment exceeds the configured size by
+/// at most one record.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
 /// A recovered journal, ready to be appended to.
@@ -25,8 +25,8 @@ pub(super) struct Recovered {
     pub(super) tail: Tail,
 }
 
-/// Reads all segments, cuts a torn tail off, and makes everything that was
-/// read durable. Changes nothing if there is damage.
+/// Reads all segments, discards a torn tail, and makes everything that was read durable. Changes
+/// nothing if the journal is damaged.
 pub(super) fn recover(
     disk: &dyn Disk,
     config: &JournalConfig,
@@ -63,19 +63,20 @@ struct Recovery<'a> {
     last: Option<Last>,
 }
 
-/// The newest segment so far.
+/// The newest segment that has been read so far.
 struct Last {
     sequence: u64,
-    /// All of the file.
+    /// The whole content of the segment file.
     bytes: Vec<u8>,
-    /// End of its records.
+    /// Offset at which the segment's records end.
     end: usize,
-    /// Start of its last batch.
+    /// Offset at which the segment's last batch starts.
     batch: usize,
 }
 
 impl Recovery<'_> {
-    /// The segments in order; creates the directory if it is missing.
+    /// Returns the sequence numbers of all segments in order. Creates the directory if it is
+    /// missing.
     fn find_segments(&self) -> Result<Vec<u64>, JournalError> {
         let entries = match self.disk.list(self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -113,8 +114,8 @@ impl Recovery<'_> {
                     known: segment::VERSION,
                 });
             }
-            // Its creation was cut short: nothing was ever appended to it. The one
-            // before is removed only when this is whole.
+            // The segment's creation was interrupted, so nothing was ever appended to it. The
+            // previous segment still exists, since it is removed only after this one is complete.
             HeaderFound::Bad
                 if is_last
                     && (sequence == 1 || self.last.is_some())
@@ -132,7 +133,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Checks that the segment has the right name and follows the one before.
+    /// Checks that the segment's header matches its file name and the end of the previous segment.
     fn check_place(&self, header: &Header, sequence: u64) -> Result<(), JournalError> {
         if header.sequence != sequence {
             let what = format!("it says that it is segment {:016x}", header.sequence);
@@ -168,7 +169,7 @@ impl Recovery<'_> {
             let what = "the record is incomplete, but later records are intact";
             return Err(self.damaged(sequence, end, what));
         }
-        // Whatever a crash tore was made zeros before a next segment was begun.
+        // Any torn tail was zeroed before the next segment was started.
         if !is_last && bytes[end..].iter().any(|byte| *byte != 0) {
             let what = "the record is incomplete, but a later segment exists";
             return Err(self.damaged(sequence, end, what));
@@ -182,7 +183,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Makes what was read durable, and the rest of the last segment zeros.
+    /// Makes the recovered records durable, and zeroes the remainder of the last segment.
     fn finish(self) -> Result<Recovered, JournalError> {
         let io = |doing, file, error| self.io(doing, file, error);
         let Some(last) = &self.last else {
@@ -211,10 +212,10 @@ impl Recovery<'_> {
     }
 
     fn restore_tail(&self, last: &Last, file: &dyn DiskFile) -> io::Result<Tail> {
-        // The last batch again (0 is the segment's head): its sync may have
-        // failed, and then only memory has it.
+        // Rewrite the last batch (offset 0 is the segment's header). Its sync may have failed, in
+        // which case it exists only in the page cache.
         file.write_at(&last.bytes[last.batch..last.end], last.batch as u64)?;
-        // What is left of a torn batch must not come back behind new records.
+        // Remnants of a torn batch must not reappear after new records.
         let rest = &last.bytes[last.end..];
         if let Some(used) = rest.iter().rposition(|byte| *byte != 0) {
             write_zeros(file, last.end as u64, used as u64 + 1)?;
@@ -226,8 +227,8 @@ impl Recovery<'_> {
             head_end: 0,
             segment_bytes: self.config.segment_bytes,
         };
-        // The head of the segment may be what was torn, and marks with it. They
-        // join the last batch, since one sync covers both.
+        // The start of the segment, including its marks, may have been torn, so rewrite the marks.
+        // They join the last batch, since one sync covers both.
         let marks = tail::encode_marks(tail.sequence, tail.end, last.batch as u64, &self.marks);
         if !marks.is_empty() {
             tail.write(file, &[io::IoSlice::new(&marks)], marks.len() as u64)?;
@@ -239,8 +240,8 @@ impl Recovery<'_> {
     }
 
     fn remove(&self, path: PathBuf) -> Result<(), JournalError> {
-        // Durable at once: if the file came back, the segment before it would
-        // pass for one that was finished.
+        // Make the removal durable immediately. If the file reappeared, the previous segment would
+        // be mistaken for a finished one.
         let removed = self.disk.remove(&path);
         let removed = removed.and_then(|()| self.disk.sync_dir(self.dir));
         removed.map_err(|error| self.io("remove", path, error))

@@ -1,25 +1,23 @@
 //! Reserved disk space, so that Raft can still write when the disk is full.
 //!
 //! ```text
-//!   reserve  ┌────────┬────────┬────────┬────────┐   a file of nothing,
-//!            │  step  │  step  │  step  │  step  │   allocated in full
+//!   reserve  ┌────────┬────────┬────────┬────────┐   a file without data,
+//!            │  step  │  step  │  step  │  step  │   fully preallocated
 //!            └────────┴────────┴────────┴────────┘
 //!                                        ◄─ released, one at a time, when a
 //!                                           write finds the disk full; then the
 //!                                           write is tried again
 //! ```
 //!
-//! [`ReservedDisk`] stands between a journal and its disk. So Raft can still
-//! vote, remove a node and agree that something is deleted, when blobs or
-//! another program have filled the volume. Only writes are tried again, at the
-//! same place with the same bytes; a sync never is.
+//! [`ReservedDisk`] sits between a journal and its disk. It lets Raft vote, remove a node and
+//! commit deletions even when blobs or another program have filled the volume. Only writes are
+//! retried, with the same offset and bytes. Syncs are never retried.
 //!
 //! Inodes are reserved likewise, as empty files in `spare/`.
 //!
-//! Not promised: a disk that delays running out of room to the sync (network
-//! and copy-on-write file systems) fails there, as without a reserve; and other
-//! programs may take the space that is released, which is why it is released in
-//! steps.
+//! Limitations: a file system that reports a full disk only on sync (network and copy-on-write file
+//! systems) still fails then, as it would without a reserve. Other programs may also take the
+//! released space, which is why it is released in steps.
 
 use std::{
     io::{self, ErrorKind},
@@ -38,21 +36,22 @@ use crate::{
     shortage::{self, Resource},
 };
 
-/// Bytes released at a time: twice the zeros that a journal writes ahead, so that one
-/// step is enough to go on.
+/// Number of bytes released at a time. This is twice the zero padding that a journal writes ahead,
+/// so one step is enough for it to continue.
 const STEP_BYTES: u64 = 8 << 20;
 
-/// Pause between attempts to open a file at the limit of open files.
+/// Pause between attempts to open a file while the process is at its open file limit.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The file, at the root of the disk.
+/// Name of the reserve file, in the root directory of the disk.
 pub const FILE: &str = "reserve";
 
-/// The directory of spare inodes, and their number: enough for all that a starting node creates.
+/// Directory of the empty files that reserve inodes. `SPARE_INODES` of them are enough for all
+/// files that a node creates at startup.
 const SPARE_DIR: &str = "spare";
 const SPARE_INODES: u64 = 8;
 
-/// A disk with reserved space.
+/// A disk wrapper that reserves space, and releases it when a write finds the disk full.
 #[derive(Clone)]
 pub struct ReservedDisk {
     reserve: Arc<Reserve>,
@@ -61,22 +60,21 @@ pub struct ReservedDisk {
 struct Reserve {
     disk: Arc<dyn Disk>,
     full_bytes: u64,
-    /// A blocking mutex: held while the file is changed, which is rare.
+    /// The reserve file. The blocking mutex is held only while the file is resized, which is rare.
     file: Mutex<Arc<dyn DiskFile>>,
-    /// Length of the file. Changed with `file` locked, and read without: a report must not wait
-    /// for a disk that hangs.
+    /// Length of the reserve file. It is written with `file` locked but read without the lock, so
+    /// that a status report does not wait for a hung disk.
     bytes: AtomicU64,
 }
 
 impl ReservedDisk {
-    /// Default size: four steps.
+    /// Default size of the reserve, which is released in four steps.
     pub const DEFAULT_BYTES: u64 = 4 * STEP_BYTES;
 
-    /// Reserves so many bytes of a disk, or as many as are free. Where next to nothing
-    /// else is free, a step is released at once, so that a node whose
-    /// disk is full can start. Blocks.
+    /// Reserves `full_bytes` on a disk, if there is enough free space. If the disk is almost full,
+    /// releases one step immediately so that the node can start. This call blocks.
     pub fn open(disk: Arc<dyn Disk>, full_bytes: u64) -> io::Result<Self> {
-        // A node creates more files when it starts than go through here.
+        // A starting node also creates files that bypass this wrapper.
         while disk.free_files()? < SPARE_INODES && release_inode(&*disk) {}
         let file = match disk.open(Path::new(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => disk.create(Path::new(FILE))?,
@@ -92,7 +90,7 @@ impl ReservedDisk {
             }),
         };
         this.refill();
-        // A node has more to write when it starts than goes through here.
+        // A starting node also makes writes that bypass this wrapper.
         if this.free_bytes()? < STEP_BYTES {
             this.reserve.release_step();
         }
@@ -106,14 +104,15 @@ impl ReservedDisk {
         Ok(this)
     }
 
-    /// Bytes of the reserve that are not there: released, or never reserved.
+    /// Returns the number of bytes missing from the reserve, because they were released or never
+    /// allocated.
     #[must_use]
     pub fn lacking(&self) -> u64 {
         self.reserve.full_bytes - self.reserve.bytes.load(Relaxed)
     }
 
-    /// Reserves the missing bytes again, if that much and a whole reserve besides are
-    /// free. To be called now and then. Blocks.
+    /// Restores the reserve to its full size, provided that at least another full reserve would
+    /// remain free. Call this periodically. This call blocks.
     pub fn refill(&self) {
         let Reserve {
             disk,
@@ -157,7 +156,7 @@ fn reserve_inodes(disk: &dyn Disk) -> io::Result<()> {
     missing.try_for_each(|name| disk.create(&directory.join(name)).map(drop))
 }
 
-/// Removes a spare inode; `false` if none is left.
+/// Deletes one spare file to free its inode. Returns `false` if none is left.
 fn release_inode(disk: &dyn Disk) -> bool {
     let directory = Path::new(SPARE_DIR);
     let spare = disk.list(directory).unwrap_or_default().pop();
@@ -165,7 +164,7 @@ fn release_inode(disk: &dyn Disk) -> bool {
 }
 
 impl Reserve {
-    /// Releases a step; `false` if there is nothing left.
+    /// Shrinks the reserve by one step. Returns `false` if nothing could be released.
     fn release_step(&self) -> bool {
         let file = self.file.lock();
         let bytes = self.bytes.load(Relaxed);
@@ -173,8 +172,8 @@ impl Reserve {
         if bytes == 0 || file.set_len(left).is_err() {
             return false;
         }
-        // Some file systems make freed space available only after a sync. The file has
-        // no content that matters, so neither does an error.
+        // Some file systems make freed space available only after a sync. The file's content is
+        // irrelevant, so errors are ignored.
         let _ = file.sync();
         self.bytes.store(left, Relaxed);
         tracing::warn!(
@@ -184,7 +183,8 @@ impl Reserve {
         true
     }
 
-    /// Runs `act`, releasing step after step while the disk is full.
+    /// Runs `act`. While it fails because the disk is full, releases a step of the reserve and
+    /// retries.
     fn free_space<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match retry_open_limit(&act) {
@@ -195,9 +195,9 @@ impl Reserve {
     }
 }
 
-/// Runs `act` again and again while the process is at its limit of open files. Writes
-/// wait meanwhile, which clients see as a slow node; with an error the journal would be
-/// fenced until the next start.
+/// Retries `act` for as long as the process is at its open file limit. Writes are delayed in the
+/// meantime, which clients see as a slow node. Returning the error instead would fence the journal
+/// until the next restart.
 fn retry_open_limit<T>(act: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut warned = false;
     loop {
@@ -235,7 +235,7 @@ impl Disk for ReservedDisk {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let disk = &self.reserve.disk;
-        // Released bytes make no room for another file.
+        // Releasing bytes does not help if the volume is out of inodes.
         let created = match disk.free_files() {
             Ok(0) => {
                 release_inode(&**disk);
@@ -382,7 +382,7 @@ mod tests {
             assert!(lacking > 0 && lacking < FULL, "{lacking} given up");
             reserved.refill();
             assert_eq!(reserved.lacking(), lacking, "there is no room yet");
-            // Room comes back, and so does the reserve; across a restart too.
+            // Once space is free again the reserve is refilled, and it survives a restart.
             blobs.set_len(0).unwrap();
             reserved.refill();
             assert_eq!(reserved.lacking(), 0);
@@ -390,7 +390,7 @@ mod tests {
             assert!(append(&open().unwrap(), 10).await);
             let again = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
             assert_eq!(again.lacking(), 0);
-            // A start on a full disk finds some room.
+            // Starting on a full disk releases some space.
             blobs.allocate(disk.free_bytes().unwrap()).unwrap();
             let full = ReservedDisk::open(Arc::new(disk.clone()), FULL).unwrap();
             assert_eq!(full.lacking(), STEP_BYTES);
@@ -406,7 +406,7 @@ mod tests {
                 number => Ok(number),
             });
             assert_eq!(opened.unwrap(), 3);
-            // Nothing else is tried again, least of all a sync.
+            // Other failures, especially failed syncs, are not retried.
             tries.set(0);
             let failed: io::Result<()> = retry_open_limit(|| {
                 tries.set(tries.get() + 1);

@@ -7,13 +7,13 @@ use super::{
     record::{self, ALIGNMENT, ParsedRecord},
 };
 
-/// Bytes before the first record.
+/// Size of the segment header that precedes the first record.
 pub(super) const HEADER_BYTES: usize = 40;
 
 /// First bytes of every segment.
 const MAGIC: [u8; 8] = *b"weirjrnl";
 
-/// Format of headers and records.
+/// Format version of segment headers and records.
 pub(super) const VERSION: u32 = 1;
 
 const SUFFIX: &str = ".segment";
@@ -22,7 +22,7 @@ pub(super) fn path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}{SUFFIX}"))
 }
 
-/// The sequence number of a file, if its name is that of a segment.
+/// Returns the sequence number in a segment's file name, or `None` for any other name.
 pub(super) fn sequence(name: &str) -> Option<u64> {
     let digits = name
         .strip_suffix(SUFFIX)
@@ -30,10 +30,10 @@ pub(super) fn sequence(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Header of a segment.
+/// The header at the start of a segment file.
 pub(super) struct Header {
     pub(super) sequence: u64,
-    /// End of the records in the segment before; 0 in the very first.
+    /// Offset at which the records of the previous segment end, or 0 in the first segment.
     pub(super) previous_end: u64,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Header {
 pub(super) enum HeaderFound {
     Whole(Header),
     UnknownVersion(u32),
-    /// No whole header.
+    /// The header is truncated or invalid.
     Bad,
 }
 
@@ -76,7 +76,7 @@ impl Header {
     }
 }
 
-/// The whole records of a segment, up to the first that is not.
+/// Returns the intact records of a segment, stopping at the first invalid one.
 pub(super) fn records(
     sequence: u64,
     segment: &[u8],
@@ -89,8 +89,8 @@ pub(super) fn records(
     })
 }
 
-/// `true` if the bad bytes at an offset are damage and no torn tail: behind them is a
-/// record that was written after they had been synced.
+/// Returns `true` if the invalid bytes at offset `bad` are damage rather than a torn tail. That is
+/// the case if a later record was written after they had been synced.
 pub(super) fn is_damage(sequence: u64, segment: &[u8], bad: usize) -> bool {
     let from = bad.next_multiple_of(ALIGNMENT).max(HEADER_BYTES);
     (from..segment.len())

@@ -10,8 +10,8 @@ use std::{
 use super::{JournalConfig, Record, record, segment::Header};
 use crate::disk::{Disk, DiskFile, write_zeros};
 
-/// Bytes of zeros written ahead of the records. Every so many bytes a sync writes
-/// the file's length as well; more would make that sync slow.
+/// Number of zero bytes written ahead of the records. A sync has to update the file's length only
+/// once per this many bytes. A larger value would make that sync slow.
 const ZEROS_AHEAD_BYTES: u64 = 4 << 20;
 
 /// The latest mark of each kind.
@@ -22,20 +22,20 @@ pub(super) struct Tail {
     pub(super) sequence: u64,
     /// Offset of the next record.
     pub(super) end: u64,
-    /// End of the zeros behind `end`.
+    /// Offset up to which the file has been filled with zeros after `end`.
     pub(super) zeroed: u64,
-    /// End of the header and marks with which the segment began.
+    /// Offset at which the segment's header and initial marks end.
     pub(super) head_end: u64,
     pub(super) segment_bytes: u64,
 }
 
 impl Tail {
-    /// `true` if nothing was appended to the segment since it began.
+    /// Returns `true` if nothing has been appended to the segment since it was created.
     pub(super) fn is_fresh(&self) -> bool {
         self.end == self.head_end
     }
 
-    /// Writes at the end without moving it, and zeros ahead when they run out.
+    /// Writes `parts` at `end` without advancing it, and extends the zero padding if it is used up.
     pub(super) fn write(
         &mut self,
         file: &dyn DiskFile,
@@ -54,8 +54,7 @@ impl Tail {
     }
 }
 
-/// Begins a segment in a new file: when this returns it is durable, with the
-/// marks at its head.
+/// Initializes a new segment file with its header and the current marks, and makes it durable.
 pub(super) fn begin_segment(
     disk: &dyn Disk,
     file: &dyn DiskFile,
@@ -108,7 +107,7 @@ pub(super) fn encode_marks(sequence: u64, offset: u64, batch: u64, marks: &Marks
     out
 }
 
-/// Creates a directory that is durable, with those above it.
+/// Creates a directory and its parents, and makes them durable.
 pub(super) fn create_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir(dir)?;
     for above in dir.ancestors().skip(1) {

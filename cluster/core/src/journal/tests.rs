@@ -52,7 +52,7 @@ async fn append(journal: &Journal, records: Vec<Record>) -> Result<Vec<Position>
     result.await.unwrap()
 }
 
-/// Records that were read, without the marks, which may come more than once.
+/// Returns the payloads that were read, excluding marks, which may be repeated.
 fn plain(read: &Read) -> Vec<Vec<u8>> {
     let plain = read.iter().filter(|(_, kind, _)| *kind < FIRST_MARK);
     plain.map(|(_, _, payload)| payload.clone()).collect()
@@ -199,8 +199,8 @@ async fn the_first_error_fences_for_good() {
     }
 }
 
-/// After a failed sync the bytes are in memory only; whoever reads them back
-/// must write them again before trusting them.
+/// After a failed sync the bytes exist only in memory, so recovery must rewrite them before relying
+/// on them.
 #[tokio::test]
 async fn what_a_failed_sync_left_in_memory_is_written_again() {
     let disk = SimDisk::new();
@@ -216,8 +216,8 @@ async fn what_a_failed_sync_left_in_memory_is_written_again() {
     assert_eq!(plain(&open(&cut, 1 << 16).unwrap().1), [b"a", b"b", b"c"]);
 }
 
-/// A record of a torn batch that was itself kept must not come back once others
-/// are written in front of it.
+/// A record that survived from a torn batch must not reappear once other records are written before
+/// it.
 #[tokio::test]
 async fn what_is_left_of_a_torn_batch_does_not_come_back() {
     let disk = SimDisk::new();
@@ -261,7 +261,7 @@ async fn damage_in_the_middle_is_refused_wherever_it_is() {
             false => sound.open(&path).unwrap().len().unwrap(),
         };
         for offset in 0..end {
-            // Bytes 36 to 40 of the header mean nothing.
+            // Bytes 36 to 40 of the header are unused.
             if (36..40).contains(&offset) {
                 continue;
             }
@@ -282,7 +282,7 @@ async fn damage_in_the_middle_is_refused_wherever_it_is() {
             assert_eq!(damaged.operations(), before, "nothing is changed");
         }
     }
-    // The very last record cannot be told from one that was never synced.
+    // Damage to the last record is indistinguishable from a record that was never synced.
     let path = Path::new(DIR).join(segments(&sound).pop().unwrap());
     sound
         .flip_bits(&path, u64::from(last.offset) + 20, 1)
@@ -327,7 +327,7 @@ async fn too_large_a_record_is_refused_alone() {
     append(&journal, vec![record(1, "fits")]).await.unwrap();
 }
 
-/// Whatever opening read is there after another cut, during it or after.
+/// Checks that everything recovery has read survives a second power cut during or after recovery.
 fn check_second_cut(
     disk: &SimDisk,
     segment_bytes: u64,
@@ -353,7 +353,7 @@ fn errors_name_their_cause_once() {
     assert!(std::error::Error::source(&error).is_some());
 }
 
-/// Not every file system can tell what is in memory; then nothing is read.
+/// Some file systems do not support cache-only reads, in which case nothing is read.
 #[test]
 fn what_is_read_from_memory_is_what_was_written() {
     let dir = tempfile::tempdir().unwrap();
@@ -369,7 +369,7 @@ fn what_is_read_from_memory_is_what_was_written() {
 mod slow {
     use super::*;
 
-    /// P10: Raft goes on on a disk that has room for bytes and for no other file.
+    /// P10: Raft continues on a disk that has free space but no free inodes.
     #[tokio::test]
     async fn without_room_for_another_file_the_last_one_goes_on() {
         const SEGMENT: u64 = 1 << 20;
@@ -388,7 +388,7 @@ mod slow {
         fill(5).await;
         let before = segments(&disk);
         disk.set_files_max(0);
-        // Past the attempt to begin a segment and the next.
+        // Write past two attempts to start a new segment.
         fill(60).await;
         assert_eq!(segments(&disk), before);
         disk.set_files_max(usize::MAX);
@@ -459,8 +459,8 @@ mod slow {
 mod long {
     use super::*;
 
-    /// Opening writes, too: after any cut, and after a failed sync without one, it
-    /// may be cut off anywhere.
+    /// Recovery also writes. It must tolerate a power cut at any point, whether it follows an
+    /// earlier power cut or a failed sync.
     #[tokio::test]
     async fn opening_may_be_cut_off_anywhere() {
         let disk = SimDisk::new();
@@ -492,7 +492,7 @@ mod long {
                     let (_, again) =
                         open(&cut, 2300).unwrap_or_else(|error| panic!("{hint}: {error}"));
                     let (read, again) = (plain(&read), plain(&again));
-                    // What only memory had after the failed sync may be gone.
+                    // Data that existed only in memory after the failed sync may be lost.
                     assert!(
                         read.starts_with(&again) && again.len() + 1 >= read.len(),
                         "{hint}"

@@ -18,14 +18,14 @@ use crate::disk::{DiskFile, ZEROS, is_shortage};
 #[cfg(feature = "testing")]
 use crate::entropy;
 
-/// Bytes at which a batch is written, so that its first records do not wait for long.
+/// Size at which a batch is flushed, so that its first records do not wait too long.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Bytes added to a full segment when there is no room for another file, before that is
-/// tried again.
+/// Number of bytes by which a full segment may grow after creating the next segment has failed,
+/// before that is retried.
 const OVERLONG_BYTES: u64 = 4 << 20;
 
-/// Most commands taken from the queue at once.
+/// Maximum number of commands taken from the queue at a time.
 const COMMAND_BATCH_SIZE: usize = 1024;
 
 pub(super) enum Command {
@@ -40,7 +40,7 @@ pub(super) enum Command {
     },
 }
 
-/// A batch being put together.
+/// The records that the next write and sync will cover.
 #[derive(Default)]
 struct Batch {
     records: Vec<([u8; record::HEADER_BYTES], Vec<u8>)>,
@@ -135,8 +135,8 @@ impl Writer {
         }
     }
 
-    /// Puts a record in the batch; its position holds only if the journal is not
-    /// fenced.
+    /// Adds a record to the batch and returns its position. The position is only valid if the
+    /// journal is not fenced.
     fn push(&mut self, record: Record) -> Position {
         let stored = record::stored_len(record.payload.len());
         let end = self.tail.end + (self.batch.bytes + stored) as u64;
@@ -165,7 +165,7 @@ impl Writer {
         position
     }
 
-    /// Writes and syncs the batch, and calls back those who wait for it.
+    /// Writes and syncs the batch, then runs the callbacks of its appends.
     fn flush(&mut self) {
         let batch = std::mem::take(&mut self.batch);
         let mut written = Ok(());
@@ -197,8 +197,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins a segment. Where another file cannot be created or opened, the current one
-    /// goes on, up to the largest allowed size.
+    /// Starts a new segment. If the file cannot be created for lack of resources, continues with
+    /// the current segment, up to the maximum segment size.
     fn begin_segment(&mut self) -> io::Result<()> {
         let sequence = self.tail.sequence + 1;
         let shared = &self.shared;
@@ -206,8 +206,8 @@ impl Writer {
             .disk
             .create(&segment::path(&shared.config.dir, sequence))
         {
-            // Only if no file was created: one with half a header would be in the
-            // way of the next attempt, and of recovery.
+            // Continue only if no file was created. A file with a partial header would obstruct the
+            // next attempt and recovery.
             Err(error)
                 if is_shortage(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES =>
             {

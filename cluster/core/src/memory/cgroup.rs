@@ -8,7 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The limit in bytes; none if there is none or it cannot be read.
+/// Returns the control group's memory limit in bytes, or `None` if there is no limit or it cannot
+/// be read.
 pub(super) fn memory_limit() -> Option<u64> {
     lowest_limit(|path| fs::read_to_string(path).ok())
 }
@@ -19,14 +20,15 @@ fn lowest_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let files = mounts
         .lines()
         .filter_map(|mount| limit_files(mount, &groups));
-    // "max" is no number, and no limit.
+    // The value "max" means unlimited, and is skipped because it does not parse.
     let limits = files
         .flatten()
         .filter_map(|file| read(&file)?.trim().parse().ok());
     limits.min()
 }
 
-/// The files that may hold a limit, if this line of `mountinfo` mounts the memory controller.
+/// Returns the files that may contain a limit, if this line of `mountinfo` mounts the memory
+/// controller.
 fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
     let (place, filesystem) = mount.split_once(" - ")?;
     let mut place = place.split(' ').skip(3);

@@ -1,4 +1,4 @@
-//! Compressible blobs, and damaged frames of them.
+//! Test data: compressible blobs and damaged frames.
 
 use bytes::Bytes;
 
@@ -8,7 +8,8 @@ use crate::{
     blob::{Frame, put_bytes},
 };
 
-/// Bytes that compress to about a quarter, the same for the same seed.
+/// Generates `len` bytes that compress to about a quarter of their size. The result depends only on
+/// the arguments.
 #[must_use]
 pub fn compressible(seed: u64, len: usize) -> Bytes {
     let random = sample(seed, len.div_ceil(4));
@@ -24,7 +25,8 @@ pub async fn put_compressed(store: &MemoryStore, bytes: &Bytes) -> (Digest, Vec<
     (digest, frames)
 }
 
-/// Ways to damage the last frame of a blob, each with its name.
+/// Returns copies of `frames` whose last frame is damaged in different ways, each with a name for
+/// the damage.
 #[must_use]
 pub fn damaged(frames: &[Frame]) -> [(&'static str, Vec<Frame>); 3] {
     let (last, intact) = frames.split_last().expect("the blob is not empty");

@@ -1,8 +1,9 @@
-//! Fuzz targets cover the parsers of data from clients, peers, disks and buckets.
+//! Support for the fuzz targets, which cover the parsers of data from clients, peers, disks and
+//! buckets.
 //!
 //! No input may make a target panic, and parsed values must round-trip. The fuzzer in
-//! `chaos-tests/fuzz` searches for inputs that break this. Tests run the targets with the inputs
-//! that are kept there, and with mutations of them ([`check_kept`]).
+//! `chaos-tests/fuzz` searches for inputs that violate this. Tests run the targets on the corpus
+//! stored there, and on mutations of it ([`check_kept`]).
 
 use std::{fs, path::Path};
 
@@ -11,10 +12,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 /// A fuzz target with its name.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// Inputs that [`check_kept`] makes of each one that is kept.
+/// Number of mutations that [`check_kept`] generates from each corpus input.
 const CHANGES: usize = 200;
 
-/// Runs each target with the inputs kept for it, and with random changes of them.
+/// Runs each target on its stored corpus, and on random mutations of each input.
 #[expect(clippy::print_stdout, reason = "it is shown if the target panics")]
 pub fn check_kept(targets: &[Target]) {
     let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../chaos-tests/fuzz/kept");
@@ -34,7 +35,7 @@ pub fn check_kept(targets: &[Target]) {
     }
 }
 
-/// The input with a few bytes changed, removed or repeated.
+/// Returns `input` with a few random bytes changed, inserted, removed or repeated.
 fn changed(input: &[u8], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for _ in 0..random.random_range(1..4) {

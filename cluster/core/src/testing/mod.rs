@@ -1,5 +1,5 @@
-//! Test doubles: a disk that loses power, fails and runs full ([`SimDisk`]), a store in memory
-//! ([`MemoryStore`]), and the rules that every store must pass ([`conformance`]).
+//! Test doubles: a disk that can lose power, fail and fill up ([`SimDisk`]), an in-memory store
+//! ([`MemoryStore`]), and the test suite that every store must pass ([`conformance`]).
 
 pub mod conformance;
 mod disk;
@@ -15,7 +15,7 @@ pub use self::{
     store::MemoryStore,
 };
 
-/// Random bytes, the same for the same seed.
+/// Generates `len` pseudo-random bytes from `seed`.
 #[must_use]
 pub fn sample(seed: u64, len: usize) -> Bytes {
     let mut bytes = vec![0; len];

@@ -1,4 +1,4 @@
-//! Store in memory, for tests of everything above a store.
+//! An in-memory blob store, for testing the layers above the store.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,8 +17,7 @@ use crate::{
     types::key::ActionKey,
 };
 
-/// A store that keeps every blob for ever and knows no leases. Clones share their
-/// content.
+/// An in-memory store without eviction or leases. Clones share their content.
 #[derive(Clone, Default)]
 pub struct MemoryStore {
     // A blocking mutex: held for map operations only, never across an await.
@@ -28,21 +27,21 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct Content {
     blobs: BTreeMap<Digest, Bytes>,
-    /// See [`MemoryStore::set_frames`].
+    /// Compressed frames to return for each blob. See [`MemoryStore::set_frames`].
     frames: BTreeMap<Digest, Vec<Frame>>,
     changes: u64,
     bytes: u64,
-    /// Beyond it uploads are rejected, see [`MemoryStore::set_limit`].
+    /// Total size beyond which uploads are rejected. See [`MemoryStore::set_limit`].
     limit_bytes: Option<u64>,
-    /// Blobs idle for longer are declined, see [`MemoryStore::set_horizon`].
+    /// Idle time beyond which offered blobs are declined. See [`MemoryStore::set_horizon`].
     horizon_seconds: Option<u32>,
-    /// Idle time that all blobs here report.
+    /// Idle time that is reported for every blob.
     idle_seconds: u32,
-    /// Retention pass that keeps each blob, if any.
+    /// The retention pass that marked each blob, if any.
     passes: BTreeMap<Digest, u32>,
-    /// See [`MemoryStore::hang_batch_reads`].
+    /// `true` if batch reads never return. See [`MemoryStore::hang_batch_reads`].
     batch_reads_hang: bool,
-    /// See [`MemoryStore::keep_frames`].
+    /// `true` if the compressed frames of uploads are stored. See [`MemoryStore::keep_frames`].
     keeps_frames: bool,
 }
 
@@ -93,17 +92,18 @@ impl MemoryStore {
         self.content.lock().batch_reads_hang = true;
     }
 
-    /// Makes it keep the frames of uploads, like a store with compression.
+    /// Sets whether the compressed frames of uploads are stored, as in a store with compression.
     pub fn keep_frames(&self, is_on: bool) {
         self.content.lock().keeps_frames = is_on;
     }
 
-    /// Returns these frames for a blob that is here, as if it were stored so. They are not checked.
+    /// Makes reads of a stored blob return these frames, as if it had been stored in that form. The
+    /// frames are not verified.
     pub fn set_frames(&self, digest: Digest, frames: Vec<Frame>) {
         self.content.lock().frames.insert(digest, frames);
     }
 
-    /// Digests of all blobs, ascending.
+    /// Returns the digests of all blobs in ascending order.
     #[must_use]
     pub fn digests(&self) -> Vec<Digest> {
         self.content.lock().blobs.keys().copied().collect()
@@ -114,12 +114,12 @@ impl MemoryStore {
         self.content.lock().blobs.contains_key(&digest)
     }
 
-    /// Forgets a blob; `true` if it was there.
+    /// Removes a blob. Returns `true` if it was present.
     pub fn remove(&self, digest: Digest) -> bool {
         self.content.lock().remove(digest)
     }
 
-    /// Forgets everything, as a volume that was lost.
+    /// Removes all blobs, simulating the loss of a volume.
     pub fn clear(&self) {
         let mut content = self.content.lock();
         content.blobs.clear();
@@ -127,8 +127,7 @@ impl MemoryStore {
         content.changes += 1;
     }
 
-    /// Pretends to hold these blobs, without their bytes: for tests of the cost of
-    /// large inventories.
+    /// Adds these digests without any content, for testing the cost of large inventories.
     #[doc(hidden)]
     pub fn claim(&self, digests: impl IntoIterator<Item = Digest>) {
         let mut content = self.content.lock();
@@ -137,7 +136,7 @@ impl MemoryStore {
         content.changes += 1;
     }
 
-    /// Retention pass that keeps a blob; 0 for none.
+    /// Returns the retention pass that marked a blob, or 0 if it is unmarked.
     #[must_use]
     pub fn pass_of(&self, digest: Digest) -> u32 {
         self.content
@@ -148,7 +147,8 @@ impl MemoryStore {
             .unwrap_or(0)
     }
 
-    /// Rejects blobs beyond so many bytes, as a store full of leased blobs does.
+    /// Rejects blobs that would take the total size above `bytes`, like a store that is full of
+    /// leased blobs.
     pub fn set_limit(&self, bytes: Option<u64>) {
         self.content.lock().limit_bytes = bytes;
     }

@@ -1,4 +1,4 @@
-//! Hashes of blobs without their sizes: the names that HTTP clients use.
+//! Blob hashes without sizes, which is how HTTP clients identify blobs.
 
 use std::fmt;
 
@@ -11,7 +11,8 @@ use super::{
 /// Length of a packed hash: its keyspace, then its 32 bytes.
 pub const BLOB_HASH_BYTES: usize = KEYSPACE_BYTES + 32;
 
-/// Hash of a blob in its keyspace: a [`Digest`] without the size. No two blobs share it.
+/// The hash of a blob and its keyspace: a [`Digest`] without the size. It identifies the blob
+/// uniquely.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobHash {
     pub hash: [u8; 32],
@@ -19,7 +20,7 @@ pub struct BlobHash {
 }
 
 impl BlobHash {
-    /// Parses 64 lower-case hexadecimal digits. They name a shared blob.
+    /// Parses 64 lower-case hexadecimal digits as a hash in the shared keyspace.
     pub fn parse(text: &str) -> Result<Self, DigestError> {
         Ok(Self {
             hash: parse_hash(text)?,
@@ -27,13 +28,13 @@ impl BlobHash {
         })
     }
 
-    /// The same hash in another keyspace.
+    /// Returns the same hash in another keyspace.
     #[must_use]
     pub fn within(self, space: Keyspace) -> Self {
         Self { space, ..self }
     }
 
-    /// The digest of the blob, if this is its size.
+    /// Combines the hash with a size into a digest.
     #[must_use]
     pub fn with_size(self, size: u64) -> Digest {
         Digest {
@@ -43,13 +44,13 @@ impl BlobHash {
         }
     }
 
-    /// `true` if it is the hash of no bytes.
+    /// Returns `true` if this is the hash of the empty blob.
     #[must_use]
     pub fn is_of_empty_blob(&self) -> bool {
         self.hash == self.space.function.hash_of_nothing()
     }
 
-    /// The slot that the blob belongs to.
+    /// Returns the slot that the blob belongs to.
     #[must_use]
     pub fn slot(&self) -> Slot {
         Slot::of_hash(&self.hash)

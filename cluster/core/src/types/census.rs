@@ -1,20 +1,21 @@
 //! Totals of a scan of all refs, which retention computes and the leader reports.
 
-/// Uncompressed bytes of one copy of the blobs that refs need. Estimates, if there are many.
+/// Total uncompressed size of the blobs that refs depend on, not counting replicas. The totals are
+/// estimates if there are many blobs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Census {
-    /// Unix second at which the count began.
+    /// Start time of the scan, in Unix seconds.
     pub at: u64,
-    /// Each blob once.
+    /// Total size of all distinct blobs, before chunk deduplication.
     pub logical_bytes: u64,
-    /// Each chunk once, and each blob that is stored whole.
+    /// Total size of all distinct chunks and unchunked blobs.
     pub deduplicated_bytes: u64,
-    /// The part of `deduplicated_bytes` that rules and pins keep.
+    /// The part of `deduplicated_bytes` that is retained by rules and pins.
     pub kept_deduplicated_bytes: u64,
 }
 
 impl Census {
-    /// Bytes that deduplication saves on one copy.
+    /// Returns the bytes that deduplication saves, not counting replicas.
     #[must_use]
     pub fn saved_bytes(&self) -> u64 {
         self.logical_bytes.saturating_sub(self.deduplicated_bytes)

@@ -1,23 +1,24 @@
-//! Cluster version: what the nodes of a cluster may write to each other and to their disks.
+//! The cluster version, which determines the formats that nodes may send to each other and write to
+//! disk.
 //!
-//! While a cluster is upgraded, its nodes run two versions of weir, and a node may go back to
-//! the one before. So a new command, field or message is used only from the cluster version on
-//! that has it. The version is part of the agreed state, and an operator raises it
-//! (`weir finalize`) when no node is to go back any more. It never falls.
+//! During an upgrade the nodes run two versions of weir, and a node may be rolled back. A new
+//! command, field or message is therefore used only once the cluster version includes it. The
+//! version is part of the agreed state. An operator raises it with `weir finalize` when rollback is
+//! no longer needed, and it never decreases.
 //!
-//! Invariant: the same commands make the same state in all versions of weir. A new rule of
-//! `apply()` asks for the cluster version as well.
+//! Invariant: the same commands produce the same state in all versions of weir. A new rule in
+//! `apply()` must therefore depend on the cluster version too.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Cluster version.
+/// The number that selects which formats and features the nodes of a cluster may use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterVersion(pub u32);
 
-/// Refusal to take part in a cluster whose version this program does not support.
+/// Error for a cluster version that this program does not support.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "the cluster has version {cluster}, and this weir supports {oldest} to {newest}; start {which}"
@@ -30,53 +31,57 @@ pub struct UnsupportedVersion {
 }
 
 impl ClusterVersion {
-    /// That of a cluster which is not founded, or not known yet: what every version has.
+    /// The version of a cluster that is not yet created or not yet known. Every release accepts it.
     #[doc(hidden)]
     pub const ANY: Self = Self(0);
-    /// The oldest that this program supports: only a new major version of weir may raise it.
+    /// The oldest cluster version that this program supports. Only a new major release of weir may
+    /// raise it.
     pub const OLDEST: Self = Self(1);
-    /// The newest that this program supports. New clusters begin with it.
+    /// The newest cluster version that this program supports. New clusters start at this version.
     pub const NEWEST: Self = Self(12);
-    /// Retention: rules, pins and passes.
+    /// First version with retention rules, pins and passes.
     #[doc(hidden)]
     pub const RETENTION: Self = Self(2);
-    /// The action cache: removals of results.
+    /// First version with the action cache and purges of its results.
     #[doc(hidden)]
     pub const ACTION_CACHE: Self = Self(2);
-    /// Preconditions of commands: no pin on a ref that is removed or trimmed, unchanged settings.
+    /// First version with preconditions on commands: that a ref to be removed or trimmed is not
+    /// pinned, and that the settings are unchanged.
     #[doc(hidden)]
     pub const PRECONDITIONS: Self = Self(3);
-    /// Revocation of join tokens.
+    /// First version in which join tokens can be revoked.
     #[doc(hidden)]
     pub const REVOCATION: Self = Self(3);
-    /// Pushes whose time the leader sets.
+    /// First version in which the leader sets the timestamp of a push.
     #[doc(hidden)]
     pub const CLUSTER_TIME: Self = Self(4);
-    /// The running checksum of the applied log.
+    /// First version with a running checksum of the applied log.
     #[doc(hidden)]
     pub const CHECKSUMS: Self = Self(4);
-    /// Rotation of the cluster CA.
+    /// First version in which the cluster CA can be rotated.
     pub const CA_ROTATION: Self = Self(5);
-    /// Erasure of blobs from all disks.
+    /// First version in which blobs can be erased from all disks.
     pub const BLOB_PURGES: Self = Self(5);
-    /// Several named pins on a ref.
+    /// First version that allows several named pins on a ref.
     pub const NAMED_PINS: Self = Self(6);
-    /// Keys and spellings in access rules and retention rules that earlier versions reject.
+    /// First version with the extended syntax of access and retention rules, which earlier versions
+    /// reject.
     pub const RULE_SYNTAX: Self = Self(6);
-    /// Compressed blobs on disk, and compressed frames between nodes.
+    /// First version with compressed blobs on disk and compressed frames between nodes.
     pub const COMPRESSION: Self = Self(7);
-    /// Large blobs that are stored as chunks.
+    /// First version that stores large blobs as chunks.
     pub const CHUNKING: Self = Self(7);
-    /// Upstreams, the archive, and downloads from origins.
+    /// First version with upstreams, the archive, and downloads from origins.
     pub const OUTSIDE_SOURCES: Self = Self(8);
-    /// Records on which deletions rest: the revisions of pins, damaged refs, the history of the
-    /// archive, and the chunks of purged blobs.
+    /// First version with the records that make deletions safe: the revisions of pins, damaged
+    /// refs, the history of the archive, and the chunks of purged blobs.
     pub const DELETION_PROOFS: Self = Self(9);
-    /// Limits of rates and pins in access rules.
+    /// First version with rate limits and pin limits in access rules.
     pub const CALLER_LIMITS: Self = Self(10);
-    /// Web identity and container credentials for the archive.
+    /// First version with web identity and container credentials for the archive.
     pub const CLOUD_ROLES: Self = Self(11);
-    /// Releases as records, the outcomes of builds, immutable refs, the history, and signed backups.
+    /// First version with release records, build outcomes, immutable refs, the change history, and
+    /// signed backups.
     pub const RELEASES: Self = Self(12);
 
     /// Fails unless this program supports the version.
@@ -84,7 +89,7 @@ impl ClusterVersion {
         self.check_within(Self::OLDEST, Self::NEWEST)
     }
 
-    /// Fails unless a program supports the version whose oldest and newest these are.
+    /// Fails unless this version is in the supported range `oldest..=newest`.
     pub fn check_within(self, oldest: Self, newest: Self) -> Result<(), UnsupportedVersion> {
         let which = match self {
             Self::ANY => return Ok(()),

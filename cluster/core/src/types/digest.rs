@@ -1,4 +1,4 @@
-//! Digests: hashes with sizes, which name blobs.
+//! Digests, which identify blobs by hash and size.
 
 use std::fmt;
 
@@ -12,16 +12,15 @@ use super::{
     key::{HEAD_BYTES, KEYSPACE_BYTES, Keyspace, UnknownKeyspace},
 };
 
-/// Length of a packed name, without its keyspace: 32 bytes of hash, then the size as
-/// big-endian u64.
+/// Length of a packed digest without its keyspace: 32 bytes of hash, then the size as a big-endian
+/// u64.
 pub const NAME_BYTES: usize = 40;
 
-/// Length of a packed digest: its keyspace, then its name.
+/// Length of a packed digest: its keyspace, hash and size.
 pub const PACKED_BYTES: usize = KEYSPACE_BYTES + NAME_BYTES;
 
-/// Hash function of a digest. On disk and between nodes it travels as the number
-/// that the Remote Execution API gave it, so that another function needs no new
-/// format.
+/// The hash function of a digest. On disk and between nodes it is encoded as its number in the
+/// Remote Execution API, so adding a function needs no format change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
@@ -29,7 +28,7 @@ pub enum DigestFunction {
     /// SHA-256 (FIPS 180-4).
     #[default]
     Sha256 = 1,
-    /// BLAKE3 with 32 bytes.
+    /// BLAKE3 with a 32-byte output.
     Blake3 = 9,
 }
 
@@ -43,10 +42,10 @@ pub struct Digest {
     pub space: Keyspace,
 }
 
-/// Serialized form of a digest: the packed one.
+/// A digest is serialized in its packed form.
 type Packed = ByteArray<PACKED_BYTES>;
 
-/// Reason why a text or packed form is no digest.
+/// Error from parsing or unpacking a digest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     #[error("hash has {0} characters, expected 64 hexadecimal digits")]
@@ -64,7 +63,7 @@ pub enum DigestError {
 impl DigestFunction {
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Blake3];
 
-    /// Name as in resource names of the Remote Execution API.
+    /// Returns the function's name as used in Remote Execution API resource names.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -73,7 +72,7 @@ impl DigestFunction {
         }
     }
 
-    /// The hash of no bytes.
+    /// Returns the hash of the empty input.
     #[must_use]
     pub const fn hash_of_nothing(self) -> [u8; 32] {
         match self {
@@ -88,7 +87,7 @@ impl DigestFunction {
 }
 
 impl Digest {
-    /// The empty blob: present everywhere, stored nowhere.
+    /// The digest of the empty blob, which is always present and never stored.
     pub const EMPTY: Self = Self {
         hash: [
             0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f,
@@ -99,7 +98,7 @@ impl Digest {
         space: Keyspace::SHARED,
     };
 
-    /// Computes the digest of bytes by SHA-256, as a shared blob.
+    /// Computes the SHA-256 digest of `bytes` in the shared keyspace.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self {
@@ -115,14 +114,14 @@ impl Digest {
         Self::with_hash(bytes, space, space.function.hash(bytes))
     }
 
-    /// As [`Self::of_within`] for each blob, and faster.
+    /// Computes the digests of several blobs, faster than calling [`Self::of_within`] on each.
     #[must_use]
     #[doc(hidden)]
     pub fn of_all(blobs: &[(&[u8], Keyspace)]) -> Vec<Self> {
         Self::of_all_after(blobs, |_| ())
     }
 
-    /// As [`Self::of_all`]; `first` is that of [`hash_all`].
+    /// Like [`Self::of_all`], but passes the callback `first` to [`hash_all`].
     pub(crate) fn of_all_after(
         blobs: &[(&[u8], Keyspace)],
         first: impl FnOnce(&mut Batch<'_>),
@@ -145,20 +144,20 @@ impl Digest {
         }
     }
 
-    /// `true` if the blob has these bytes.
+    /// Returns `true` if `bytes` match this digest.
     #[must_use]
     pub fn is_of(&self, bytes: &[u8]) -> bool {
         Self::of_within(bytes, self.space) == *self
     }
 
-    /// The blob with the same bytes in another keyspace of the CAS.
+    /// Returns the digest of the same content in another CAS keyspace.
     #[must_use]
     pub fn within(self, space: Keyspace) -> Self {
         Self { space, ..self }
     }
 
-    /// Parses the form of the Remote Execution API: 64 lower-case hexadecimal
-    /// digits and a size that is not negative. It names a shared blob.
+    /// Parses a Remote Execution API digest: 64 lower-case hexadecimal digits and a non-negative
+    /// size. The result is in the shared keyspace.
     pub fn parse(hash: &str, size: i64) -> Result<Self, DigestError> {
         let size = u64::try_from(size).map_err(|_| DigestError::NegativeSize(size))?;
         Ok(Self {
@@ -168,13 +167,13 @@ impl Digest {
         })
     }
 
-    /// The hash as 64 lower-case hexadecimal digits.
+    /// Returns the hash as 64 lower-case hexadecimal digits.
     #[must_use]
     pub fn hash_hex(&self) -> String {
         hex(&self.hash)
     }
 
-    /// The slot that this blob belongs to.
+    /// Returns the slot that this blob belongs to.
     #[must_use]
     pub fn slot(&self) -> Slot {
         Slot::of_hash(&self.hash)
@@ -185,13 +184,14 @@ impl Digest {
         self.size == 0
     }
 
-    /// Unpacks the digest at `at`, which lies within `bytes`.
+    /// Unpacks the digest at offset `at`. The whole packed digest must lie within `bytes`.
     pub fn unpack_at(bytes: &[u8], at: usize) -> Result<Self, UnknownKeyspace> {
         let space = Keyspace::unpack_at(bytes, at)?;
         Ok(Self::unpack_name(bytes, at + KEYSPACE_BYTES, space))
     }
 
-    /// Unpacks the name at `at`, which lies within `bytes`, of a blob in this keyspace.
+    /// Unpacks the hash and size at offset `at` into a digest in `space`. Both must lie within
+    /// `bytes`.
     #[must_use]
     pub fn unpack_name(bytes: &[u8], at: usize, space: Keyspace) -> Self {
         let (hash, size) = bytes[at..at + NAME_BYTES].split_at(32);
@@ -203,12 +203,12 @@ impl Digest {
         digest
     }
 
-    /// Appends the packed form.
+    /// Appends the packed digest to `out`.
     pub fn pack_into(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&Packed::from(*self)[..]);
     }
 
-    /// Appends the packed form without the keyspace.
+    /// Appends the hash and size to `out`, without the keyspace.
     pub fn pack_name_into(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.hash);
         out.extend_from_slice(&self.size.to_be_bytes());
@@ -225,7 +225,7 @@ pub fn pack(digests: &[Digest]) -> Vec<u8> {
     out
 }
 
-/// Unpacks digests.
+/// Unpacks a sequence of packed digests.
 pub fn unpack(packed: &[u8]) -> Result<Vec<Digest>, DigestError> {
     let (items, rest) = packed.as_chunks::<PACKED_BYTES>();
     if !rest.is_empty() {
@@ -241,16 +241,16 @@ pub(super) fn parse_hash(text: &str) -> Result<[u8; 32], DigestError> {
     hash_of_hex(digits).ok_or(DigestError::HashCharacter)
 }
 
-/// The hash that these lower-case hexadecimal digits spell; none if one is no such digit.
+/// Decodes 64 lower-case hexadecimal digits. Returns `None` if any other character occurs.
 ///
-/// It looks at all of them before it decides, so that the compiler takes 16 at a time.
+/// The loop has no early exit, so that the compiler can process 16 digits at a time.
 #[must_use]
 pub fn hash_of_hex(digits: &[u8; 64]) -> Option<[u8; 32]> {
     let mut nibbles = [0; 64];
     let mut is_valid = true;
     for (nibble, digit) in nibbles.iter_mut().zip(digits) {
         is_valid &= (digit.wrapping_sub(b'0') < 10) | (digit.wrapping_sub(b'a') < 6);
-        // Letters have bit 6, and begin at 1.
+        // Letters have bit 6 set, and their low four bits start at 1 for `a`.
         *nibble = (digit & 15) + 9 * (digit >> 6);
     }
     let mut hash = [0; 32];

@@ -1,9 +1,8 @@
 //! Error type of the cluster crate, with variants named by meaning.
 //!
-//! The caller decides by variant what to do: retry elsewhere
-//! ([`Error::is_about_the_node`]), tell the client, or stop. Errors stay typed
-//! until the edge of the process, where `node::grpc::status` turns them into gRPC
-//! codes.
+//! The variant tells the caller whether to retry on another node ([`Error::is_about_the_node`]),
+//! report the error to the client, or stop. Errors stay typed until they reach a protocol handler,
+//! which maps them to status codes.
 
 use std::{fmt, io, sync::Arc};
 
@@ -16,19 +15,19 @@ use super::{
 /// Error of an operation on blobs or on the cluster.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The blob is not there. Used only where that is certain.
+    /// The blob does not exist. Used only when that is certain.
     #[error("blob {0} not found")]
     NotFound(Digest),
 
-    /// The bytes do not match the digest they came under.
+    /// The received bytes do not match the stated digest.
     #[error("bytes do not match digest {digest}: {mismatch}")]
     Mismatch { digest: Digest, mismatch: Mismatch },
 
-    /// The request makes no sense; asking again will not help.
+    /// The request is invalid, and retrying will not help.
     #[error("{0}")]
     Invalid(String),
 
-    /// A request or data of a version that this node does not know.
+    /// A request or stored data has a version that this node does not support.
     #[error("{0}")]
     Unsupported(String),
 
@@ -36,16 +35,16 @@ pub enum Error {
     #[error("offset {offset} is past the end of blob {digest}")]
     OutOfRange { digest: Digest, offset: u64 },
 
-    /// No room: the volume is full of blobs that may not be evicted, or a
-    /// limit with a name is reached. Nothing was stored.
+    /// The volume is full of blobs that cannot be evicted, or a limit named in the message was
+    /// reached. Nothing was stored.
     #[error("{0}")]
     Exhausted(String),
 
-    /// A copy on this node's disk is damaged; it was set aside.
+    /// A copy on this node's disk is damaged, and has been quarantined.
     #[error("the copy of blob {0} on this node is damaged")]
     Corrupt(Digest),
 
-    /// This node's volume took an I/O error and is out of use.
+    /// This node's volume was taken out of service after an I/O error.
     #[error("volume is out of service: {0}")]
     Fenced(String),
 
@@ -53,12 +52,11 @@ pub enum Error {
     #[error("epoch {theirs} is out of date, this node is at epoch {ours}")]
     StaleEpoch { theirs: Epoch, ours: Epoch },
 
-    /// A node did not answer, or not in time. The request may have been carried
-    /// out.
+    /// A node did not respond, or not in time. The request may still have been executed.
     #[error("{node} did not respond: {cause}")]
     Unreachable { node: NodeId, cause: String },
 
-    /// Too few nodes took part. The request may have been carried out.
+    /// Too few nodes responded. The request may still have been executed.
     #[error("{0}")]
     NoQuorum(QuorumError),
 
@@ -70,12 +68,12 @@ pub enum Error {
         source: Arc<io::Error>,
     },
 
-    /// Broken rule of this program; a defect, not a fault of the caller.
+    /// An internal invariant was violated. This is a bug, and not the caller's fault.
     #[error("internal error: {0}")]
     Internal(String),
 }
 
-/// Difference between bytes and the digest they came under.
+/// The way in which received bytes differ from their stated digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mismatch {
     Hash { actual: Digest },
@@ -89,7 +87,7 @@ pub use QuorumError as Shortfall;
 /// Details of an operation for which too few nodes responded.
 #[derive(Debug, Clone)]
 pub struct QuorumError {
-    /// The operation, e.g. "write blob".
+    /// The operation that failed, such as "write blob".
     pub doing: &'static str,
     pub needed: usize,
     pub got: usize,
@@ -104,7 +102,7 @@ impl Error {
         }
     }
 
-    /// `true` if another node may do what this one could not.
+    /// Returns `true` if the error is specific to one node, so that another node may succeed.
     #[must_use]
     pub fn is_about_the_node(&self) -> bool {
         match self {

@@ -1,6 +1,6 @@
-//! Pattern for names, in which one `*` stands for anything.
+//! Name patterns with a single `*` wildcard.
 
-/// See the [module](self).
+/// A name pattern in which the first `*` matches any sequence of characters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Glob(String);
 

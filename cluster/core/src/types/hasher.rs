@@ -1,16 +1,16 @@
-//! Hash functions of digests: for bytes that come in pieces, and for many blobs at once.
+//! The hash functions of digests, for incremental hashing and for hashing many blobs in a batch.
 
 pub use weir_hash::{Backend, DISABLE_VARIABLE};
 use weir_hash::{Batch, Sha256, sha256};
 
 use super::digest::DigestFunction;
 
-/// Hash of bytes that is being computed.
+/// An incremental hash computation.
 pub struct Hasher(State);
 
 enum State {
     Sha256(Sha256),
-    // It has some 2 KB.
+    // Boxed because the state takes about 2 KB.
     Blake3(Box<blake3::Hasher>),
 }
 
@@ -30,7 +30,8 @@ impl Hasher {
         }
     }
 
-    /// As [`Self::update`], and works on the batch of [`hash_all`] where that costs no time.
+    /// Like [`Self::update`], but also advances the batch of [`hash_all`] if the processor can do
+    /// both at no extra cost.
     pub(crate) fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
         match &mut self.0 {
             State::Sha256(hasher) => hasher.update_beside(bytes, batch),
@@ -48,7 +49,7 @@ impl Hasher {
 }
 
 impl DigestFunction {
-    /// Hashes bytes.
+    /// Returns the hash of `bytes`.
     #[must_use]
     pub fn hash(self, bytes: &[u8]) -> [u8; 32] {
         match self {
@@ -58,7 +59,8 @@ impl DigestFunction {
     }
 }
 
-/// Hashes messages together, which is faster than one by one. `first` may begin that work.
+/// Hashes several messages as a batch, which is faster than one by one. The callback `first`
+/// receives the SHA-256 batch beforehand, and may do part of its work.
 pub(crate) fn hash_all(
     messages: &[(DigestFunction, &[u8])],
     first: impl FnOnce(&mut Batch<'_>),
@@ -69,7 +71,7 @@ pub(crate) fn hash_all(
     let mut batched = batch.finish().into_iter();
     let hash = |(function, bytes): &(_, &[u8])| match function {
         DigestFunction::Sha256 => batched.next(),
-        // It uses all lanes for one message.
+        // BLAKE3 already uses all SIMD lanes for a single message.
         DigestFunction::Blake3 => Some(function.hash(bytes)),
     };
     messages.iter().map_while(hash).collect()

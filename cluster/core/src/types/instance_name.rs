@@ -1,6 +1,7 @@
-//! Instance names as operators type them into rules and settings.
+//! Checks of the instance names that operators write in rules and settings.
 
-/// Advice about a name that no client would send, so that it matches nothing.
+/// Returns advice if `name` is an instance name that no client would send, and that would therefore
+/// never match.
 #[must_use]
 pub fn unlikely_instance(name: &str) -> Option<&'static str> {
     let is_odd = |part: &str| {

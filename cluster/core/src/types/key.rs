@@ -1,8 +1,8 @@
-//! Keyspaces: blobs that are apart from all others, though their bytes may be the same.
+//! Keyspaces: separate sets of blobs, in which identical content counts as different blobs.
 //!
-//! Every name of a blob has its keyspace, in memory, on disk, between nodes and in Raft's
-//! state. Action results and other digest functions will need no new format, and a version
-//! that does not know them rejects them instead of taking them for shared blobs.
+//! Every blob key includes its keyspace: in memory, on disk, between nodes and in the Raft state.
+//! New kinds of blobs and new digest functions therefore need no format change, and a version that
+//! does not know them rejects them instead of mistaking them for shared blobs.
 
 use std::fmt::Write;
 
@@ -16,44 +16,44 @@ use super::{
 /// u32.
 pub const KEYSPACE_BYTES: usize = 6;
 
-/// Kind of a stored blob. It is written as its number.
+/// The kind of a stored blob, which is encoded as its number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum BlobKind {
-    /// A blob of the CAS: the hash is that of its bytes.
+    /// A CAS blob, whose key contains the hash of its content.
     Cas = 1,
-    /// A record of the action cache: one version of an action's result. Its hash is made of
-    /// its beginning and the hash of its bytes, see `Keyspace::hash_of`.
+    /// An action cache record: one version of an action's result. The hash in its key combines the
+    /// record's first bytes with the hash of its content; see `Keyspace::hash_of`.
     ActionResult = 2,
-    /// The record that says which chunks a blob is stored as (`weir_replication::chunking`). Its hash is
-    /// that of the blob, so it has the same owners. It carries its own checksum.
+    /// The record that links a chunked blob to its chunks (`weir_replication::chunking`). It uses
+    /// the blob's hash, so it has the same owners, and it contains its own checksum.
     ChunkList = 3,
 }
 
-/// Size of every [`BlobKind::ChunkList`] record, so that its key follows from its blob's digest.
-/// It begins with the hash of that blob, and ends with a checksum.
+/// Size of every [`BlobKind::ChunkList`] record. The size is fixed so that the record's key can be
+/// derived from the blob's digest. A record starts with the blob's hash and ends with a checksum.
 pub const CHUNK_LIST_BYTES: usize = 104;
 
-/// Bytes of a chunk list record that its checksum covers.
+/// Number of leading bytes of a chunk list record that its checksum covers.
 pub(crate) const CHUNK_LIST_BODY_BYTES: usize = CHUNK_LIST_BYTES - 16;
 
-/// Bytes at the beginning of a blob that `Keyspace::hash_of` looks at.
+/// Number of leading bytes of a blob that `Keyspace::hash_of` reads.
 pub(crate) const HEAD_BYTES: usize = CHUNK_LIST_BYTES;
 
-/// The last bytes of a chunk list record with this body.
+/// Computes the checksum that follows `body` in a chunk list record.
 pub(crate) fn chunk_list_checksum(body: &[u8]) -> [u8; 16] {
     let mut checksum = [0; 16];
     checksum.copy_from_slice(&DigestFunction::Sha256.hash(body)[..16]);
     checksum
 }
 
-/// Bytes at the beginning of an [`ActionKey`]'s records that are in their hashes as they are:
-/// the key, and the version u32, big-endian.
+/// Number of leading bytes of an action cache record that are copied verbatim into its hash: the
+/// [`ActionKey`], then the version as a big-endian u32.
 pub const RECORD_HEAD_BYTES: usize = size_of::<ActionKey>() + 4;
 
-/// Key of an action in the action cache: a hash of the instance and of the action's hash,
-/// without its size, which HTTP clients do not tell. The hashes of all records of its results
-/// begin with it.
+/// The key of an action in the action cache. It is a hash of the instance name and the action's
+/// hash. The action's size is excluded because HTTP clients do not send it. The hash of every
+/// record of the action's results starts with this key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ActionKey(pub [u8; 16]);
 
@@ -62,11 +62,11 @@ pub struct ActionKey(pub [u8; 16]);
 pub struct Keyspace {
     pub kind: BlobKind,
     pub function: DigestFunction,
-    /// 0 is shared by all instances; others belong to isolated ones.
+    /// Namespace 0 is shared by all instances. Other namespaces belong to isolated instances.
     pub namespace: u32,
 }
 
-/// Rejection of a keyspace that this version does not know: a newer one wrote it.
+/// Error for a keyspace that this version does not know, because a newer version wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "blobs of kind {kind} with digest function {function} in namespace {namespace} are not known \
@@ -79,7 +79,7 @@ pub struct UnknownKeyspace {
 }
 
 impl BlobKind {
-    /// Name for people and scripts.
+    /// Returns the name of the kind, as shown in text and JSON output.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -91,10 +91,10 @@ impl BlobKind {
 }
 
 impl Keyspace {
-    /// SHA-256 blobs that all instances share.
+    /// The keyspace of SHA-256 blobs that all instances share.
     pub const SHARED: Self = Self::of_namespace(0);
 
-    /// SHA-256 blobs of one namespace.
+    /// Returns the keyspace of SHA-256 blobs in `namespace`.
     #[must_use]
     pub const fn of_namespace(namespace: u32) -> Self {
         Self {
@@ -104,13 +104,13 @@ impl Keyspace {
         }
     }
 
-    /// The same with another digest function.
+    /// Returns this keyspace with a different digest function.
     #[must_use]
     pub const fn hashed_by(self, function: DigestFunction) -> Self {
         Self { function, ..self }
     }
 
-    /// The records of the action cache beside the blobs of this keyspace.
+    /// Returns the keyspace of action cache records with the same digest function and namespace.
     #[must_use]
     pub const fn results(self) -> Self {
         Self {
@@ -119,7 +119,7 @@ impl Keyspace {
         }
     }
 
-    /// The chunk list records beside the blobs of this keyspace.
+    /// Returns the keyspace of chunk list records with the same digest function and namespace.
     #[must_use]
     pub const fn chunk_lists(self) -> Self {
         Self {
@@ -128,14 +128,17 @@ impl Keyspace {
         }
     }
 
-    /// The hash by which bytes are known here: the `hash` of all of them or, for a
-    /// record of the action cache, the first [`RECORD_HEAD_BYTES`] themselves with the
-    /// beginning of that hash.
+    /// Returns the hash that identifies a blob in this keyspace, given its first bytes and the
+    /// `hash` of its content.
     ///
-    /// So all versions of a result begin alike and lie in one slot, the newest has the highest
-    /// hash, and none is ever changed.
+    /// A CAS blob is identified by `hash` itself.
     ///
-    /// A chunk list record is known by the hash that it begins with, if its checksum is right.
+    /// An action cache record is identified by its first [`RECORD_HEAD_BYTES`] followed by a prefix
+    /// of `hash`. All versions of a result therefore share a prefix and a slot, the newest has the
+    /// highest hash, and records are immutable.
+    ///
+    /// A chunk list record is identified by the blob hash that it starts with, provided that its
+    /// checksum is valid.
     #[must_use]
     pub(crate) fn hash_of(self, head: &[u8; HEAD_BYTES], mut hash: [u8; 32]) -> [u8; 32] {
         match self.kind {
@@ -154,7 +157,8 @@ impl Keyspace {
         hash
     }
 
-    /// The keyspace with these numbers, if this version stores its blobs.
+    /// Decodes a keyspace from its numbers. Fails if this version does not know the kind or the
+    /// digest function.
     fn from_numbers(kind: u8, function: u8, namespace: u32) -> Result<Self, UnknownKeyspace> {
         let kinds = [BlobKind::Cas, BlobKind::ActionResult, BlobKind::ChunkList];
         let known_kind = kinds.into_iter().find(|known| *known as u8 == kind);
@@ -180,7 +184,7 @@ impl Keyspace {
         [self.kind as u8, self.function as u8, a, b, c, d]
     }
 
-    /// Unpacks the keyspace at `at`, which lies within `bytes`.
+    /// Unpacks the keyspace at offset `at`. The whole packed keyspace must lie within `bytes`.
     pub fn unpack_at(bytes: &[u8], at: usize) -> Result<Self, UnknownKeyspace> {
         let mut packed = [0; KEYSPACE_BYTES];
         packed.copy_from_slice(&bytes[at..at + KEYSPACE_BYTES]);
@@ -189,21 +193,21 @@ impl Keyspace {
 }
 
 impl Digest {
-    /// The whole key as a text that may be a file name: `HASH-SIZE` for a shared blob, with
-    /// `-KIND-FUNCTION-NAMESPACE` for all others.
+    /// Formats the whole key as a valid file name: `HASH-SIZE` for a shared blob, followed by
+    /// `-KIND-FUNCTION-NAMESPACE` for any other.
     #[must_use]
     pub fn key(&self) -> String {
         let mut text = format!("{}-{}", self.hash_hex(), self.size);
         if self.space != Keyspace::SHARED {
             let (kind, function) = (self.space.kind as u8, self.space.function as u8);
             let namespace = self.space.namespace;
-            // Texts take everything.
+            // Writing to a `String` cannot fail.
             _ = write!(text, "-{kind}-{function}-{namespace}");
         }
         text
     }
 
-    /// Parses what [`Self::key`] writes; `None` if the text is no key.
+    /// Parses the output of [`Self::key`]. Returns `None` if the text is not a key.
     pub fn parse_key(text: &str) -> Result<Option<Self>, UnknownKeyspace> {
         let mut words = text.split('-');
         let digest = words.next().zip(words.next());
@@ -224,7 +228,7 @@ impl Digest {
             return Ok(None);
         };
         let digest = digest.within(space?);
-        // One form for each key: no signs, no leading zeros.
+        // Accept only the canonical form, without signs or leading zeros.
         Ok(Some(digest).filter(|digest| digest.key() == text))
     }
 }
@@ -238,7 +242,7 @@ impl TryFrom<[u8; KEYSPACE_BYTES]> for Keyspace {
 }
 
 impl ActionKey {
-    /// The key of an action in an instance.
+    /// Computes the key of an action in an instance.
     #[must_use]
     pub fn of(instance: &str, action: BlobHash) -> Self {
         let mut name = action.pack().to_vec();
@@ -248,7 +252,7 @@ impl ActionKey {
         Self(key)
     }
 
-    /// The action whose result a record has.
+    /// Returns the key of the action that a result record belongs to.
     #[must_use]
     pub fn of_record(record: &Digest) -> Self {
         let mut key = [0; 16];
@@ -256,7 +260,7 @@ impl ActionKey {
         Self(key)
     }
 
-    /// The slot that the records of its results belong to.
+    /// Returns the slot that holds the action's result records.
     #[must_use]
     pub fn slot(self) -> Slot {
         let mut hash = [0; 32];

@@ -2,14 +2,14 @@
 
 use std::{borrow::Cow, fmt::Write};
 
-/// Escapes everything in one value that could move the cursor, start a line or reorder the text
-/// around it. The form is `\u001b`, which means the same inside strings of JSON and TOML.
+/// Escapes all characters in a value that could move the cursor, start a line or reorder the
+/// surrounding text. Escapes have the form `\u001b`, which is also valid in JSON and TOML strings.
 #[must_use]
 pub fn printable(value: &str) -> Cow<'_, str> {
     escape(value, |_, _| false)
 }
 
-/// Like [`printable`] for a whole output, whose line ends and tabs stay.
+/// Like [`printable`], but preserves line endings and tabs, for multi-line output.
 #[must_use]
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escape(text, |c, rest| {
@@ -17,7 +17,8 @@ pub fn printable_lines(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// `keep` gets a control character and the text from there on.
+/// Escapes control characters unless `keep` returns `true`. `keep` receives the character and the
+/// text that starts with it.
 fn escape(text: &str, keep: impl Fn(char, &str) -> bool) -> Cow<'_, str> {
     let is_unsafe = |(at, c): (usize, char)| is_control(c) && !keep(c, &text[at..]);
     if !text.char_indices().any(is_unsafe) {
@@ -33,7 +34,8 @@ fn escape(text: &str, keep: impl Fn(char, &str) -> bool) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// Control characters, line separators, and those that change the direction of text.
+/// Returns `true` for control characters, line separators, and characters that change the text
+/// direction.
 fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::ids::{SLOTS, Slot};
 
-/// A set of slots: one bit for each.
+/// A set of slots, stored as one bit per slot.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotSet {
     bits: Box<[u64; SLOTS / 64]>,
@@ -29,14 +29,14 @@ impl SlotSet {
         self.bits[index / 64] & (1 << (index % 64)) != 0
     }
 
-    /// Number of slots in it.
+    /// Returns the number of slots in the set.
     #[must_use]
     pub fn count(&self) -> usize {
         let ones = self.bits.iter().map(|bits| bits.count_ones() as usize);
         ones.sum()
     }
 
-    /// Its slots, ascending.
+    /// Returns the slots in the set in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
         Slot::all().filter(|slot| self.contains(*slot))
     }

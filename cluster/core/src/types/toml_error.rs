@@ -1,7 +1,7 @@
-//! Messages for errors in TOML that people have written.
+//! Error messages for hand-written TOML.
 
-/// A sentence to append to the parser's message if the cause cannot be seen in the text; mostly
-/// empty.
+/// Returns a hint to append to the parser's message if the offending line contains a character that
+/// is invisible or looks like ASCII. Otherwise returns an empty string.
 #[must_use]
 pub fn hidden_cause(error: &toml::de::Error, text: &str) -> String {
     let at = error.span().map_or(0, |span| span.start);
@@ -12,13 +12,14 @@ pub fn hidden_cause(error: &toml::de::Error, text: &str) -> String {
     cause.map_or(String::new(), |cause| format!(" (the line has {cause})"))
 }
 
-/// The parser's message with its excerpt, and [`hidden_cause`].
+/// Returns the parser's message with its source excerpt, followed by the hint from
+/// [`hidden_cause`].
 #[must_use]
 pub fn toml_message(error: &toml::de::Error, text: &str) -> String {
     error.to_string().trim_end().to_owned() + &hidden_cause(error, text)
 }
 
-/// What web pages and word processors put in place of ASCII.
+/// Returns advice if `c` is a character that web pages and word processors substitute for ASCII.
 fn look_alike(c: char) -> Option<&'static str> {
     match c {
         '“' | '”' | '„' | '‘' | '’' => Some("typographic quotes: write \" instead"),

@@ -1,5 +1,4 @@
-//! Sizes and durations with units: read as people write them, and printed so that they can be
-//! read back.
+//! Parsing of human-written sizes and durations with units, and formatting that can be parsed back.
 
 pub mod deserialize;
 pub mod display;
@@ -17,7 +16,7 @@ const BYTE_UNITS: [(&str, u64); 5] = [
 const SIZE: &str = "a size such as \"100GiB\", \"500 GB\" or \"1.5TiB\"";
 const DURATION: &str = "a duration such as 90s, 30min, 1h30m, 30 days, 2w, 6mo or 1y";
 
-/// A size or duration that cannot be read, with the cause and a correct form.
+/// Error from parsing a size or duration, with the cause and an example of a valid value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{text:?}: {cause}; expected {expected}")]
 pub struct ValueError {
@@ -56,7 +55,8 @@ pub fn parse_rate(text: &str) -> Result<u64, ValueError> {
     parse_bytes(text.strip_suffix("/s").unwrap_or(text))
 }
 
-/// `Gb`, `Mbit` and `Mbps`, but not `gb`, which is how people write bytes without the shift key.
+/// Returns `true` for bit units such as `Gb`, `Mbit` and `Mbps`. All-lower-case `gb` is taken to
+/// mean bytes.
 fn is_bits(unit: &str) -> bool {
     let is_mixed_case = unit.starts_with(|c: char| c.is_ascii_uppercase()) && unit.ends_with('b');
     is_mixed_case || unit.contains("bit") || unit.ends_with("bps")
@@ -122,8 +122,8 @@ fn too_long(text: &str) -> ValueError {
     }
 }
 
-/// `true` for the only form that nodes before cluster version 6 read: a whole number directly
-/// followed by `ms`, `s`, `m`, `h` or `d`.
+/// Returns `true` if `text` has the only form that nodes before cluster version 6 can parse: a
+/// whole number directly followed by `ms`, `s`, `m`, `h` or `d`.
 #[must_use]
 pub fn is_basic_duration(text: &str) -> bool {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
@@ -141,12 +141,13 @@ pub fn duration_text(seconds: u32) -> String {
     format!("{seconds}s")
 }
 
-/// Trims a value, and replaces the no-break spaces of text that was copied from a page.
+/// Trims a value and converts all whitespace to plain spaces, such as the no-break spaces in text
+/// copied from a web page.
 fn with_plain_spaces(text: &str) -> String {
     text.trim().replace(char::is_whitespace, " ")
 }
 
-/// Rejects numbers that the parsers would misread, or explain badly.
+/// Rejects numbers that the underlying parsers would misread or report with a confusing error.
 fn check_number(text: &str) -> Result<(), &'static str> {
     let is_digit = |c: char| c.is_ascii_digit();
     let words: Vec<_> = text.split_whitespace().collect();
@@ -161,7 +162,7 @@ fn check_number(text: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Splits `1h 30m` into each number, with its spaces, and the letters after it.
+/// Splits a duration such as `1h 30m` into pairs of a number (including any spaces) and its unit.
 fn terms(mut text: &str) -> Vec<(&str, &str)> {
     let mut terms = Vec::new();
     while !text.is_empty() {

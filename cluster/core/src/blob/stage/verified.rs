@@ -14,16 +14,17 @@ use crate::{
 pub struct Verified {
     digest: Digest,
     bytes: Bytes,
-    /// See [`Self::frames`].
+    /// The compressed form of the blob, if known. See [`Self::frames`].
     frames: Vec<Frame>,
 }
 
-/// A whole blob in memory, in the pieces in which it came, proven to match its digest.
+/// A whole blob in memory, still split into the pieces in which it arrived, and proven to match its
+/// digest.
 #[derive(Debug)]
 pub struct VerifiedPieces {
     pub(super) digest: Digest,
     pub(super) pieces: Vec<Bytes>,
-    /// See [`Verified::frames`].
+    /// The compressed form of the blob, if known. See [`Verified::frames`].
     pub(super) frames: Vec<Frame>,
 }
 
@@ -37,7 +38,7 @@ impl Verified {
         }
     }
 
-    /// Checks bytes against the digest they came under.
+    /// Verifies that `bytes` match `digest`.
     pub fn check(digest: Digest, bytes: Bytes) -> Result<Self, Error> {
         let mut stage = Stage::new(digest);
         stage.update(&bytes)?;
@@ -45,7 +46,8 @@ impl Verified {
         Ok(Self::proven(digest, bytes))
     }
 
-    /// As [`Self::check`] for each blob, and faster. Errors keep their place.
+    /// Verifies several blobs, faster than calling [`Self::check`] on each. Errors in the input are
+    /// passed through at the same position.
     #[must_use]
     #[doc(hidden)]
     pub fn check_all(blobs: Vec<Result<(Digest, Bytes), Error>>) -> Vec<Result<Self, Error>> {
@@ -54,13 +56,14 @@ impl Verified {
         let mut actual = Digest::of_all(&Vec::from_iter(messages)).into_iter();
         let mut check = |(digest, bytes)| match actual.next() == Some(digest) {
             true => Ok(Self::proven(digest, bytes)),
-            // This names the mismatch.
+            // Check the blob again to get a detailed mismatch error.
             false => Self::check(digest, bytes),
         };
         blobs.into_iter().map(|blob| check(blob?)).collect()
     }
 
-    /// As [`Self::check_all`], for small blobs that come as frames. It keeps those that a store can.
+    /// Like [`Self::check_all`], for small blobs that arrive as frames. Retains the frames if they
+    /// are in a form that can be stored.
     #[must_use]
     #[doc(hidden)]
     pub fn check_all_frames(
@@ -79,7 +82,8 @@ impl Verified {
         checked
     }
 
-    /// Keeps frames that decompress to the blob, if they are cut and encoded as a store needs them.
+    /// Retains `frames`, which must decompress to this blob, if their boundaries and encoding are
+    /// suitable for storage.
     fn keep_frames(&mut self, frames: &[Frame]) {
         let lengths = self.bytes.chunks(FRAME_BYTES).map(<[u8]>::len);
         let mut compressed = frames.iter().filter(|it| it.is_compressed()).peekable();
@@ -91,7 +95,8 @@ impl Verified {
         }
     }
 
-    /// `true` if [`Self::compress`] is likely to achieve something. It takes microseconds.
+    /// Returns `true` if [`Self::compress`] is likely to shrink the blob. The test takes
+    /// microseconds.
     #[must_use]
     #[doc(hidden)]
     pub fn may_shrink(&self) -> bool {
@@ -108,15 +113,15 @@ impl Verified {
         self.keep_frames(&Vec::from_iter(frames.map(CheckedFrame::into_frame)));
     }
 
-    /// The blob as a store keeps it compressed: one frame for each [`FRAME_BYTES`]. Empty if only
-    /// its plain form is known.
+    /// Returns the blob's compressed form for storage, with one frame per [`FRAME_BYTES`]. The
+    /// slice is empty if only the plain form is known.
     #[must_use]
     #[doc(hidden)]
     pub fn frames(&self) -> &[Frame] {
         &self.frames
     }
 
-    /// As [`Self::of_within`] for each blob, and faster.
+    /// Computes the digests of several blobs, faster than calling [`Self::of_within`] on each.
     #[must_use]
     #[doc(hidden)]
     pub fn of_all(blobs: Vec<Bytes>, space: Keyspace) -> Vec<Self> {
@@ -171,7 +176,7 @@ impl VerifiedPieces {
         self.digest
     }
 
-    /// See [`Verified::frames`].
+    /// Returns the blob's compressed form, if known. See [`Verified::frames`].
     #[must_use]
     #[doc(hidden)]
     pub fn frames(&self) -> &[Frame] {

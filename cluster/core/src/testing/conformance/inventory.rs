@@ -10,9 +10,9 @@ use crate::{
     testing::sample,
 };
 
-/// Runs the suite on a store; panics at the first rule that does not hold.
-/// Other blobs may be in the store, none with the suite's seeds, and nobody
-/// else may change it meanwhile. It has room for all blobs of the suite.
+/// Runs the suite against a store, and panics at the first violated rule. The store may contain
+/// other blobs, but none generated from the suite's seeds. It must have space for the suite's
+/// blobs, and must not be modified concurrently.
 pub async fn check_inventory(store: &dyn Inventory) {
     summaries_are_those_of_the_list(store).await;
     versions_change_as_blobs_come_and_go(store).await;
@@ -51,7 +51,7 @@ async fn is_missing(store: &dyn BlobStore, digest: Digest) -> bool {
         .is_empty()
 }
 
-/// `true` if the store keeps leases, and with them ages.
+/// Returns `true` if the store tracks leases, and therefore blob ages.
 async fn has_leases(store: &dyn Inventory) -> bool {
     let digest = put_bytes(store, sample(700, 10)).await.unwrap();
     store.find_missing(&[digest], Lease::SHORT).await.unwrap();
@@ -87,7 +87,7 @@ async fn summaries_are_those_of_the_list(store: &dyn Inventory) {
     let listed = list_all(store).await;
     let listed: BTreeSet<Digest> = listed.iter().map(|held| held.digest).collect();
     assert!(listed.is_superset(&digests));
-    // Just the slots that are asked for, each once.
+    // Only the requested slots are listed, even if they are repeated.
     let slots: Vec<Slot> = digests.iter().take(5).map(Digest::slot).collect();
     let twice: Vec<Slot> = slots.iter().chain(&slots).copied().collect();
     for held in store.list(&twice).await.unwrap() {
@@ -205,7 +205,7 @@ async fn adopted_copies_keep_their_age_and_lease(store: &dyn Inventory) {
                 .unwrap();
             check(held).await;
             assert_eq!(store.hold(&[held]).await, [true]);
-            // Again, with a longer lease: the copy that is there takes that over.
+            // Adopting the blob again with a longer lease extends the lease of the existing copy.
             let longer = Held {
                 idle_seconds: 0,
                 lease_seconds: lease_seconds + 500,
@@ -290,7 +290,7 @@ async fn what_is_dropped_is_gone(store: &dyn Inventory) {
     }
     assert!(!is_missing(store, kept).await);
     check_summaries(store).await;
-    // What was dropped can come again.
+    // A dropped blob can be stored again.
     for (seed, len) in [(800, 100), (802, (1 << 20) + 1)] {
         let digest = put_bytes(store, sample(seed, len)).await.unwrap();
         let stream = store.read(digest).await.unwrap();

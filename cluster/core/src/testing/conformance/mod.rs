@@ -15,8 +15,8 @@ use crate::{
     },
 };
 
-/// Runs the suite on a store; panics at the first rule that does not hold.
-/// Other blobs may be in the store, none with the suite's seeds.
+/// Runs the suite against a store, and panics at the first violated rule. The store may contain
+/// other blobs, but none generated from the suite's seeds.
 pub async fn check(store: &dyn BlobStore) {
     the_empty_blob_is_present(store).await;
     what_was_put_comes_back(store).await;

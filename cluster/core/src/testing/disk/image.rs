@@ -9,24 +9,24 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-/// Sector size: a disk writes a sector whole or not at all.
+/// Sector size in bytes. A disk writes each sector atomically.
 const SECTOR: u64 = 512;
 
-/// Unsynced data that survives a power cut. Synced data always does.
+/// Selects which unsynced data survives a power cut. Synced data always survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     Nothing,
-    /// All but what was lost to a failed sync.
+    /// All unsynced data survives, except data that was lost to a failed sync.
     Everything,
-    /// Of each unsynced write nothing, all, or some of its sectors, and of the
-    /// unsynced changes of names the first few; drawn from this seed.
+    /// A random subset survives, chosen with this seed: none, all or some sectors of each unsynced
+    /// write, and a prefix of the unsynced directory changes.
     Sampled(u64),
 }
 
-/// Identity of a file, whatever its path is.
+/// Identifies a file independently of its path.
 pub(super) type Inode = u64;
 
-/// A change of the disk, or a sync.
+/// A recorded modification or sync of the simulated disk.
 #[derive(Clone)]
 pub(super) enum Operation {
     Write {
@@ -89,23 +89,23 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The directory that holds a path; the root for a plain name.
+/// Returns the parent directory of a path, which is the root for a plain name.
 pub(super) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
 
-/// Everything on a disk at one moment.
+/// The complete content of a simulated disk at one moment.
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) names: BTreeMap<PathBuf, Inode>,
-    /// All directories but the root, which is always there.
+    /// All directories except the root, which always exists.
     pub(super) dirs: BTreeSet<PathBuf>,
-    /// Content of files, also of those that lost their name while open.
+    /// The content of each file, including files that were unlinked while open.
     pub(super) files: BTreeMap<Inode, Vec<u8>>,
 }
 
 impl Image {
-    /// Bytes taken by files that have a name.
+    /// Returns the total size of all files that have not been unlinked.
     pub(super) fn used(&self) -> u64 {
         let lens = self.names.values().filter_map(|file| self.files.get(file));
         lens.map(|content| content.len() as u64).sum()
@@ -170,16 +170,16 @@ impl Image {
     }
 }
 
-/// Durability of an operation.
+/// Whether an operation is certain to survive a power cut.
 #[derive(Clone, Copy, PartialEq)]
 enum Fate {
     Synced,
     Unsynced,
-    /// A sync of it failed, so no later one makes it safe.
+    /// A sync of the operation failed, so no later sync can make it durable.
     Lost,
 }
 
-/// A disk that began as `base`, after `operations` and a power cut.
+/// Returns the content of a disk that started as `base`, after `operations` and then a power cut.
 pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep) -> Image {
     let mut rng = StdRng::seed_from_u64(match keep {
         Keep::Sampled(seed) => seed,
@@ -246,13 +246,13 @@ fn is_about_names(operation: &Operation) -> bool {
     }
 }
 
-/// Durability of each operation, by the syncs after it.
+/// Determines the durability of each operation from the syncs that follow it.
 fn fates(operations: &[Operation]) -> Vec<Fate> {
     let mut fates = vec![Fate::Unsynced; operations.len()];
     let mut of_file: HashMap<Inode, Vec<usize>> = HashMap::new();
-    // Changes of names, each with the directories that must yet be synced.
+    // Directory changes, each with the directories that still have to be synced.
     let mut of_names: Vec<(usize, Vec<&Path>)> = Vec::new();
-    // A file system whose own journal failed makes no further name durable.
+    // Once a file system's own journal has failed, no further directory change becomes durable.
     let mut names_failed = false;
     for (index, operation) in operations.iter().enumerate() {
         match operation {
@@ -285,11 +285,11 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
     fates
 }
 
-/// Forgets what is in directories that are not there, and files without a name.
+/// Removes entries whose parent directory does not exist, and unlinked files.
 fn drop_unreachable(image: &mut Image) {
     let all = std::mem::take(&mut image.dirs);
     for dir in all {
-        // A directory sorts after those above it.
+        // A directory sorts after its parents.
         if image.has_dir(parent(&dir)) {
             image.dirs.insert(dir);
         }

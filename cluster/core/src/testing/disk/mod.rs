@@ -1,20 +1,18 @@
 //! Simulated disk in memory that can lose power after any operation.
 //!
-//! Tests run code against a [`SimDisk`] and then ask it, for each number of
-//! operations, for the disk that a power cut at that moment could leave
-//! ([`SimDisk::after_power_cut`]). It is as unkind as the contract of
-//! [`Disk`] allows:
+//! Tests run code against a [`SimDisk`], and then call [`SimDisk::after_power_cut`] to get the disk
+//! that a power cut after any number of operations could leave. The simulation is as adversarial as
+//! the contract of [`Disk`] allows:
 //!
-//! - a write, a new length or an allocation is safe after a sync of the file; before,
-//!   none of it, all of it, or any of its sectors may be there;
-//! - a created, renamed or removed name (of a file or of a directory) is safe
-//!   after a sync of the directory it is in; syncing the file does not help;
-//! - after a failed sync of a file what was not synced is readable still, but
-//!   no later sync makes it safe, as on ext4; a failed write has written some;
-//! - after a failed sync of a directory no later change of names becomes safe.
+//! - A write, length change or allocation is durable once the file is synced. Before that, any
+//!   subset of its sectors may survive.
+//! - Creating, renaming or removing a file or directory is durable once the parent directory is
+//!   synced. Syncing the file itself has no such effect.
+//! - After a failed file sync, the unsynced data is still readable, but no later sync makes it
+//!   durable, as on ext4. A failed write has written part of its data.
+//! - After a failed directory sync, no later directory change becomes durable.
 //!
-//! It does not reorder changes of names among each other: file systems in use
-//! keep these in a journal.
+//! Directory changes are not reordered among each other, because current file systems journal them.
 
 mod image;
 #[cfg(test)]
@@ -36,10 +34,10 @@ use rustix::io::Errno;
 
 use crate::disk::{DirEntry, Disk, DiskFile};
 
-/// Default capacity; more than any test writes.
+/// Default capacity in bytes, which is more than any test writes.
 const DEFAULT_CAPACITY: u64 = 1 << 40;
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk. Clones share the same content.
 #[derive(Clone)]
 pub struct SimDisk {
     // A blocking mutex: no operation waits for anything while it is held.
@@ -48,29 +46,30 @@ pub struct SimDisk {
 }
 
 struct State {
-    /// Content at first, all of it durable.
+    /// The initial content of the disk, all of which is durable.
     base: Image,
-    /// Content as reads see it.
+    /// The current content, as reads see it.
     now: Image,
     operations: Vec<Operation>,
     next_file: Inode,
     capacity: u64,
-    /// Writes and syncs until one fails; 1 means the next.
+    /// Countdowns to the next injected write failure and sync failure. A value of 1 means that the
+    /// next operation fails.
     write_fails_in: Option<u64>,
     sync_fails_in: Option<u64>,
-    /// Files with read errors, and the offset from which on they fail.
+    /// Files with injected read errors, each with the offset beyond which reads fail.
     unreadable: BTreeMap<Inode, u64>,
-    /// Most files on the disk.
+    /// Maximum number of files on the disk.
     files_max: usize,
     read_only: bool,
-    /// `true` while changes wait.
+    /// `true` while all modifications are blocked.
     frozen: bool,
     /// `true` while every write fails as on a full disk.
     full: bool,
-    /// Number of times that a file or directory can still be opened.
+    /// Number of further opens of a file or directory that will succeed.
     handles: u64,
     bytes_read: u64,
-    /// `true` if the last read that asked for it was answered from memory.
+    /// `true` if the last cache-only read was a simulated cache hit.
     is_cached: bool,
 }
 
@@ -81,7 +80,7 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::with_image(Image::default(), DEFAULT_CAPACITY)
@@ -112,28 +111,28 @@ impl SimDisk {
         }
     }
 
-    /// Number of changes and syncs since the disk was made.
+    /// Returns the number of modifications and syncs since the disk was created.
     #[must_use]
     pub fn operations(&self) -> usize {
         self.state.lock().operations.len()
     }
 
-    /// Bytes read from files since the disk was made.
+    /// Returns the number of bytes read from files since the disk was created.
     #[must_use]
     pub fn bytes_read(&self) -> u64 {
         self.state.lock().bytes_read
     }
 
-    /// The operations, one a line, to print when a test fails.
+    /// Returns a one-line description of each operation, for printing when a test fails.
     #[must_use]
     pub fn describe_operations(&self) -> Vec<String> {
         let state = self.state.lock();
         state.operations.iter().map(ToString::to_string).collect()
     }
 
-    /// The disk that a power cut may leave after the first so many operations.
-    /// This disk is not touched. On the new one everything is safe, nothing
-    /// has been counted, and no fault is planned.
+    /// Returns a new disk with the content that a power cut could leave after the first
+    /// `operations` operations. This disk is unchanged. On the new disk all content is durable, the
+    /// counters are zero, and no faults are scheduled.
     #[must_use]
     pub fn after_power_cut(&self, operations: usize, keep: Keep) -> Self {
         let state = self.state.lock();
@@ -144,8 +143,8 @@ impl SimDisk {
         )
     }
 
-    /// Makes the `nth` write from now (1 is the next) fail with an I/O error
-    /// after part of it; an allocation or a change of length counts as one.
+    /// Makes the `nth` write from now (1 is the next) write part of its data and fail with an I/O
+    /// error. Allocations and length changes count as writes.
     pub fn fail_write(&self, nth: u64) {
         self.state.lock().write_fails_in = Some(nth);
     }
@@ -155,8 +154,8 @@ impl SimDisk {
         self.state.lock().sync_fails_in = Some(nth);
     }
 
-    /// Makes reads of a file that go past `offset` fail with an I/O error, until
-    /// it is called with [`u64::MAX`]. Not taken over by a power cut.
+    /// Makes reads of a file that extend past `offset` fail with an I/O error. Pass [`u64::MAX`] to
+    /// clear the fault. The fault does not survive a power cut.
     pub fn fail_reads(&self, path: &Path, offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let file = state.now.lookup(path)?;
@@ -164,51 +163,51 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Gives the disk room for so many bytes of files; what needs more fails
-    /// with [`io::ErrorKind::StorageFull`].
+    /// Limits the total size of all files to `bytes`. Operations that need more space fail with
+    /// [`io::ErrorKind::StorageFull`].
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
     }
 
-    /// Lets there be so many files; more fail with [`io::ErrorKind::StorageFull`].
+    /// Limits the number of files. Creating more fails with [`io::ErrorKind::StorageFull`].
     pub fn set_files_max(&self, files: usize) {
         self.state.lock().files_max = files;
     }
 
-    /// Lets files and directories be opened so many times from now on; more fail as in
-    /// a process that may open no more files.
+    /// Allows `handles` more opens of files and directories. Later ones fail as if the process had
+    /// reached its open file limit.
     pub fn set_handles(&self, handles: u64) {
         self.state.lock().handles = handles;
     }
 
-    /// Has every write fail for want of room, also where it was allocated, or lets
-    /// them succeed again: a full disk on a file system that cannot reserve room.
+    /// While `full` is set, makes every write fail with "storage full", even in preallocated space.
+    /// This simulates a full disk on a file system that cannot preallocate.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
     }
 
-    /// Rejects every change from now on, as a file system that found an error
-    /// in itself does.
+    /// Rejects all further modifications, like a file system that was remounted read-only after an
+    /// error.
     pub fn make_read_only(&self) {
         self.state.lock().read_only = true;
     }
 
-    /// Blocks every change, as `fsfreeze` does, or lets them go on. Reads still work.
+    /// Blocks or unblocks all modifications, as `fsfreeze` does. Reads are unaffected.
     pub fn set_frozen(&self, frozen: bool) {
         self.state.lock().frozen = frozen;
         self.thawed.notify_all();
     }
 
-    /// The state for a change, once the disk is not frozen.
+    /// Waits until the disk is not frozen, and returns its locked state for a modification.
     fn changing(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         self.thawed.wait_while(&mut state, |state| state.frozen);
         state
     }
 
-    /// Flips bits of one byte of a file at rest, unseen by any sync. Bytes that
-    /// were written since the disk was made are flipped for reads only; take the
-    /// disk after a power cut to damage them for good.
+    /// Flips bits in one byte of a file, without recording an operation. For bytes written since
+    /// the disk was created, the flip is only visible to reads and does not survive a power cut. To
+    /// damage those permanently, call this on the disk that `after_power_cut` returns.
     pub fn flip_bits(&self, path: &Path, offset: u64, bits: u8) -> io::Result<()> {
         let mut state = self.state.lock();
         let file = state.now.lookup(path)?;
@@ -438,7 +437,7 @@ impl DiskFile for SimFile {
         state.read(self.file, buffer, offset)
     }
 
-    /// Every other read finds its bytes in memory, so that tests go both ways.
+    /// Simulates a cache hit on every other call, so that tests cover both paths.
     fn read_cached(&self, buffer: &mut [u8], offset: u64) -> bool {
         let mut state = self.disk.state.lock();
         state.is_cached = !state.is_cached;

@@ -9,7 +9,7 @@ fn content(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
     Some(read_exact_at(&*file, len, 0).unwrap())
 }
 
-/// A disk with one synced file `f` of these bytes.
+/// Returns a disk with one synced file `f` that contains `bytes`.
 fn disk_with(bytes: &[u8]) -> SimDisk {
     let disk = SimDisk::new();
     let file = disk.create(Path::new("f")).unwrap();
@@ -68,7 +68,7 @@ fn names_are_sure_after_a_sync_of_their_folder() {
 fn sampled_cuts_tear_writes_at_sectors_and_differ_by_seed() {
     let disk = disk_with(&[0; 2048]);
     let file = disk.open(Path::new("f")).unwrap();
-    // Touches four sectors, the first and the last in part.
+    // This write touches four sectors, the first and last only partially.
     file.write_at(&[7; 1800], 100).unwrap();
     let mut seen = BTreeSet::new();
     for seed in 0..200 {

@@ -1,5 +1,5 @@
-//! Readers for `#[serde(deserialize_with)]`: a number in the unit that the key names, or a text
-//! with a unit.
+//! Functions for `#[serde(deserialize_with)]` that accept either a number, in the unit given by the
+//! key's name, or a string with a unit.
 
 use std::fmt;
 

@@ -2,7 +2,7 @@
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// A size with a unit: `1.5 KiB`, `5.0 GiB`.
+/// Formats a size with a binary unit, such as `1.5 KiB` or `5.0 GiB`.
 #[must_use]
 pub fn bytes_text(bytes: u64) -> String {
     match unit_of(bytes) {
@@ -11,7 +11,8 @@ pub fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// A size and its limit, in one unit if that shows both: `0.5 of 2.0 TiB`, `11.0 MiB of 2.0 GiB`.
+/// Formats a size and its limit, in a common unit if that is precise enough for both: `0.5 of 2.0
+/// TiB`, `11.0 MiB of 2.0 GiB`.
 #[must_use]
 pub fn used_text(used: u64, limit: u64) -> String {
     let (size, unit) = unit_of(limit);
@@ -22,7 +23,7 @@ pub fn used_text(used: u64, limit: u64) -> String {
     format!("{:.1} of {:.1} {unit}", scaled(used), scaled(limit))
 }
 
-/// The largest unit that fits into a size, with its bytes.
+/// Returns the size and name of the largest unit that does not exceed `bytes`.
 fn unit_of(bytes: u64) -> (u64, &'static str) {
     const UNITS: [(u64, &str); 5] = [
         (1 << 50, "PiB"),
@@ -35,7 +36,7 @@ fn unit_of(bytes: u64) -> (u64, &'static str) {
     UNITS.into_iter().find(fits).unwrap_or((1, "B"))
 }
 
-/// A duration in at most two units: `40s`, `3m`, `2h 5m`, `3d 4h`.
+/// Formats a duration with at most two units: `40s`, `3m`, `2h 5m`, `3d 4h`.
 #[must_use]
 pub fn duration_text(seconds: u64) -> String {
     const UNITS: [(u64, &str, u64, &str); 3] = [
@@ -55,7 +56,7 @@ pub fn duration_text(seconds: u64) -> String {
     format!("{seconds}s")
 }
 
-/// A Unix second as RFC 3339 has it.
+/// Formats a Unix time as an RFC 3339 timestamp.
 #[must_use]
 pub fn time_text(unix_second: u64) -> String {
     let time = i64::try_from(unix_second).map(OffsetDateTime::from_unix_timestamp);
@@ -63,7 +64,8 @@ pub fn time_text(unix_second: u64) -> String {
     text.unwrap_or_else(|| unix_second.to_string())
 }
 
-/// Names in alphabetical order; of a long list, the first ones and the number of the others.
+/// Formats names as an alphabetical list. A long list is cut off and ends with the number of
+/// omitted names.
 #[doc(hidden)]
 #[must_use]
 pub fn names_text(mut names: Vec<String>) -> String {
