@@ -1,10 +1,10 @@
-//! The pieces of a server's address as people type it. No error quotes more than the port.
+//! Parsing of server addresses entered by users. Errors quote no part of the input except the port.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use http::uri::Authority;
 
-/// The fault of a host and port.
+/// Error from parsing a host and port.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuthorityError {
     #[error("the host is missing")]
@@ -17,7 +17,8 @@ pub enum AuthorityError {
     Port(String),
 }
 
-/// Whether a scheme of HTTP or gRPC means TLS, and its default port; none for any other.
+/// Returns whether an HTTP or gRPC URL scheme uses TLS, and its default port. Returns `None` for
+/// other schemes.
 #[must_use]
 pub fn scheme(name: &str) -> Option<(bool, u16)> {
     match &*name.to_ascii_lowercase() {
@@ -27,7 +28,8 @@ pub fn scheme(name: &str) -> Option<(bool, u16)> {
     }
 }
 
-/// Splits `host` or `host:port`. An IPv6 address loses its brackets, and `:port` has an empty host.
+/// Splits `host` or `host:port`. Brackets are removed from an IPv6 address, and `:port` yields an
+/// empty host.
 pub fn host_and_port(text: &str) -> Result<(String, Option<u16>), AuthorityError> {
     if text.is_empty() {
         return Err(AuthorityError::Empty);
@@ -48,7 +50,7 @@ pub fn host_and_port(text: &str) -> Result<(String, Option<u16>), AuthorityError
     ))
 }
 
-/// `host:port`, with brackets around an IPv6 address.
+/// Formats `host:port`, with brackets around an IPv6 address.
 #[must_use]
 pub fn authority(host: &str, port: u16) -> String {
     match host.contains(':') {
@@ -57,7 +59,7 @@ pub fn authority(host: &str, port: u16) -> String {
     }
 }
 
-/// `true` if what is sent to this host stays on this machine.
+/// Returns `true` if `host` is `localhost` or a loopback address.
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
     let address = host.parse::<IpAddr>();

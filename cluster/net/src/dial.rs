@@ -1,7 +1,8 @@
 //! Name lookups and TCP connections, for every call that Weir makes. Internal to Weir's crates.
 //!
-//! The addresses of a name race each other (RFC 8305). Trying them in turn would spend the caller's
-//! whole timeout on a first one that drops packets, as filtered IPv6 or a lost zone does.
+//! Connection attempts to a name's addresses run concurrently (RFC 8305). Trying them sequentially
+//! would spend the caller's whole timeout on a first address that drops packets, as happens with
+//! filtered IPv6 or a failed zone.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -13,11 +14,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Head start of each attempt over the next, unless it fails sooner.
+/// Delay before the next connection attempt starts, unless an earlier attempt fails sooner.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The addresses of a name, at least one. IPv6 and IPv4 alternate, since one of them is often
-/// unreachable as a whole.
+/// Resolves a name to at least one address. IPv6 and IPv4 addresses alternate in the result,
+/// because a whole family is often unreachable.
 pub async fn resolve(name: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let addresses = alternate_families(lookup_host(name).await?.collect());
     match addresses.is_empty() {
@@ -26,15 +27,16 @@ pub async fn resolve(name: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// Connects to the first of the addresses that accepts. The caller limits the time.
+/// Connects to whichever of the addresses accepts first. The caller must apply a timeout.
 pub async fn tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let stream = race(addresses, TcpStream::connect).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// The first attempt that succeeds. If none does, the error of the one that took longest, which has
-/// usually got furthest: a rejected certificate says more than a missing route.
+/// Runs staggered attempts on the addresses and returns the first success. If all fail, returns the
+/// error of the attempt that took longest, since it usually got furthest: a rejected certificate is
+/// more informative than a missing route.
 ///
 /// # Panics
 ///
@@ -66,7 +68,8 @@ pub async fn race<T, E, F: Future<Output = Result<T, E>>>(
     Err(longest.expect("there is an address").1)
 }
 
-/// Keeps the order within each family, and the first address first.
+/// Interleaves IPv4 and IPv6 addresses. The order within each family is preserved, and the first
+/// address stays first.
 fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut counts = [0, 0];
     let rank = |address: SocketAddr| {
@@ -88,7 +91,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_or_failing_address_delays_the_next_by_its_head_start_at_most() {
         const SILENT: (u64, bool) = (100_000, false);
-        // Each attempt takes so many milliseconds, and succeeds or not.
+        // Each attempt is given as its duration in milliseconds and whether it succeeds.
         for (attempts, expected, expected_ms) in [
             (vec![(10, true), (0, true)], Ok(0), 10),
             (vec![SILENT, SILENT, (10, true)], Ok(2), 510),

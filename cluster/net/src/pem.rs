@@ -1,9 +1,9 @@
 //! Decoding of one file with certificates, a private key or revocation lists.
 //!
-//! PEM is read as editors, shells and CI variables leave it: with byte order marks anywhere, in
-//! UTF-16, indented, quoted, on one line, with `\n` written out, or encoded in base64 once more.
-//! DER is read too. For any other format the error names the command that converts it. No error
-//! quotes the file, which may hold a private key.
+//! The parser tolerates what editors, shells and CI variables do to PEM: byte order marks anywhere,
+//! UTF-16, indentation, quotes, a single line, escaped newlines, and an extra layer of base64. It
+//! also accepts DER. For other formats, the error gives the command that converts the file. Errors
+//! never quote the file, which may contain a private key.
 
 use std::{
     fs::File,
@@ -19,7 +19,7 @@ use rustls::{
 };
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-/// Largest file. Revocation lists of public CAs reach tens of megabytes.
+/// Maximum file size. Revocation lists of public CAs reach tens of megabytes.
 const MAX_BYTES: u64 = 256 << 20;
 
 const BEGIN: &str = "-----BEGIN ";
@@ -31,7 +31,7 @@ const CRL: &str = "X509 CRL";
 const KEYS: [&str; 3] = ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"];
 const ENCRYPTED_KEY: &str = "ENCRYPTED PRIVATE KEY";
 
-/// A TLS file that cannot be used.
+/// Error for a certificate, key or revocation list file that cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read {}", path.display())]
@@ -55,18 +55,19 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
     PemFile::read(path)?.certificates()
 }
 
-/// The same for a text, which has this name in errors.
+/// Parses all certificates in `text`, and fails if there are none. Errors refer to the text as
+/// `name`.
 pub fn certificates_in(name: &str, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let (path, bytes) = (name.into(), text.into());
     PemFile { path, bytes }.certificates()
 }
 
-/// Reads a file with the CAs that a client trusts. Whatever else it contains is left out.
+/// Reads the CA certificates that a client should trust from a file, ignoring any other content.
 pub fn read_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     PemFile::read(path)?.cas()
 }
 
-/// The same for a text that [`encode`] has written; none without a text.
+/// Parses CA certificates from the output of [`encode`]. Returns an empty list if `text` is `None`.
 pub fn parse_cas(text: Option<&str>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let file = |text: &str| PemFile {
         path: "the CA".into(),
@@ -75,7 +76,7 @@ pub fn parse_cas(text: Option<&str>) -> Result<Vec<CertificateDer<'static>>, Tls
     text.map_or(Ok(Vec::new()), |text| file(text).cas())
 }
 
-/// Certificates as PEM.
+/// Encodes certificates as PEM.
 #[must_use]
 pub fn encode(certificates: &[CertificateDer<'_>]) -> String {
     let section = |certificate: &CertificateDer<'_>| {
@@ -88,17 +89,17 @@ pub fn encode(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(section).collect()
 }
 
-/// The bytes of a file, with its name for errors.
+/// The content of a PEM or DER file, with its path for error messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
 }
 
-/// A PEM section, or an object in DER with the label that it would have.
+/// A PEM section, or a DER object together with its equivalent PEM label.
 struct Section {
     label: String,
-    /// DER, or why it cannot be decoded.
+    /// The DER content, or the reason why it cannot be decoded.
     content: Result<Vec<u8>, &'static str>,
 }
 
@@ -122,13 +123,13 @@ impl PemFile {
         Ok(Self { path, bytes })
     }
 
-    /// All certificates, at least one.
+    /// Returns all certificates in the file, and fails if there are none.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found = self.all(&[CERTIFICATE], "a certificate")?;
         Ok(found.into_iter().map(CertificateDer::from).collect())
     }
 
-    /// The certificates that can be trust anchors, at least one.
+    /// Returns the certificates that are usable as trust anchors, and fails if there are none.
     fn cas(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let mut cas = self.certificates()?;
         cas.retain(|ca| RootCertStore::empty().add(ca.clone()).is_ok());
@@ -138,13 +139,14 @@ impl PemFile {
         }
     }
 
-    /// All revocation lists, at least one.
+    /// Returns all revocation lists in the file, and fails if there are none.
     pub fn crls(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
         let found = self.all(&[CRL], "a certificate revocation list")?;
         Ok(found.into_iter().map(Into::into).collect())
     }
 
-    /// The first private key. Its content decides the format, since labels get edited by hand.
+    /// Returns the first private key in the file. The format is detected from the content, since
+    /// labels are sometimes edited by hand.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         let expected = "a private key";
         let first = self.all(&KEYS, expected)?.swap_remove(0);
@@ -160,7 +162,7 @@ impl PemFile {
         }
     }
 
-    /// The content of all sections with one of these labels, at least one.
+    /// Returns the content of all sections with one of these labels, and fails if there are none.
     fn all(&self, labels: &[&str], expected: &'static str) -> Result<Vec<Vec<u8>>, TlsError> {
         let is_wanted = |section: &Section| labels.contains(&section.label.as_str());
         let (wanted, others): (Vec<_>, _) = sections(&self.bytes).into_iter().partition(is_wanted);
@@ -172,7 +174,7 @@ impl PemFile {
         contents.map_err(|cause| self.malformed(expected, cause))
     }
 
-    /// Says what a file holds instead of what was expected, and how to convert it.
+    /// Describes what the file contains instead of the expected content, and how to convert it.
     fn describe(&self, sections: &[Section], wants_key: bool) -> String {
         let file = self.path.display();
         let has = |label: &str| sections.iter().any(|section| section.label == label);
@@ -232,14 +234,14 @@ fn sections(bytes: &[u8]) -> Vec<Section> {
     };
     let found = decode(bytes);
     match found.is_empty() {
-        // As in a Kubernetes secret, or a masked CI variable.
+        // Try base64-encoded content, as in a Kubernetes secret or a masked CI variable.
         true => base64(&ascii(bytes)).map_or(found, |bytes| decode(&bytes)),
         false => found,
     }
 }
 
-/// The ASCII characters of a file, which is all that PEM has. This drops byte order marks and
-/// decodes UTF-16, also where `cat` has joined files of different encodings.
+/// Extracts the ASCII characters of a file, since PEM contains no others. This drops byte order
+/// marks and decodes UTF-16, even if `cat` has joined files with different encodings.
 fn ascii(bytes: &[u8]) -> String {
     let kept = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = kept.map(|&byte| char::from(byte)).collect();
@@ -251,7 +253,8 @@ fn pem_sections(text: &str) -> Vec<Section> {
     let mut parts = text.split(BEGIN);
     let mut before = parts.next().unwrap_or_default();
     for part in parts {
-        // Behind other text, a section is commented out. Such a CA must not become trusted.
+        // A section preceded by other text on its line is commented out. Such a CA must not become
+        // trusted.
         let line = before.rsplit(['\n', '\r']).next().unwrap_or_default();
         let line = line.trim_matches([' ', '\t', '"', '\'']);
         let follows_section = line.ends_with(DASHES) && !line.starts_with('#');

@@ -1,8 +1,8 @@
 //! Name lookups for connections between nodes, which must survive slow or failing DNS.
 //!
-//! A name is looked up again for each new connection, since a node may come back with another
-//! address. The lookup runs as a task of its own: callers share it, and it goes on when they
-//! give up. Until it succeeds, the last good addresses are used.
+//! A name is resolved again for each new connection, since a node may restart with a different
+//! address. The lookup runs in its own task, which is shared between callers and continues if they
+//! time out. Until it succeeds, the last known addresses are used.
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,31 +20,32 @@ use crate::dial;
 /// name server after 5 s.
 const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(6);
 
-/// Time that they wait for later lookups, before they use the previous outcome.
+/// Time that callers wait for a repeated lookup before they use the previous result.
 const REFRESH_WAIT: Duration = Duration::from_millis(250);
 
-/// Most names that are remembered: many times the members of the largest cluster.
+/// Maximum number of cached names, which is many times the size of the largest cluster.
 const NAMES_MAX: usize = 4_096;
 
 type Lookup = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync;
 
-/// See the [module](self).
+/// A name resolver that falls back to the last known addresses when DNS is slow or failing.
 pub struct Resolver {
     lookup: Box<Lookup>,
     // A blocking mutex: held for map operations only.
     names: Mutex<HashMap<String, Name>>,
 }
 
-/// The latest lookup of a name.
+/// The state of the most recent lookup of one name.
 #[derive(Clone)]
 struct Name {
-    /// The last good addresses, or why there are none. Closed when the lookup has ended.
+    /// The last known addresses, or the reason why there are none. The channel is closed once the
+    /// lookup has finished.
     outcome: watch::Receiver<Result<Vec<SocketAddr>, String>>,
     wait_until: Instant,
 }
 
 impl Resolver {
-    /// Asks the resolver of the operating system.
+    /// Creates a resolver that uses the operating system's name resolution.
     pub fn system() -> Arc<Self> {
         Self::new(|address| dial::resolve(address).boxed())
     }
@@ -61,14 +62,14 @@ impl Resolver {
         })
     }
 
-    /// The addresses of `host:port`: at least one.
+    /// Resolves `host:port` to at least one address.
     pub async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
         let mut name = self.join_or_start(address);
         let ended = async { while name.outcome.changed().await.is_ok() {} };
-        // After a timeout the previous outcome counts.
+        // On a timeout, the previous result is used.
         let _ = timeout_at(name.wait_until, ended).await;
         name.outcome.borrow().clone()
     }
@@ -117,7 +118,8 @@ mod tests {
         vec![([192, 0, 2, number], 8981).into()]
     }
 
-    /// Each lookup takes so many seconds, and finds that host or fails. One more panics.
+    /// Creates a resolver whose lookups follow a script. Each entry gives the duration in seconds
+    /// and the host found, or `None` for a failure. Further lookups panic.
     fn scripted<const N: usize>(script: [(u64, Option<u8>); N]) -> Arc<Resolver> {
         let script = Mutex::new(VecDeque::from(script));
         Resolver::new(move |_| {

@@ -1,11 +1,11 @@
-//! The retry policy of calls to servers outside the cluster, and of commands.
+//! The retry policy for calls to servers outside the cluster, and for CLI commands.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// Pauses that double up to a limit. Each is shortened by up to a half, so that callers that failed
-/// together do not return together.
+/// Exponential backoff with an upper limit. Each pause is randomly shortened by up to half, so that
+/// callers that failed together do not retry together.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     next: Duration,
@@ -30,18 +30,18 @@ impl Backoff {
     }
 }
 
-/// The pauses before the remaining retries of one call.
+/// The retry state of one call: its backoff and remaining attempts.
 #[derive(Clone, Debug)]
 pub struct Retries {
     backoff: Backoff,
     left: usize,
-    /// Time that the remaining pauses may take.
+    /// Total time that the remaining pauses may take.
     budget: Duration,
 }
 
 impl Retries {
-    /// Few and quick, since a build is usually waiting: they outlast the restart of a server, or a
-    /// failover behind its address.
+    /// Standard number of retries. They are few and quick because a build is usually waiting, but
+    /// enough to cover a server restart or a failover behind its address.
     pub const COUNT: usize = 3;
     pub const MAX_PAUSE: Duration = Duration::from_millis(800);
 
@@ -51,19 +51,19 @@ impl Retries {
         budget: Duration::MAX,
     };
 
-    /// For checks, which must report a failure that a retry would hide.
+    /// No retries. Used by checks, which must report failures that a retry would hide.
     pub const NONE: Self = Self {
         left: 0,
         ..Self::STANDARD
     };
 
-    /// Gives up early if the pauses would take longer than this in all.
+    /// Limits the total time spent pausing between attempts to `budget`.
     #[must_use]
     pub fn within(self, budget: Duration) -> Self {
         Self { budget, ..self }
     }
 
-    /// Waits for the next attempt; `false` if there is none.
+    /// Sleeps until the next attempt is due. Returns `false` immediately if no attempts are left.
     pub async fn pause(&mut self) -> bool {
         let pause = self.backoff.next_pause();
         let rest = self.left.checked_sub(1).zip(self.budget.checked_sub(pause));

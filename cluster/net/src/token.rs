@@ -1,8 +1,8 @@
-//! Bearer tokens, as people save and paste them. No error quotes one.
+//! Normalization of bearer tokens that users save or paste. Errors never quote a token.
 
 use anyhow::ensure;
 
-/// Removes what comes along when a token is copied: white space, quotes, `Bearer`.
+/// Strips whitespace, quotes and a `Bearer` prefix from a copied token, and validates the result.
 pub fn clean_token(text: &str) -> anyhow::Result<String> {
     let around = |c: char| c.is_whitespace() || "\u{feff}\"'".contains(c);
     let text = text.trim_matches(around);

@@ -1,12 +1,14 @@
-//! Batched writes: the frames of requests that end at about the same time leave in one packet.
+//! Write batching, which sends the frames of requests that finish at about the same time in one
+//! packet.
 //!
-//! `h2` flushes after each frame, and a write to a socket costs more than the whole rest of a small
-//! request. So a flush only asks for the next turn of the connection's task. Until then other
-//! requests add their frames, and all are written when the task is polled again. That is at once
-//! where no other task waits, so a lone request is not delayed.
+//! `h2` flushes after each frame, and a socket write costs more than everything else in a small
+//! request. A flush therefore only schedules another poll of the connection's task. Other requests
+//! add their frames in the meantime, and all of them are written on that poll. If no other task is
+//! waiting the poll happens immediately, so a single request is not delayed.
 //!
-//! A turn is also limited in bytes. `h2` reads for as long as data arrive, and only then writes; so a
-//! fast upload would delay the responses on its connection, and the other tasks of its thread.
+//! The task also yields after a limited number of bytes. `h2` keeps reading as long as data arrives
+//! and only then writes, so a fast upload would otherwise delay the responses on its connection and
+//! the other tasks on its thread.
 
 use std::{
     io::{self, IoSlice},
@@ -23,39 +25,40 @@ use tokio::{
 
 use super::{ClientLink, receiving::Receiving};
 
-/// Bytes that are read or written in one turn. They stay in the CPU's cache until they are used.
+/// Number of bytes that the connection's task reads or writes before it yields. This is small
+/// enough for the data to stay in the CPU cache until it is used.
 const TURN_BYTES: usize = 512 << 10;
 
-/// Most bytes that wait for the next turn.
+/// Maximum number of bytes buffered in one batch.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// Memory of a batch of short responses.
+/// Initial capacity of a batch that starts with a small write.
 const SHORT_BATCH_BYTES: usize = 16 << 10;
 
-/// Longest write that is copied into the batch: a frame of the length that most clients take. To
-/// copy seven of them costs less than as many calls to the socket. A longer one goes out at once,
-/// behind the batch and without being copied.
+/// Maximum size of a write that is copied into the batch. It fits a frame of the size that most
+/// clients accept, and copying seven such frames is cheaper than seven socket calls. A larger write
+/// is sent immediately after the batch, without copying.
 const COPIED_BYTES: usize = 17 << 10;
 
-/// Bytes that are left out at the beginning of a long batch: half a page. The buffers of blobs and
-/// of TLS records begin near the start of one. A copy to a place that is a few bytes further on in
-/// its page takes several times as long on AMD's EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
+/// Unused bytes at the start of a large batch buffer: half a page. Blob and TLS record buffers
+/// start near a page boundary, and copying to a slightly higher offset within a page is several
+/// times slower on AMD EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
 const SKEW_BYTES: usize = 2 << 10;
 
-/// A connection that gathers small writes.
+/// A connection wrapper that coalesces small writes.
 ///
-/// Unlike others it may hold bytes after a flush. They are written when it is used next, which its
-/// task does by itself, since it was woken for that; or when it is shut down.
+/// Unlike most writers, it may still hold bytes after a flush. The flush wakes the connection's
+/// task, and the bytes are written when that task next uses the connection, or on shutdown.
 pub(super) struct BatchedWrites<T> {
     inner: T,
-    /// Bytes that were read, and written, since that last had to wait.
+    /// Bytes read and bytes written since the task last yielded or had to wait for input.
     turn: [usize; 2],
-    /// Without memory while nothing waits, as most connections are idle.
+    /// The pending writes. The buffer is freed when it is empty, because most connections are idle.
     batch: BytesMut,
     /// `true` if the task was woken to write the batch.
     is_woken: bool,
     batch_bytes: usize,
-    /// Says how much may be read; none for no limit.
+    /// Shared state that limits how much may be read, or `None` if reads are unlimited.
     receiving: Option<Arc<Receiving>>,
 }
 
@@ -71,7 +74,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// For the connection of a client.
+    /// Applies the buffer size and read limit of a client connection.
     pub(super) fn on(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
         Self {
             batch_bytes: link.buffer_bytes(BATCH_BYTES),
@@ -80,7 +83,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// Writes the batch, and returns how many bytes of `pieces` went with it.
+    /// Writes the batch followed by `pieces`, and returns how many bytes of `pieces` were written.
     fn poll_write_through(
         &mut self,
         context: &mut Context<'_>,
@@ -109,7 +112,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// Writes the batch now.
+    /// Writes and flushes the batch immediately.
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.batch.is_empty() {
             ready!(self.poll_write_through(context, &[]))?;
@@ -118,7 +121,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     }
 }
 
-/// A batch with these bytes, and capacity for `more`.
+/// Allocates a batch buffer that contains `bytes` and has capacity for at least `more` further
+/// bytes.
 fn with_capacity(bytes: &[u8], more: usize, limit: usize) -> BytesMut {
     if bytes.is_empty() && more <= SHORT_BATCH_BYTES / 4 {
         return BytesMut::with_capacity(SHORT_BATCH_BYTES);
@@ -131,7 +135,8 @@ fn with_capacity(bytes: &[u8], more: usize, limit: usize) -> BytesMut {
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
-    /// Writes the batch first: the task of a connection begins each turn by reading.
+    /// Writes any pending batch before reading, because the connection's task starts each poll with
+    /// a read.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -168,7 +173,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
     }
 }
 
-/// Ends the turn if so many bytes are enough for one.
+/// Yields to other tasks once the counter `bytes` has reached the per-poll limit.
 fn poll_turn(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
     if *bytes < TURN_BYTES {
         return Poll::Ready(());
@@ -240,7 +245,7 @@ mod tests {
 
     use super::*;
 
-    /// A socket that takes some of what it is given, or nothing for a while.
+    /// A mock socket that accepts partial writes, and can block temporarily.
     struct Socket {
         written: Vec<Vec<u8>>,
         rng: StdRng,
@@ -294,7 +299,7 @@ mod tests {
         }
     }
 
-    /// One turn of the connection's task, which finds nothing to read.
+    /// Simulates one poll of the connection's task, with nothing to read.
     fn turn(connection: &mut BatchedWrites<Socket>) {
         let mut buffer = [0; 8];
         let mut buffer = ReadBuf::new(&mut buffer);

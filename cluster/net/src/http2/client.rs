@@ -1,4 +1,4 @@
-//! The client's end of a connection.
+//! The client side of an HTTP/2 connection.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
@@ -22,7 +22,8 @@ use super::{
     tuner::Tuner,
 };
 
-/// Sends requests on a connection, which closes when all clones and their requests are gone.
+/// A handle for sending requests on a connection. The connection closes when all clones and their
+/// requests have been dropped.
 #[derive(Clone)]
 pub struct Client {
     sender: SendRequest<Data>,
@@ -30,7 +31,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts the task of a new connection.
+    /// Performs the HTTP/2 handshake on `stream` and spawns the connection's task.
     pub async fn start(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         settings: &Http2Settings,
@@ -65,7 +66,7 @@ impl Client {
         Ok(Self { sender, receiving })
     }
 
-    /// Waits until the connection takes a request; none if it is closed or closing.
+    /// Waits until the connection can accept a request. Returns `None` if it is closed or closing.
     pub async fn ready(mut self) -> Option<Self> {
         let ready = poll_fn(|context| self.sender.poll_ready(context)).await;
         ready.ok().map(|()| self)
@@ -77,7 +78,8 @@ impl Client {
         let (head, is_empty) = (Request::from_parts(head, ()), body.is_end_stream());
         let sent = self.sender.send_request(head, is_empty);
         let (response, stream) = sent.map_err(status_of)?;
-        // Errors reach the response too. Most bodies are sent at once, and need no task.
+        // Send errors also surface in the response. Most bodies are sent immediately and need no
+        // task.
         let mut sending = outgoing::send(body, stream, usize::MAX, None)
             .map(drop)
             .boxed();

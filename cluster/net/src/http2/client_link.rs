@@ -1,5 +1,5 @@
-//! What a node allows the connection of a client: the size of its buffers, and how long it may
-//! take nothing of a response.
+//! The limits of a client connection: the size of its buffers, and how long the client may stop
+//! reading a response.
 
 use std::{
     io,
@@ -16,31 +16,33 @@ use tokio::time::{Sleep, sleep};
 
 use super::WindowBudget;
 
-/// Size of each buffer of a lean connection: one TLS record, and the shortest frame of HTTP/2.
+/// Size of each buffer of a lean (low-memory) connection. It equals one TLS record, and the
+/// smallest frame size limit that HTTP/2 allows.
 const LEAN_BYTES: usize = 16 << 10;
 
-/// The terms of one connection, and the progress of its socket. Clones share that.
+/// The limits of one client connection, and the write progress of its socket. Clones share the
+/// progress.
 #[derive(Clone, Debug, Default)]
 pub struct ClientLink {
-    /// Time after which a write that makes no progress fails; none for never.
+    /// Time after which a write that makes no progress fails, or `None` for no timeout.
     pub stall: Option<Duration>,
-    /// `true` for small buffers, which cost throughput.
+    /// `true` if the connection uses small buffers, which saves memory at the cost of throughput.
     pub is_lean: bool,
-    /// Memory for bytes that were received and that no request has taken yet; none for no limit.
+    /// Memory budget for received bytes that no request has read yet, or `None` for no limit.
     pub unread: Option<WindowBudget>,
     pub socket: Arc<SocketProgress>,
 }
 
-/// Whether writes to a socket wait for its other end.
+/// Tracks whether writes to a socket are blocked by the remote end.
 #[derive(Debug, Default)]
 pub struct SocketProgress {
     is_blocked: AtomicBool,
-    /// Times that it took bytes again after it was blocked.
+    /// Number of times the socket accepted bytes again after being blocked.
     resumptions: AtomicU64,
 }
 
 impl ClientLink {
-    /// The size of a buffer that has `full` bytes on a connection that is not lean.
+    /// Returns the buffer size to use: `full` normally, or a small fixed size on a lean connection.
     #[must_use]
     pub fn buffer_bytes(&self, full: usize) -> usize {
         if self.is_lean { LEAN_BYTES } else { full }

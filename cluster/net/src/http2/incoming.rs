@@ -1,4 +1,4 @@
-//! The body of a request or response that is received.
+//! Incoming request and response bodies.
 
 use std::{
     pin::Pin,
@@ -16,10 +16,11 @@ use tonic::{Status, body::Body};
 
 use super::{receiving::Receiving, window::demand};
 
-/// Largest body that is taken out of flow control if it has arrived whole. It is below every window.
+/// Maximum size of a body that bypasses window tracking if it has already arrived in full. This is
+/// smaller than any flow control window.
 const WHOLE_BYTES: usize = 32 << 10;
 
-/// The body of the message with these headers.
+/// Wraps a receive stream as the body of the message with these headers.
 pub(super) fn body(
     headers: &HeaderMap,
     mut stream: RecvStream,
@@ -55,14 +56,15 @@ pub(super) fn body(
 struct Incoming {
     id: u32,
     stream: RecvStream,
-    /// Data that were taken from the stream already.
+    /// Data that has already been read from the stream.
     first: Option<Bytes>,
-    /// The rest of the announced length, which `h2` enforces.
+    /// Remaining bytes of the declared content length, which `h2` enforces.
     left: Option<u64>,
     receiving: Arc<Receiving>,
-    /// Length of the last data, until the reader asks for more.
+    /// Length of the data last returned to the reader. It is reset when the reader polls again.
     taken: usize,
-    /// Bytes that were read since a time.
+    /// The current throughput sample: the number of bytes read, and the time at which sampling
+    /// started.
     sample: (usize, Instant),
 }
 
@@ -74,11 +76,12 @@ impl Incoming {
         }
     }
 
-    /// Lets the sender go on, and asks for the window that its rate needs.
+    /// Releases flow control capacity for `bytes`, and requests a window large enough for the
+    /// measured throughput.
     fn consume(&mut self, bytes: usize) {
         self.receiving.heard();
         self.set_taken(bytes);
-        // It fails only if the stream has ended.
+        // This fails only if the stream has ended.
         let _ = self.stream.flow_control().release_capacity(bytes);
         self.left = self.left.map(|left| left.saturating_sub(bytes as u64));
         let (window, (read, since)) = (self.receiving.window(), &mut self.sample);
@@ -134,7 +137,7 @@ impl Drop for Incoming {
     }
 }
 
-/// The status of a stream that has failed: UNAVAILABLE if its connection has.
+/// Converts a stream error to a gRPC status. A closed or failed connection becomes UNAVAILABLE.
 pub(super) fn status_of(error: h2::Error) -> Status {
     let is_closing = error.is_go_away() && error.reason() == Some(Reason::NO_ERROR);
     if error.is_io() || is_closing {

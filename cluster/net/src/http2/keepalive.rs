@@ -1,4 +1,4 @@
-//! Pings, which detect that the other end has vanished, and measure the round-trip time.
+//! Keepalive pings, which detect a dead remote end and measure the round-trip time.
 
 use std::{pin::Pin, sync::atomic::Ordering::Relaxed, task::Context, time::Duration};
 
@@ -7,16 +7,16 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Http2Settings, receiving::Receiving};
 
-/// The error of a connection whose other end has vanished.
+/// Error for a connection whose remote end did not respond to a ping in time.
 #[derive(Debug, thiserror::Error)]
 #[error("no response to a ping within {0:?}")]
 pub(super) struct Silent(Duration);
 
 pub(super) struct Keepalive {
     pings: PingPong,
-    /// Time of the ping that awaits its response.
+    /// Send time of the outstanding ping, if any.
     sent: Option<Instant>,
-    /// Ends when the next ping is due, or the response to the last.
+    /// Fires when the next ping is due, or when the outstanding ping times out.
     timer: Pin<Box<Sleep>>,
     is_due: bool,
     interval: Duration,
@@ -24,7 +24,8 @@ pub(super) struct Keepalive {
 }
 
 impl Keepalive {
-    /// Pings at once, so that the round-trip time is known before it is needed.
+    /// Creates the keepalive state. The first ping is sent immediately, so that the round-trip time
+    /// is known before it is needed.
     pub(super) fn new(settings: &Http2Settings, pings: Option<PingPong>) -> Self {
         Self {
             pings: pings.expect("a new connection has its pings"),
@@ -36,7 +37,8 @@ impl Keepalive {
         }
     }
 
-    /// Call it each time after polling the connection.
+    /// Sends pings when they are due, and fails if one times out. Must be called after every poll
+    /// of the connection.
     pub(super) fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -53,11 +55,11 @@ impl Keepalive {
             if !std::mem::take(&mut self.is_due) && self.timer.as_mut().poll(context).is_pending() {
                 return Ok(());
             }
-            // The response may be queued behind data, which prove as much, or which this end is not
-            // reading at the moment.
+            // The ping response may be queued behind data. Received data also proves that the
+            // remote end is alive, and there is no timeout while this end has paused reading.
             let is_heard = receiving.is_heard.swap(false, Relaxed);
             if self.sent.is_none() {
-                // It fails only on a connection that has ended.
+                // This fails only if the connection has ended.
                 let _ = self.pings.send_ping(Ping::opaque());
                 self.sent = Some(Instant::now());
             } else if !is_heard && receiving.may_read.load(Relaxed) > 0 {

@@ -6,8 +6,9 @@
 //!                                               └─ Keepalive, Tuner of the window
 //! ```
 //!
-//! `h2` implements the protocol. This module decides how much a sender may send ahead (`window`),
-//! how much of that may wait (`unread`), and turns many small reads and writes into few system calls.
+//! `h2` implements the protocol. This module sizes the flow control windows (`window`), limits how
+//! much received data may remain unread (`unread`), and combines many small reads and writes into
+//! few system calls.
 
 mod batched_writes;
 mod client;
@@ -41,38 +42,39 @@ pub use self::{
     window::{WIDEST_WINDOW, WindowBudget},
 };
 
-/// Largest HTTP/2 frame. Peers and Rust clients fill it, which costs least; clients in
-/// Go and C++ send 16 KiB whatever we allow.
+/// Maximum HTTP/2 frame size. Peers and Rust clients send frames of this size, which is most
+/// efficient. Go and C++ clients send 16 KiB regardless of the limit.
 const FRAME_BYTES: u32 = 1 << 20;
 
-/// Limit of the headers of a request or response.
+/// Maximum total size of the headers of a request or response.
 const HEADER_BYTES: u32 = 16 << 10;
 
 /// Largest flow control window of HTTP/2, in bytes (RFC 9113, section 6.9.1).
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-/// Settings of one end of a connection.
+/// The settings of one end of an HTTP/2 connection.
 #[derive(Clone, Debug)]
 pub struct Http2Settings {
-    /// Limit of concurrent requests.
+    /// Maximum number of concurrent requests.
     pub streams: u32,
-    /// Initial and least flow control window of a stream: the bytes that may wait unread in it.
+    /// Initial and minimum flow control window of a stream, which is the number of unread bytes
+    /// that it may hold.
     pub stream_window: u32,
-    /// Memory for wider windows. Without it, the window is fixed.
+    /// Memory budget for enlarging windows. If `None`, the window size is fixed.
     pub budget: Option<WindowBudget>,
-    /// Interval of pings, which detect a vanished peer and measure the round-trip time.
+    /// Interval between pings, which detect a dead peer and measure the round-trip time.
     pub ping_interval: Duration,
-    /// Time for which the other end may be silent after a ping.
+    /// Time to wait for any data from the remote end after sending a ping.
     pub ping_timeout: Duration,
 }
 
-/// Settings of the peer port.
+/// The HTTP/2 settings for connections between nodes.
 pub const BETWEEN_NODES: Http2Settings = Http2Settings {
-    // Far more than any gateway has under way: an upload that waits here while it holds
-    // a place on another owner could wait for one that holds a place here.
+    // This is far more than any gateway has in progress. A tight limit could deadlock: an upload
+    // that holds a stream on another owner could wait here for an upload that is waiting there.
     streams: 65_536,
-    // What a link of 10 Gbit/s carries in a millisecond. Each client that reads slowly
-    // through another node holds as many.
+    // A 10 Gbit/s link carries this much in a millisecond. Each client that reads slowly through
+    // another node holds this much memory.
     stream_window: 1 << 20,
     budget: None,
     ping_interval: Duration::from_secs(20),
@@ -92,8 +94,8 @@ impl Http2Settings {
             .http2_keepalive_timeout(Some(self.ping_timeout))
     }
 
-    /// The window of the connection holds those of all its streams. With less, requests that wait
-    /// would hold back the bytes of the requests for which they wait.
+    /// Returns the connection-level window, which covers the windows of all streams. With a smaller
+    /// window, blocked requests could hold back the data of the requests that they are waiting for.
     #[must_use]
     pub fn connection_window(&self) -> u32 {
         let all = self.streams.saturating_mul(self.stream_window);

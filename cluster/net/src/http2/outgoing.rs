@@ -1,4 +1,4 @@
-//! The body of a request or response that is sent.
+//! Outgoing request and response bodies.
 
 use std::{
     future::poll_fn,
@@ -20,29 +20,30 @@ use tonic::{Status, body::Body};
 
 use super::ClientLink;
 
-/// Data up to this size are sent together with the end of their body, if that is next.
+/// Maximum size of a data frame for which the body is polled again, so that the frame can also
+/// carry the end-of-stream flag.
 const SMALL_BYTES: usize = 32 << 10;
 
-/// Checks for progress within the stall timeout.
+/// Number of progress checks within one stall timeout.
 const CHECKS: u32 = 4;
 
 type Next = Option<Result<Frame<Bytes>, Status>>;
 
-/// The data of a frame, which tell their sender when they are written.
+/// The payload of a data frame. It notifies the sending task once all queued data has been written.
 pub(super) struct Data {
     bytes: Bytes,
     queue: Option<Arc<Queue>>,
 }
 
-/// The bytes of a stream that `h2` holds and may not be able to write.
+/// Counts the bytes of a stream that are buffered in `h2`, which may be unable to write them.
 #[derive(Default)]
 struct Queue {
     bytes: AtomicUsize,
     sender: AtomicWaker,
 }
 
-/// Sends a body as fast as the receiver takes it, in frames of at most `frame_bytes`. Ends early if the
-/// stream is reset, and resets it if the receiver stalls.
+/// Sends a body as fast as the receiver accepts it, in frames of at most `frame_bytes`. Returns
+/// early if the stream is reset, and resets the stream if the receiver stalls.
 pub(super) async fn send(
     body: Body,
     mut stream: SendStream<Data>,
@@ -119,8 +120,8 @@ async fn send_frames(
     }
 }
 
-/// Waits for the receiver as long as it takes bytes of this stream, or the socket is what holds
-/// them up. A socket that takes nothing has its own timeout.
+/// Awaits `wait`, but fails if neither this stream nor the socket makes progress for the stall
+/// timeout. A completely blocked socket has its own timeout.
 async fn unless_stalled<T>(
     wait: impl Future<Output = T>,
     queue: Option<&Queue>,

@@ -13,13 +13,15 @@ use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use tonic::{Status, body::Body};
 
-/// A byte of flags, and the length in four.
+/// Size of a gRPC message prefix: one byte of flags and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 
-/// To copy a shorter message costs less than another frame.
+/// Minimum size of a message whose prefix is delivered separately. Copying a shorter message is
+/// cheaper than an extra frame.
 const LONG_BYTES: u64 = 32 << 10;
 
-/// The same bytes, in frames that end after the prefix of each long message.
+/// Splits the frames of `body` so that a frame ends after the prefix of each long message. The
+/// bytes are unchanged.
 #[must_use]
 pub fn prefixes_apart(body: Body) -> Body {
     if body.size_hint().upper().is_some_and(|it| it <= LONG_BYTES) {
@@ -34,22 +36,23 @@ pub fn prefixes_apart(body: Body) -> Body {
 
 struct Apart {
     body: Body,
-    /// What is left of the last frame.
+    /// The part of the last frame that has not been returned yet.
     rest: Bytes,
     position: Position,
 }
 
-/// The place in a sequence of messages.
+/// The parser's position in a sequence of length-prefixed messages.
 #[derive(Default)]
 struct Position {
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
-    /// Bytes before the next prefix.
+    /// Number of bytes remaining before the next prefix.
     left: usize,
 }
 
 impl Position {
-    /// Advances to the end of the next prefix of a long message, or else of `bytes`. Returns how far.
+    /// Advances to the end of the next long message's prefix, or to the end of `bytes` if there is
+    /// none. Returns the number of bytes consumed.
     fn advance(&mut self, bytes: &[u8]) -> usize {
         let mut done = 0;
         loop {

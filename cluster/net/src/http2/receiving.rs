@@ -1,4 +1,4 @@
-//! State that the bodies received on a connection share with its task.
+//! State shared between a connection's task and its incoming bodies.
 
 use std::{
     collections::BTreeMap,
@@ -13,26 +13,27 @@ use futures::task::AtomicWaker;
 use h2::FlowControl;
 use parking_lot::Mutex;
 
-/// Round-trip time that is assumed at least: on a busy machine, the two ends take that long to
-/// get a CPU.
+/// Lower bound of the assumed round-trip time. On a busy machine, the two ends take this long just
+/// to be scheduled.
 const MIN_ROUND_TRIP_MICROS: u32 = 1_000;
 
 pub(super) struct Receiving {
     pub(super) window: AtomicU32,
-    /// The widest window that a body has asked for since the task looked.
+    /// The largest window that a body has requested since the connection's task last checked.
     pub(super) demand: AtomicU32,
-    /// `true` if the task has to look at the window.
+    /// `true` if the connection's task needs to recompute the window.
     pub(super) is_changed: AtomicBool,
     /// `true` if a frame has arrived since the last ping.
     pub(super) is_heard: AtomicBool,
-    /// Shortest so far, since longer ones include queues; 0 before the first.
+    /// The shortest measured round-trip time, or 0 before the first measurement. Longer samples
+    /// include queueing delay.
     round_trip_micros: AtomicU32,
-    /// The bodies that may still get bytes, by stream ID.
+    /// The incoming bodies that may still receive data, by stream ID.
     // A blocking mutex: held for map operations, and to read their windows.
     pub(super) bodies: Mutex<BTreeMap<u32, FlowControl>>,
-    /// Bytes that requests have taken from their streams and may not have passed on yet.
+    /// Number of bytes that requests have read from their streams but may not have forwarded yet.
     taken: AtomicUsize,
-    /// Bytes that may be read from the socket before those that wait are counted again.
+    /// Number of bytes that may be read from the socket before the unread bytes are counted again.
     pub(super) may_read: AtomicUsize,
     pub(super) least_window: u32,
     pub(super) task: AtomicWaker,
@@ -84,7 +85,8 @@ impl Receiving {
         self.bodies.lock().remove(&stream);
     }
 
-    /// Notes that a request has taken bytes, and has passed on those that it took before.
+    /// Records that a request has forwarded the `before` bytes that it held, and now holds `now`
+    /// bytes.
     pub(super) fn replace_taken(&self, before: usize, now: usize) {
         self.taken.fetch_add(now.wrapping_sub(before), SeqCst);
         if self.may_read.load(SeqCst) == 0 {
@@ -92,7 +94,7 @@ impl Receiving {
         }
     }
 
-    /// Bytes that were received and not passed on.
+    /// Returns the number of bytes that were received but not yet forwarded.
     pub(super) fn waiting_bytes(&self) -> u64 {
         let unread: usize = self
             .bodies

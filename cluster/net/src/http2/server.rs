@@ -1,4 +1,4 @@
-//! The server's end of a connection.
+//! The server side of an HTTP/2 connection.
 
 use std::{
     future::poll_fn,
@@ -30,11 +30,12 @@ use super::{
     unread::Unread,
 };
 
-/// Deadline for the client's preface.
+/// Timeout for receiving the client's connection preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest frame of a response: one write to the socket. Nothing can overtake a frame, and gRPC's C
-/// library allows them to have megabytes, but closes a connection whose ping waits for a minute.
+/// Maximum size of a response frame, equal to one socket write. No other frame can overtake a frame
+/// in progress. gRPC's C library allows frames of several megabytes, but closes the connection if a
+/// ping is delayed for a minute.
 pub(super) const RESPONSE_FRAME_BYTES: usize = TLS_BUFFER_BYTES;
 
 /// Serves a connection until it is closed. Each request gets a task, which is cancelled when the
@@ -48,7 +49,7 @@ pub async fn serve(
     serve_client(stream, settings, ClientLink::default(), respond, stop).await
 }
 
-/// As [`serve`], on the terms of a link.
+/// Like [`serve`], with the buffer sizes and limits of `link`.
 pub async fn serve_client(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     settings: &Http2Settings,
@@ -61,8 +62,9 @@ pub async fn serve_client(
         .initial_window_size(settings.stream_window)
         .initial_connection_window_size(settings.connection_window())
         .max_concurrent_streams(settings.streams)
-        // A client may give up all its calls at once, as Pants does when a local run is
-        // quicker. By default 20 of them that have not begun end the connection.
+        // A client may cancel all its calls at the same time, as Pants does when a local run
+        // finishes first. By default, `h2` closes the connection after 20 resets of requests that
+        // have not started.
         .max_pending_accept_reset_streams(settings.streams as usize)
         .max_frame_size(link.buffer_bytes(FRAME_BYTES as usize) as u32)
         .max_header_list_size(HEADER_BYTES)
@@ -97,7 +99,8 @@ pub async fn serve_client(
     .await
 }
 
-/// An error means that the client has gone.
+/// Awaits the response and sends it. An error means that the client has reset the stream or
+/// disconnected.
 async fn send_response(
     mut response: BoxFuture<'static, Response<Body>>,
     mut reply: SendResponse<Data>,

@@ -15,22 +15,22 @@ use tokio_util::io::poll_read_buf;
 
 use super::client_link::{ClientLink, WriteWatch};
 
-/// Bytes that one system call may read ahead.
+/// Maximum number of bytes that one system call reads ahead.
 const READ_BYTES: usize = 64 << 10;
 
-/// Most bytes that wait unsent in the kernel, where a small response cannot overtake them. Bytes
-/// in flight do not count, so this does not limit a long link.
+/// Maximum number of unsent bytes queued in the kernel, where a small response cannot overtake
+/// them. Bytes in flight do not count, so this does not limit throughput on a high-latency link.
 const UNSENT_BYTES: usize = 512 << 10;
 
 /// Bytes that TLS should encrypt for one write to the socket (`set_buffer_limit` of rustls).
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 
-/// Sets the options of a new connection.
+/// Sets the socket options of a new connection, and adds read-ahead buffering.
 pub fn prepare(stream: TcpStream) -> io::Result<ReadAhead<TcpStream>> {
     prepare_for_client(stream, ClientLink::default())
 }
 
-/// The same on the terms of a link.
+/// Like `prepare`, with the buffer sizes and stall timeout of `link`.
 pub fn prepare_for_client(stream: TcpStream, link: ClientLink) -> io::Result<ReadAhead<TcpStream>> {
     // Otherwise a response would wait for the other end's delayed acknowledgement.
     stream.set_nodelay(true)?;
@@ -39,8 +39,9 @@ pub fn prepare_for_client(stream: TcpStream, link: ClientLink) -> io::Result<Rea
     Ok(ReadAhead::new(stream, link))
 }
 
-/// A connection that turns small reads into large ones: rustls reads 4 KiB at a time, and `h2` a
-/// frame. Unlike a `BufReader`, it has no buffer while it waits, as most connections are idle.
+/// A connection wrapper that turns small reads into large ones, since rustls reads 4 KiB at a time
+/// and `h2` one frame. Unlike a `BufReader`, it frees its buffer while waiting, because most
+/// connections are idle.
 pub struct ReadAhead<T> {
     inner: T,
     buffer: Vec<u8>,

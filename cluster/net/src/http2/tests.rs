@@ -19,7 +19,7 @@ use super::*;
 const MIB: usize = 1 << 20;
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// The two ends of a link with [`ROUND_TRIP`] and unlimited bandwidth.
+/// Returns the two ends of a link with a delay of [`ROUND_TRIP`] and unlimited bandwidth.
 fn link() -> (DuplexStream, DuplexStream) {
     fn forward(
         mut from: impl AsyncRead + Unpin + Send + 'static,
@@ -63,7 +63,7 @@ fn mebibytes(count: usize) -> Body {
     Body::new(StreamBody::new(stream::repeat_with(frame).take(count)))
 }
 
-/// Reads so many bytes of a body, or all of them.
+/// Reads a body until it ends or `limit` bytes have been read.
 async fn read(body: &mut Body, limit: usize) -> usize {
     let mut bytes = 0;
     while bytes < limit
@@ -106,7 +106,7 @@ async fn call(client: &Client, path: &str, mib: usize) -> Result<Response<Body>,
     client.send(request.body(mebibytes(mib)).unwrap()).await
 }
 
-/// Returns the round trips that an upload took.
+/// Uploads `mib` MiB, and returns the duration as a number of round trips.
 async fn upload(client: &Client, path: &str, mib: usize) -> u32 {
     let start = Instant::now();
     let uploaded = timeout(Duration::from_secs(600), call(client, path, mib)).await;
@@ -157,7 +157,7 @@ async fn a_stalled_request_pays_for_its_bytes_and_blocks_no_other() {
     assert_eq!(budget.used_bytes(), 0);
 }
 
-/// The window is narrowed under streams that are read, and under streams that wait.
+/// The window shrinks both for streams that are being read and for streams that are waiting.
 #[tokio::test(start_paused = true)]
 async fn all_uploads_finish_when_more_of_them_narrow_the_window() {
     let budget = WindowBudget::new(32 << 20);
@@ -169,7 +169,7 @@ async fn all_uploads_finish_when_more_of_them_narrow_the_window() {
     tokio::join!(upload(client, "/", 96), join_all((0..60).map(later)));
 }
 
-/// `h2` announces consumed bytes late, and a narrower window takes them away first.
+/// `h2` announces released capacity late, and shrinking the window cancels that capacity first.
 #[tokio::test(start_paused = true)]
 async fn an_upload_goes_on_after_a_pause_in_which_the_window_was_narrowed() {
     let budget = WindowBudget::new(256 << 20);
@@ -193,7 +193,7 @@ async fn a_silent_server_fails_its_requests_after_the_ping_timeout() {
     assert!(client.ready().await.is_none());
 }
 
-/// The requests are in one segment with their resets, so that none has begun when it ends.
+/// The requests and their resets arrive in one segment, so each is reset before it has started.
 #[tokio::test(start_paused = true)]
 async fn requests_that_are_given_up_do_not_end_the_connection() {
     const HEADERS: u8 = 1;

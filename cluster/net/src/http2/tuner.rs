@@ -10,15 +10,17 @@ use tokio::{
 
 use super::{Http2Settings, WINDOW_MAX, outgoing::Data, receiving::Receiving, window::Reservation};
 
-/// Interval in which a connection with a wide window returns the memory that it no longer needs.
+/// Interval at which a connection with an enlarged window returns the memory that it no longer
+/// needs.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time after which a window that no stream has needed is halved.
 const DEMAND_TIME: Duration = Duration::from_secs(1);
 
-/// The calls that the connections of `h2`'s client and server have in common.
+/// The window operations that `h2`'s client and server connections have in common.
 pub(super) trait Windows {
-    /// Fails while the other end has not acknowledged the previous change.
+    /// Sets the window of all streams. Fails if the remote end has not yet acknowledged the
+    /// previous change.
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error>;
     fn set_connection_window(&mut self, bytes: u32);
 }
@@ -45,20 +47,23 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::client::Connection<T, Da
 
 pub(super) struct Tuner {
     reservation: Reservation,
-    /// The connection's window without a reservation.
+    /// The connection-level window, excluding any reserved memory.
     connection_window: u32,
-    /// The widest recent demand, and its time.
+    /// The largest recently requested window, and the time of that request.
     wanted: (u32, Instant),
-    /// `false` from a narrowing to the next review, so that the window does not oscillate.
+    /// `false` from the time the window shrinks until the next review, so that the window does not
+    /// oscillate.
     may_widen: bool,
-    /// `true` while the acknowledgement of a narrower window is awaited, at most until the review.
+    /// `true` while waiting for the acknowledgement of a smaller window, at most until the next
+    /// review.
     is_narrowing: bool,
-    /// None while the window is the least and nothing is reserved.
+    /// Timer for the next periodic review. `None` while the window is at its minimum and no memory
+    /// is reserved.
     review: Option<Pin<Box<Sleep>>>,
 }
 
 impl Tuner {
-    /// None if the window is fixed.
+    /// Creates a window tuner, or returns `None` if the settings specify a fixed window.
     pub(super) fn new(settings: &Http2Settings) -> Option<Self> {
         Some(Self {
             reservation: Reservation::new(settings.budget.as_ref()?, settings.stream_window),
@@ -70,8 +75,8 @@ impl Tuner {
         })
     }
 
-    /// Call it each time after polling the connection. Returns `true` if that has to be polled
-    /// again, to send the new window.
+    /// Adjusts the window if needed. Must be called after every poll of the connection. Returns
+    /// `true` if the connection must be polled again to send the new window.
     pub(super) fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -104,7 +109,7 @@ impl Tuner {
         is_sent
     }
 
-    /// Changes the window if need be; `true` if it did.
+    /// Resizes the stream window to match demand. Returns `true` if the window changed.
     fn adjust(&mut self, receiving: &Receiving, connection: &mut dyn Windows) -> bool {
         let (now, window) = (Instant::now(), receiving.window());
         let demand = receiving.demand.swap(0, Relaxed);
@@ -132,8 +137,8 @@ impl Tuner {
         true
     }
 
-    /// The memory that the streams may hold above the least window. A stalled one still has the
-    /// bytes of an earlier, wider window.
+    /// Returns the memory that the streams may hold beyond the minimum window. A stalled stream may
+    /// still hold data from an earlier, larger window.
     fn needed_bytes(&self, receiving: &Receiving) -> u64 {
         let (window, least) = (receiving.window(), receiving.least_window);
         let bodies = receiving.bodies.lock();
@@ -145,16 +150,17 @@ impl Tuner {
     }
 }
 
-/// `true` if the newest stream has the current window. One that has ended misses changes, so this is
-/// only a hint.
+/// Returns `true` if the newest stream has the current window size. This is only a hint, because a
+/// stream that has ended no longer sees changes.
 fn is_applied(receiving: &Receiving) -> bool {
     let window = |body: &FlowControl| body.available_capacity() + body.used_capacity() as isize;
     let newest = receiving.bodies.lock().values().next_back().map(window);
     newest == Some(receiving.window() as isize)
 }
 
-/// A narrower window can leave a stream at zero although its reader has read everything. `h2` sends
-/// window updates only when bytes are released, so this releases zero bytes of each stream.
+/// Makes `h2` send pending window updates. Shrinking the window can leave a stream with no capacity
+/// although its reader has consumed everything. `h2` sends updates only when capacity is released,
+/// so this releases zero bytes on each stream.
 fn announce_windows(receiving: &Receiving) {
     for body in receiving.bodies.lock().values_mut() {
         let _ = body.release_capacity(0);

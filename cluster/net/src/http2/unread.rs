@@ -1,8 +1,9 @@
-//! Backpressure on a client whose bytes wait for their requests.
+//! Backpressure on clients that send data faster than their requests consume it.
 //!
-//! Flow control alone would let each stream of each connection hold a whole window. So a connection
-//! pays for the bytes that really wait, and is not read while it holds more than the others have
-//! left. That cannot deadlock, because no request waits for memory that a client holds.
+//! Flow control alone would let every stream of every connection hold a full window. Instead, each
+//! connection's unread bytes are charged to a shared budget, and the connection is not read while
+//! it holds more than remains free. This cannot deadlock, because no request waits for memory that
+//! a client holds.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -11,15 +12,15 @@ use std::{
 
 use super::{ClientLink, WindowBudget, receiving::Receiving};
 
-/// Bytes that may wait whatever the others hold.
+/// Number of unread bytes that a connection may always hold, even if the budget is exhausted.
 const FREE_BYTES: u64 = 16 << 10;
 
-/// The part of the budget that one connection holds.
+/// Tracks one connection's unread bytes, and charges them to the shared budget.
 pub(super) struct Unread {
     budget: WindowBudget,
     receiving: Arc<Receiving>,
     held: u64,
-    /// Most bytes between two counts.
+    /// Maximum number of bytes that may be read before the unread bytes are counted again.
     step: u64,
 }
 
@@ -35,8 +36,8 @@ impl Unread {
         })
     }
 
-    /// Counts the waiting bytes, and decides how many more may be read. Call it each time after
-    /// polling the connection.
+    /// Counts the unread bytes, and decides how many more may be read. Must be called after every
+    /// poll of the connection.
     pub(super) fn count(&mut self, context: &mut Context<'_>) {
         let receiving = &self.receiving;
         receiving.task.register(context.waker());
@@ -47,7 +48,8 @@ impl Unread {
         let may_read = (free.saturating_sub(waiting) / 2).clamp(0, self.step);
         let may_read = may_read.max(FREE_BYTES.saturating_sub(waiting));
         receiving.may_read.store(may_read as usize, SeqCst);
-        // A request that takes bytes wakes the task only once it is stopped, so it looks again.
+        // Requests wake the task only while reading is stopped, so poll again whenever that state
+        // changes.
         if was_stopped != (may_read == 0) {
             context.waker().wake_by_ref();
         }

@@ -1,12 +1,12 @@
-//! The flow control window of a connection's streams: wide enough for the distance, and no wider
-//! than memory allows.
+//! Sizing of a connection's stream windows: large enough for the link's latency, and no larger than
+//! memory allows.
 //!
-//! A stream carries one window per round trip, and a window is memory once the reader stalls. So
-//! each connection starts narrow, widens to a few times the bandwidth-delay product of its fastest
-//! stream, and pays for the difference from a [`WindowBudget`].
+//! A stream transfers one window per round trip, and a full window occupies memory if the reader
+//! stalls. Each connection therefore starts with a small window, grows it to a few times the
+//! bandwidth-delay product of its fastest stream, and charges the increase to a [`WindowBudget`].
 //!
-//! HTTP/2 has one window size for all streams of a connection, so the price is the difference times
-//! the open streams. More streams, here or on other connections, narrow the window again.
+//! HTTP/2 has one window size for all streams of a connection, so the charge is the increase times
+//! the number of open streams. More streams, on this or other connections, shrink the window again.
 
 use std::{
     sync::{
@@ -16,17 +16,20 @@ use std::{
     time::Duration,
 };
 
-/// Widest window: 1.3 GB/s at 25 ms.
+/// Maximum stream window, which allows 1.3 GB/s at a round-trip time of 25 ms.
 pub const WIDEST_WINDOW: u32 = 32 << 20;
 
-/// Round trips that a window should last. `h2` returns a window in steps of a third, and a stream
-/// that is limited by its window has to ask for more than it has.
+/// Target window size, as a multiple of the data transferred in one round trip. It exceeds 1
+/// because `h2` releases a window in steps of a third, and because a window-limited stream must
+/// request more than it has.
 const ROUND_TRIPS: f64 = 4.0;
 
-/// Most growth in one step. Bytes that were buffered are read faster than any link delivers them.
+/// Maximum factor by which a window grows in one step. Buffered bytes are read faster than any link
+/// delivers them, which would overstate the demand.
 const GROWTH: f64 = 8.0;
 
-/// Memory that connections share for windows above their least. Clones share it.
+/// A memory budget that connections share for windows above the minimum size. Clones share the
+/// budget.
 #[derive(Clone, Debug)]
 pub struct WindowBudget(Arc<Budget>);
 
@@ -34,7 +37,7 @@ pub struct WindowBudget(Arc<Budget>);
 struct Budget {
     bytes: u64,
     free: AtomicU64,
-    /// Streams of the connections that want a wider window.
+    /// Total number of streams on connections that want a larger window.
     streams: AtomicU64,
 }
 
@@ -48,14 +51,15 @@ impl WindowBudget {
         }))
     }
 
-    /// Counts `new` bytes in the place of `old` ones, whatever is free. Returns what is free then.
+    /// Replaces a charge of `old` bytes with one of `new` bytes, even if that exceeds the budget.
+    /// Returns the number of free bytes afterwards.
     pub(super) fn replace(&self, old: u64, new: u64) -> u64 {
         let change = old.wrapping_sub(new);
         let free = match change {
             0 => self.0.free.load(Relaxed),
             _ => self.0.free.fetch_add(change, Relaxed).wrapping_add(change),
         };
-        // It has wrapped if more is counted than there is.
+        // The counter has wrapped around if the budget is overdrawn.
         if free > self.0.bytes { 0 } else { free }
     }
 
@@ -65,7 +69,7 @@ impl WindowBudget {
     }
 }
 
-/// The window that a stream needs, if it has read half of `window` in `elapsed`.
+/// Returns the window that a stream needs, given that it read half of `window` in `elapsed`.
 pub(super) fn demand(window: u32, elapsed: Duration, round_trip: Duration) -> u32 {
     let growth = ROUND_TRIPS / 2.0 * round_trip.div_duration_f64(elapsed);
     ((f64::from(window) * growth.min(GROWTH)) as u32).min(WIDEST_WINDOW)
@@ -74,7 +78,7 @@ pub(super) fn demand(window: u32, elapsed: Duration, round_trip: Duration) -> u3
 /// The part of a [`WindowBudget`] that one connection holds; returned when dropped.
 pub(super) struct Reservation {
     budget: Arc<Budget>,
-    /// The window that costs nothing.
+    /// The minimum window, which is not charged to the budget.
     least: u32,
     bytes: u64,
     streams: u64,
@@ -94,11 +98,12 @@ impl Reservation {
         self.bytes
     }
 
-    /// Reserves memory for so many open streams, and returns their window: `wanted`, or less if
-    /// that exceeds a fair share or the free memory. It is the least window times a power of two,
-    /// so that it rarely changes.
+    /// Reserves memory for `streams` open streams, and returns their window size: `wanted`, or less
+    /// if that exceeds a fair share or the free memory. The result is the minimum window times a
+    /// power of two, so that it rarely changes.
     pub(super) fn grant(&mut self, wanted: u32, streams: usize) -> u32 {
-        // The next stream gets the window before anybody can narrow it.
+        // Reserve for at least one stream, since a new stream gets the window before it can be
+        // reduced.
         let streams = streams.max(1) as u64;
         let extra = u64::from(wanted.saturating_sub(self.least));
         let all_streams = self.count(if extra > 0 { streams } else { 0 });
@@ -117,14 +122,15 @@ impl Reservation {
         self.budget.free.fetch_add(returned, Relaxed);
     }
 
-    /// Sets this connection's streams among those that share the budget, and returns their total.
+    /// Updates this connection's stream count in the budget, and returns the total for all
+    /// connections.
     fn count(&mut self, streams: u64) -> u64 {
         let change = streams.wrapping_sub(self.streams);
         self.streams = streams;
         (self.budget.streams.fetch_add(change, Relaxed)).wrapping_add(change)
     }
 
-    /// The widest window that costs at most `extra`.
+    /// Returns the largest permitted window size that exceeds the minimum by at most `extra` bytes.
     fn rounded(&self, extra: u64) -> u32 {
         let extra = extra.min(WIDEST_WINDOW.into()) as u32;
         self.least << (1 + extra / self.least).ilog2()

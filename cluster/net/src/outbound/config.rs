@@ -1,4 +1,4 @@
-//! The `[outbound]` section of `weir.toml`, and the forms of proxy URLs and exceptions.
+//! The `[outbound]` section of `weir.toml`, and parsing of proxy URLs and `no_proxy` entries.
 
 use std::{fmt, net::IpAddr, path::PathBuf};
 
@@ -10,7 +10,7 @@ use url::Url;
 /// The value of a proxy setting that follows `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
 const ENVIRONMENT: &str = "environment";
 
-/// Most exceptions. Each new connection is compared with all of them.
+/// Maximum number of `no_proxy` entries. Each new connection is compared with all of them.
 const MAX_EXCEPTIONS: usize = 1_024;
 
 /// `[outbound]`: connections to upstreams, the archive, download origins and OIDC issuers.
@@ -38,12 +38,12 @@ pub(crate) enum ProxyChoice {
     Url(ProxyUrl),
 }
 
-/// An HTTP proxy. It is printed without its credentials.
+/// The URL of an HTTP proxy. Its debug output omits the credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ProxyUrl {
-    /// `host:port`.
+    /// The proxy's address as `host:port`.
     pub(crate) address: String,
-    /// `user:password`.
+    /// The proxy's credentials as `user:password`.
     pub(crate) credentials: Option<Vec<u8>>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct ProxyException {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Hosts {
     All,
-    /// This name and those below it, in lower case.
+    /// A domain and all its subdomains, in lower case.
     Domain(String),
     Network(IpNet),
 }
@@ -86,7 +86,7 @@ impl OutboundConfig {
 }
 
 impl ProxyChoice {
-    /// An error does not repeat the text, which may have a password.
+    /// Parses a proxy setting. Errors do not quote the text, because it may contain a password.
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         match text.trim() {
             "" => Ok(Self::Direct),
@@ -97,7 +97,8 @@ impl ProxyChoice {
 }
 
 impl ProxyUrl {
-    /// Without a scheme, the port is required, so that a misspelt keyword is no host name.
+    /// Parses a proxy URL. The port is required if there is no scheme, so that a misspelt keyword
+    /// is not taken for a host name.
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         const EXPECTED: &str = "expected http://HOST:PORT, or \"environment\"";
         let text = text.trim();
@@ -128,7 +129,8 @@ impl fmt::Debug for ProxyUrl {
 }
 
 impl ProxyException {
-    /// Each text may be a list with commas or spaces, as `NO_PROXY` is.
+    /// Parses `no_proxy` entries. Each string may itself be a list separated by commas or spaces,
+    /// like `NO_PROXY`.
     pub(crate) fn parse_all(texts: &[String]) -> impl Iterator<Item = Result<Self, String>> {
         let entries = texts.iter().flat_map(|text| text.split([',', ' ']));
         let entries = entries.map(str::trim).filter(|entry| !entry.is_empty());
@@ -150,7 +152,8 @@ impl ProxyException {
         })
     }
 
-    /// `host` is in lower case, without brackets or a final dot. Names are not resolved.
+    /// Returns `true` if this entry matches the server. `host` must be in lower case, without
+    /// brackets or a trailing dot. Names are not resolved.
     pub(crate) fn covers(&self, host: &str, port: u16) -> bool {
         let covers_host = match (&self.hosts, host.parse::<IpAddr>()) {
             (Hosts::All, _) => true,

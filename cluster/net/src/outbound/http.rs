@@ -1,5 +1,5 @@
-//! The HTTP/1.1 client of buckets, downloads and identity providers. It follows no redirects and
-//! sets no timeout for a response, since each caller has its own rules for those.
+//! The HTTP/1.1 client for buckets, downloads and identity providers. It does not follow redirects
+//! or set a response timeout, since each caller has its own rules for those.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -33,21 +33,21 @@ use weir_core::task::spawn_blocking;
 
 use super::{Destination, Outbound, Socket, TlsClient, USER_AGENT};
 
-/// Amazon closes idle connections after about 20 s.
+/// Time after which an idle connection is closed. Amazon closes idle connections after about 20 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 const MAX_IDLE_CONNECTIONS: usize = 32;
 
-/// A request that got no response.
+/// Error for a request that received no response.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
 pub struct HttpError {
-    /// `true` if nothing was sent.
+    /// `true` if connecting failed, so that the request was never sent.
     pub is_connect: bool,
     cause: String,
 }
 
-/// A client that reuses its connections. Clones share them.
+/// An HTTP client with a connection pool. Clones share the pool.
 pub struct HttpClient<B>(legacy::Client<Connector, B>);
 
 impl<B> Clone for HttpClient<B> {
@@ -91,7 +91,7 @@ where
     }
 }
 
-/// The first cause of an error. The libraries around it only say which layer has failed.
+/// Returns the root cause of an error. The wrapping errors only say which layer failed.
 pub fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
@@ -103,13 +103,15 @@ pub fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + '
 #[derive(Clone, Default)]
 pub struct Connector {
     cas: Arc<[CertificateDer<'static>]>,
-    /// Made on first use: most nodes never need the system's certificates.
+    /// The TLS client. It is created on first use, because most nodes never need the system's
+    /// certificates.
     tls: Arc<OnceCell<TlsClient>>,
     addresses: Option<Arc<[SocketAddr]>>,
 }
 
 impl Connector {
-    /// Trusts these CAs; if there are none, those of the system and of `outbound.ca`.
+    /// Creates a connector that trusts `cas`. If that is empty, it trusts the system's CAs and
+    /// `outbound.ca`.
     #[must_use]
     pub fn trusting(cas: &[CertificateDer<'static>]) -> Self {
         Self {
@@ -118,8 +120,8 @@ impl Connector {
         }
     }
 
-    /// Connects to these addresses, of which there must be one, whatever a request's host resolves
-    /// to.
+    /// Returns a connector that uses only these addresses instead of resolving the request's host.
+    /// `addresses` must not be empty.
     #[must_use]
     pub fn only_to(&self, addresses: Vec<SocketAddr>) -> Self {
         Self {
@@ -128,7 +130,7 @@ impl Connector {
         }
     }
 
-    /// Sends a request on a connection of its own, which ends with the response's body.
+    /// Sends a request on a dedicated connection, which is closed after the response body.
     pub async fn send_once(self, request: Request<()>) -> Result<Response<Incoming>, HttpError> {
         let request = request.map(|()| Empty::<Bytes>::new());
         HttpClient::keeping(0, self).send(request).await
@@ -168,7 +170,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// A socket with the traits that the pool requires.
+/// A socket adapter that implements the traits that hyper's connection pool requires.
 pub struct Stream(TokioIo<Box<dyn Socket>>);
 
 impl Connection for Stream {

@@ -1,13 +1,13 @@
-//! Connections to servers outside the cluster: upstreams, buckets, download origins and OIDC issuers,
-//! and for commands, the nodes.
+//! Connections to servers outside the cluster: upstreams, buckets, download origins and OIDC
+//! issuers. CLI commands also use this module to reach nodes.
 //!
 //! ```text
 //!   connect ─┬─ direct: resolve, race the addresses ─┬─ TLS
 //!            └─ proxy:  CONNECT ─────────────────────┘
 //! ```
 //!
-//! The proxy and the additional CAs belong to the process, like the variables that they replace. Other
-//! nodes are called through `weir_replication::peer`, which never uses a proxy.
+//! The proxy and the additional CAs are process-wide, like the environment variables that they
+//! replace. Nodes call each other through `weir_replication::peer`, which never uses a proxy.
 
 mod config;
 pub mod http;
@@ -39,12 +39,14 @@ use crate::{dial, pem::read_cas};
 
 pub const USER_AGENT: &str = concat!("weir/", env!("CARGO_PKG_VERSION"));
 
-/// The counterparts of `outbound.proxy` and `outbound.no_proxy` for commands. Those keys do not
-/// apply, since in a node's container they would send its calls to other nodes through the proxy.
+/// Environment variables that CLI commands use instead of `outbound.proxy` and `outbound.no_proxy`.
+/// Commands ignore those keys, because inside a node's container they would route calls to other
+/// nodes through the proxy.
 pub const PROXY_VARIABLE: &str = "WEIR_PROXY";
 pub const NO_PROXY_VARIABLE: &str = "WEIR_NO_PROXY";
 
-/// For the name lookup, the proxy, TCP and TLS together. A silent name server takes half of it.
+/// Combined timeout for name lookup, proxy tunnel, TCP connection and TLS handshake. An
+/// unresponsive name server uses up half of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 static CURRENT: LazyLock<ArcSwap<Outbound>> = LazyLock::new(ArcSwap::default);
@@ -54,26 +56,28 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// The server of a connection.
+/// The server to connect to.
 #[derive(Clone, Copy)]
 pub struct Destination<'a> {
-    /// A name or an IP address, IPv6 with or without brackets.
+    /// A host name or IP address. An IPv6 address may be in brackets.
     pub host: &'a str,
     pub port: u16,
     pub tls: Option<&'a TlsClient>,
 }
 
-/// How this process calls out. The default is directly, with the CAs of the system.
+/// The process-wide settings for outbound connections. By default, connections are direct and trust
+/// the system's CAs.
 #[derive(Default)]
 pub struct Outbound {
     proxies: ProxyRules,
     proxy_resolves_downloads: bool,
-    /// Trusted beside those of the system.
+    /// CAs that are trusted in addition to the system's.
     cas: Vec<CertificateDer<'static>>,
 }
 
 impl Outbound {
-    /// For a node. Blocks to read the files.
+    /// Builds a node's settings from its configuration. Blocks while reading the files that it
+    /// names.
     pub fn of_node(config: &OutboundConfig) -> anyhow::Result<Self> {
         let choice = config.proxy.as_deref().unwrap_or_default();
         let proxies = ProxyRules::new(choice, &config.no_proxy, variable);
@@ -90,7 +94,7 @@ impl Outbound {
         })
     }
 
-    /// For any other command.
+    /// Builds the settings of a CLI command from environment variables.
     pub fn of_command() -> anyhow::Result<Self> {
         let choice = variable(PROXY_VARIABLE).unwrap_or_default();
         let exceptions = Vec::from_iter(variable(NO_PROXY_VARIABLE));
@@ -101,7 +105,7 @@ impl Outbound {
         })
     }
 
-    /// Makes these the settings of the process.
+    /// Installs these settings for the whole process.
     pub fn install(self) {
         CURRENT.store(Arc::new(self));
     }
@@ -110,12 +114,12 @@ impl Outbound {
         CURRENT.load_full()
     }
 
-    /// The proxy that leads to a server; none if it is reached directly.
+    /// Returns the proxy to use for a server, or `None` for a direct connection.
     pub fn proxy_for(&self, host: &str, port: u16, is_tls: bool) -> Option<&Proxy> {
         self.proxies.select(host, port, is_tls)
     }
 
-    /// `true` if a download from this server leaves the name lookup to a proxy.
+    /// Returns `true` if downloads from this server leave name resolution to the proxy.
     pub fn proxy_resolves_download(&self, host: &str, port: u16, is_tls: bool) -> bool {
         self.proxy_resolves_downloads && self.proxy_for(host, port, is_tls).is_some()
     }
@@ -137,8 +141,8 @@ impl Outbound {
         .await
     }
 
-    /// Connects to one of these addresses of a server, of which there must be one, and to no other,
-    /// not even through a proxy.
+    /// Connects to a server at one of `addresses`, which must not be empty. No other address is
+    /// used, even through a proxy.
     async fn connect_at(
         &self,
         to: Destination<'_>,
@@ -154,7 +158,7 @@ impl Outbound {
     ) -> io::Result<Box<dyn Socket>> {
         let attempt = |address: SocketAddr| async move {
             let (host, port) = (&address.ip().to_string(), address.port());
-            // An exception may name the server or its address.
+            // A `no_proxy` entry may match either the server's name or its address.
             let proxy = self
                 .proxy_to(to)
                 .and(self.proxy_to(Destination { host, ..to }));
@@ -185,7 +189,7 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// An environment variable, unless it is empty.
+/// Returns the value of an environment variable, or `None` if it is unset or blank.
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.trim().is_empty())
 }

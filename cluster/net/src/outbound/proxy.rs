@@ -17,15 +17,15 @@ use crate::{
     outbound::config::{ProxyChoice, ProxyException, ProxyUrl},
 };
 
-/// The usual variables, each list in the order in which its names count.
+/// The conventional proxy environment variables, each list in order of precedence.
 const TLS_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 const PLAIN_VARIABLES: [&str; 4] = ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];
 const EXCEPTION_VARIABLES: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
-/// Longest head of a proxy's response.
+/// Maximum size of the status line and headers in a proxy's response.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// Longest user name and password together.
+/// Maximum combined length of the proxy user name and password.
 const MAX_CREDENTIAL_BYTES: usize = 4 << 10;
 
 /// An HTTP proxy that supports CONNECT.
@@ -41,7 +41,8 @@ pub(super) struct ProxyRules {
 }
 
 impl ProxyRules {
-    /// `variable` is called only if `choice` says to follow the environment.
+    /// Builds the rules from a proxy setting and its exceptions. `variable` looks up environment
+    /// variables, and is called only if `choice` is `environment`.
     pub(super) fn new(
         choice: &str,
         exceptions: &[String],
@@ -55,7 +56,8 @@ impl ProxyRules {
             ProxyChoice::Direct => (None, None),
             ProxyChoice::Url(url) => (Some(url.clone()), Some(url)),
             ProxyChoice::Environment => {
-                // Other programs read this list too, so forms that only they know are no error.
+                // Other programs read this variable too, so ignore entries in formats that Weir
+                // does not support.
                 let listed = Vec::from_iter(first_set(&EXCEPTION_VARIABLES).map(|(_, list)| list));
                 exceptions.extend(ProxyException::parse_all(&listed).flatten());
                 let parse = |(name, url): (&str, String)| {
@@ -72,7 +74,7 @@ impl ProxyRules {
         })
     }
 
-    /// Takes the credentials from a file with `USER:PASSWORD`.
+    /// Reads the proxy credentials from a file that contains `USER:PASSWORD`.
     pub(super) fn read_credentials(&mut self, file: &Path) -> anyhow::Result<()> {
         let text = text_file::read(file)?;
         let line = text.trim();
@@ -94,8 +96,8 @@ impl ProxyRules {
     }
 }
 
-/// `true` for a host that would be another one for the proxy: loopback, and link-local addresses, where
-/// clouds have their credential services.
+/// Returns `true` for hosts that would mean a different machine to the proxy: loopback addresses,
+/// and link-local addresses, where cloud providers run their credential services.
 fn is_local(host: &str) -> bool {
     match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(IpAddr::V4(address)) => {
@@ -109,7 +111,8 @@ fn is_local(host: &str) -> bool {
 }
 
 impl Proxy {
-    /// Opens a tunnel to a name, or to an IP address without brackets. The caller limits the time.
+    /// Opens a tunnel to a host name, or to an IP address without brackets. The caller must apply a
+    /// timeout.
     pub async fn tunnel(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let target = address::authority(host, port);
         let explain = |error| {
@@ -142,7 +145,8 @@ impl Proxy {
     }
 }
 
-/// Reads the head of a response and not a byte more: an HTTP/2 server sends its first bytes at once.
+/// Reads the response's status line and headers without reading past them, because an HTTP/2 server
+/// sends its first bytes immediately.
 async fn read_status(stream: &mut TcpStream) -> io::Result<StatusCode> {
     let not_http = || io::Error::other("it does not respond with HTTP");
     let mut head = Vec::new();
@@ -156,7 +160,7 @@ async fn read_status(stream: &mut TcpStream) -> io::Result<StatusCode> {
     StatusCode::from_bytes(code.unwrap_or_default()).map_err(|_| not_http())
 }
 
-/// The address, without credentials.
+/// Formats the proxy's address without its credentials.
 impl fmt::Display for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.address)

@@ -1,7 +1,7 @@
-//! Trust in self-signed certificates that an operator has named.
+//! Trust in self-signed certificates that an operator has configured explicitly.
 //!
-//! OpenSSL marks such a certificate as a CA and gives it no subject alternative name by default.
-//! The usual verification rejects both.
+//! By default, OpenSSL marks such a certificate as a CA and gives it no subject alternative name.
+//! Standard verification rejects both.
 
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ use rustls::{
 };
 use x509_parser::parse_x509_certificate;
 
-/// Accepts a server that presents exactly one of the named certificates, if that is self-signed and
-/// valid now, and has the server's name or no names. The server still proves that it has the key.
-/// Any other certificate is verified as usual.
+/// A verifier that also accepts a server presenting one of the configured certificates itself. That
+/// certificate must be self-signed and currently valid, and must contain the server's name or no
+/// names at all. The server still has to prove that it holds the key. Other certificates get
+/// standard verification.
 #[derive(Debug)]
 pub(super) struct OrSelfSigned {
     pub(super) named: Vec<CertificateDer<'static>>,

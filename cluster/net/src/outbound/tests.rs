@@ -1,5 +1,5 @@
-//! Protects: a proxy is used only when a setting says so, gets the address that was checked, and
-//! shows its password to nobody else.
+//! Tests that a proxy is used only when configured, that it receives the address that was checked,
+//! and that its password is not disclosed to anyone else.
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -61,7 +61,8 @@ fn exceptions_and_local_hosts_are_reached_directly() {
     );
 }
 
-/// A proxy with one fixed response, which opens no connection. The task returns the request.
+/// Starts a mock proxy that sends a fixed response and opens no connection. The returned task
+/// yields the request.
 async fn mock_proxy(response: &'static str) -> (Outbound, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://me:s3cret@{}", listener.local_addr().unwrap());

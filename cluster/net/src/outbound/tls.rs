@@ -12,11 +12,12 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{Outbound, self_signed::OrSelfSigned};
 
-/// A client certificate with its issuers, and its key.
+/// A client certificate chain and its private key.
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Verifies servers against given CAs or self-signed certificates. If none is given, it trusts the
-/// CAs of the system and of `outbound.ca`, and its constructors block to read them.
+/// A TLS client that verifies servers against the given CAs or self-signed certificates. If none
+/// are given, it trusts the system's CAs and `outbound.ca`, and its constructors block while
+/// reading them.
 #[derive(Clone)]
 pub struct TlsClient {
     config: Arc<ClientConfig>,
@@ -71,7 +72,8 @@ impl TlsClient {
         })
     }
 
-    /// For callers that explain a failed handshake themselves.
+    /// Returns the rustls configuration, for callers that perform the handshake and report its
+    /// errors themselves.
     pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
     }
