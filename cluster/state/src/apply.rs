@@ -1,13 +1,12 @@
 //! Application of commands to the agreed state.
 //!
-//! [`apply()`] is the one function that changes it. Every node applies the same
-//! commands in the same order, so every rule here is a function of state, rows
-//! and command alone: no clock, no randomness, no order of a hash map. A command
-//! that breaks a rule is answered [`Response::Refused`] and changes nothing; it
-//! stays in the log all the same.
+//! [`apply()`] is the only function that changes the state. Every node applies the same commands in
+//! the same order, so every rule here must depend only on the state, the rows and the command: not
+//! on a clock, randomness or hash map order. A command that violates a rule gets
+//! [`Response::Refused`] and changes nothing, but remains in the log.
 //!
-//! Rules are checked before the first change of the cluster state, and rows change in a
-//! transaction. So a rejection leaves everything as it was, without an undo.
+//! Rules are checked before the cluster state is first modified, and rows are changed in a
+//! transaction. A rejection therefore needs no undo.
 
 mod join_tokens;
 mod members;
@@ -31,33 +30,33 @@ use super::{
     records::transaction::Transaction,
 };
 
-/// Most rows of the node table: the table travels whole to every watcher.
+/// Maximum number of members. The whole node table is sent to every watcher.
 pub const MAX_MEMBERS: usize = 1_024;
 
-/// Longest name, zone, host or address of a member, in bytes.
+/// Maximum length of a member's name, zone, host or address, in bytes.
 pub const MAX_LABEL_BYTES: usize = 255;
 
-/// Largest weight in the node table. The ring counts at most [`crate::ring::WEIGHT_LIMIT`].
+/// Maximum weight of a member. The ring caps weights at [`crate::ring::WEIGHT_LIMIT`].
 pub const MAX_WEIGHT: u32 = 1_000;
 
-/// Most refs that one command writes or removes: they are applied in one step,
-/// and every node waits for it.
+/// Maximum number of refs that one command may write or remove. A command is applied in a single
+/// step, which every node has to wait for.
 pub const MAX_REFS_PER_COMMAND: usize = 4_096;
 
-/// Longest key of a ref: instance, URI and qualifiers together, in bytes.
-/// Keys are held in pages of the row store; BuildStream's take a few hundred.
+/// Maximum combined length of a ref key's instance, URI and qualifiers, in bytes. Keys are stored
+/// in pages of the row store. BuildStream's keys take a few hundred bytes.
 pub const MAX_REF_KEY_BYTES: usize = 16 * 1024;
 
-/// Longest document of access rules, in bytes. It is a part of the cluster state, which
-/// travels whole.
+/// Maximum size of the access rules document, in bytes. It is part of the cluster state, which is
+/// always transferred whole.
 pub const MAX_ACCESS_BYTES: usize = 256 * 1024;
 
-/// Most join tokens at once.
+/// Maximum number of unexpired join tokens.
 pub const MAX_JOIN_TOKENS: usize = 100;
 
 /// Applies one command. `revision` is its log index.
 ///
-/// The only cause of an error is that `rows` cannot be read. Discard `state` then.
+/// Fails only if `rows` cannot be read. The caller must then discard `state`.
 pub fn apply(
     state: &mut ClusterState,
     rows: &dyn RefRows,
@@ -75,7 +74,7 @@ pub fn apply(
         Err(Failure::Unreadable(error)) => return Err(error),
     };
     if changed {
-        // A report, a lifted purge or the removal of a member may end it.
+        // A report, a lifted purge or the removal of a member may complete a chunk erasure.
         super::chunk_purges::end_finished_erasure(state);
         super::damage::follow_owners(state, had_lost_owner, revision);
     }
@@ -281,7 +280,7 @@ const CHANGED: Change = Change { changed: true };
 
 type Rejection = String;
 
-/// Why a command that reads rows was not applied.
+/// The reason why a command that reads rows was not applied.
 enum Failure {
     Rejected(Rejection),
     Unreadable(Error),
@@ -343,7 +342,7 @@ fn raise_version(
     let had_proofs = state.has_deletion_proofs();
     state.version = version;
     if state.has_deletion_proofs() && !had_proofs {
-        // There may be pins that were not recorded, and damage that was not reported.
+        // Earlier versions may have left pins unrecorded and damage unreported.
         (state.retention.pinned, state.retention.changed) = (revision, revision);
         if let Some(archive) = &mut state.archive {
             archive.requested += 1;
@@ -356,7 +355,7 @@ fn raise_version(
     })
 }
 
-/// `true` if a command leaves a ref alone for its pin.
+/// Returns `true` if a command must skip this ref because it is pinned at the given time.
 fn is_spared(row: &Ref, unless_pinned_at: Option<u64>) -> bool {
     unless_pinned_at.is_some_and(|now| row.is_pinned_at(now))
 }
@@ -412,7 +411,7 @@ fn change_settings(
     Ok(CHANGED)
 }
 
-/// Replaces a document of rules.
+/// Replaces a rules document, provided that its current revision is `replaces`.
 fn replace(
     document: &mut Document,
     text: String,
@@ -435,7 +434,7 @@ fn check_rules(text: &str, limit: usize) -> Result<(), Rejection> {
     }
 }
 
-/// Begins an epoch, with the active members and the current settings.
+/// Starts a new epoch with the active members and the current settings.
 fn begin_epoch(state: &mut ClusterState) {
     let last = state.epochs.last().map_or(Epoch(0), |plan| plan.epoch);
     let nodes = state

@@ -1,9 +1,10 @@
-//! Agreed part of the archive: where the bucket is, and which of its packs must not be relied on.
+//! The agreed state of the archive: the bucket's location, and the packs that must not be relied
+//! on.
 //!
-//! Buckets offer no transactions, so Raft orders the two decisions that conflict: "this ref is
-//! archived", which relies on packs, and "this pack is retired", after which it gets deleted. Both
-//! name the round that made them, and the beginning of a round invalidates all earlier ones
-//! (docs/adr/0032).
+//! Buckets have no transactions, so Raft orders the two decisions that conflict: "this ref is
+//! archived", which relies on packs, and "this pack is retired", after which the pack is deleted.
+//! Each decision names the archiving round that made it, and starting a round invalidates all
+//! earlier rounds (docs/adr/0032).
 
 pub mod signing;
 
@@ -14,35 +15,37 @@ use serde::{Deserialize, Serialize};
 use self::signing::Signing;
 use super::{ClusterState, Ref, upstreams::MAX_CONFIG_BYTES};
 
-/// Most retired packs: 640 GiB of garbage in one grace period, and 150 KB of state.
+/// Maximum number of retired packs. This allows 640 GiB of garbage in one grace period, and takes
+/// 150 KB of state.
 pub const MAX_RETIRED_PACKS: usize = 10_000;
 
-/// Longest text in an [`ArchiveProgress`].
+/// Maximum length of an error message in an [`ArchiveProgress`], in bytes.
 pub const MAX_ERROR_BYTES: usize = 1_000;
 
-/// [`ArchiveConfig::scrub_bytes`] unless an operator sets it.
+/// Default value of [`ArchiveConfig::scrub_bytes`].
 pub const DEFAULT_SCRUB_BYTES: u64 = 1 << 30;
 
-/// Backups that [`History`] remembers one by one: far more than can be in flight.
+/// Number of recent backups that [`History`] records individually. This is far more than can be in
+/// flight.
 const OWN_BACKUPS: usize = 32;
 
-/// Id of an archive. It is stored in the bucket, so it follows a copy to another place.
+/// The ID of an archive. It is stored in the bucket, so a copy of the bucket has the same ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ArchiveId(pub u32);
 
-/// Id of a pack. It is random, so no pack is ever written twice.
+/// The ID of a pack. IDs are random, so no pack is ever overwritten.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PackId(pub u64);
 
-/// The location of an archive, and how to reach it. It holds no secret.
+/// The location of an archive and how to connect to it. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {
-    /// `s3://BUCKET/PREFIX`.
+    /// The archive's location, as `s3://BUCKET/PREFIX`.
     pub url: String,
-    /// URL of the service; none for Amazon S3.
+    /// URL of the object storage service, or `None` for Amazon S3.
     pub endpoint: Option<String>,
     pub region: String,
     /// CA certificates in PEM, trusted instead of the system's.
@@ -50,7 +53,7 @@ pub struct BucketConfig {
     pub credentials: CredentialSource,
 }
 
-/// The place where each node finds the credentials for the bucket.
+/// The source from which each node obtains the credentials for the bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub enum CredentialSource {
@@ -62,7 +65,7 @@ pub enum CredentialSource {
 }
 
 impl CredentialSource {
-    /// The sources that are not files, with their names in commands and reports.
+    /// The credential sources other than files, with their names in commands and reports.
     pub const NAMED: [(&str, Self); 4] = [
         ("environment", Self::Environment),
         ("instance-metadata", Self::InstanceMetadata),
@@ -70,14 +73,15 @@ impl CredentialSource {
         ("container", Self::Container),
     ];
 
-    /// The source of this name, unless it is a path.
+    /// Returns the credential source with this name, or `None` if `name` is not a keyword and so
+    /// may be a path.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let mut sources = Self::NAMED.into_iter();
         sources.find_map(|(known, source)| (known == name).then_some(source))
     }
 
-    /// Its name, or the path of its file.
+    /// Returns the source's keyword, or the path of its credentials file.
     #[must_use]
     pub fn name(&self) -> &str {
         if let Self::File { path, .. } = self {
@@ -95,7 +99,7 @@ impl CredentialSource {
         }
     }
 
-    /// The cluster version that has it.
+    /// Returns the minimum cluster version that supports this credential source.
     #[must_use]
     pub fn needs(&self) -> super::ClusterVersion {
         match self {
@@ -105,7 +109,7 @@ impl CredentialSource {
     }
 }
 
-/// The operator's choices for the archive.
+/// The archive's configuration, as set by an operator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ArchiveConfig {
@@ -113,9 +117,10 @@ pub struct ArchiveConfig {
     pub bucket: BucketConfig,
     /// Time for which retired packs and older backups stay in the bucket.
     pub grace_seconds: u32,
-    /// Longest time between two backups of the cluster's state.
+    /// Maximum interval between two backups of the cluster's state.
     pub backup_seconds: u32,
-    /// Bytes that the scrub reads per day, 0 for none; by default [`DEFAULT_SCRUB_BYTES`].
+    /// Number of bytes that the archive scrub reads per day, or 0 to disable it. Defaults to
+    /// [`DEFAULT_SCRUB_BYTES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_bytes: Option<u64>,
 }
@@ -124,31 +129,34 @@ pub struct ArchiveConfig {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupId {
-    /// Its place in the order of backups, from 1; 0 for all that earlier cluster versions wrote.
+    /// The backup's sequence number, starting at 1. It is 0 for all backups written by earlier
+    /// cluster versions.
     pub sequence: u64,
-    /// Random, since two copies of a cluster would choose the same sequence number.
+    /// A random number that distinguishes backups from two copies of a cluster, which would choose
+    /// the same sequence number.
     pub token: u64,
 }
 
-/// The backups that hold nothing which this state does not know.
+/// The set of backups whose content is already reflected in this cluster state.
 ///
-/// An id is recorded after its backup was composed and before it is written. So a state that has
-/// the id is at least as new as the backup, from whatever snapshot it was started.
+/// A backup's ID is recorded after the backup is composed and before it is written. A state that
+/// contains the ID is therefore at least as new as the backup, whichever snapshot it started from.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct History {
-    /// All backups up to this sequence number.
+    /// Sequence number up to which all backups are in the set.
     settled: Option<u64>,
-    /// Later ones that this cluster has written, or may have.
+    /// Later backups that this cluster has written or may have written.
     own: BTreeSet<BackupId>,
 }
 
-/// The last pack that the scrub has read.
+/// The position of the archive scrub: the last pack that it has read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ScrubPosition {
     pub pack: PackId,
-    /// Bytes that were read, and the Unix second. Together they decide when the next pack is due.
+    /// Number of bytes read, and in `at` the Unix time of the read. Together they determine when
+    /// the next pack is due.
     pub bytes: u64,
     pub at: u64,
 }
@@ -158,11 +166,12 @@ pub struct ScrubPosition {
 #[serde(deny_unknown_fields)]
 pub struct Archive {
     pub config: ArchiveConfig,
-    /// The only round whose decisions are accepted: the revision at which it began.
+    /// The current archiving round, identified by the revision at which it began. Decisions of
+    /// other rounds are rejected.
     pub round: u64,
     /// Number of requests for a full round; see [`ArchiveProgress::covered`].
     pub requested: u64,
-    /// Packs that nothing new may rely on, each with the Unix second since when.
+    /// Retired packs, which nothing new may rely on, each with the Unix time of its retirement.
     pub retired: BTreeMap<PackId, u64>,
     pub progress: ArchiveProgress,
     #[serde(default, skip_serializing_if = "History::is_empty")]
@@ -178,71 +187,73 @@ pub struct Archive {
 #[serde(deny_unknown_fields)]
 pub struct ArchiveProgress {
     pub archived_refs: u64,
-    /// Refs that should be archived and are not yet.
+    /// Number of refs that should be archived but are not yet.
     pub waiting_refs: u64,
-    /// Time since which some ref has been waiting.
+    /// Time since which at least one ref has been waiting to be archived.
     pub waiting_since: u64,
-    /// Archived refs with a blob that is neither in the bucket nor on the nodes.
+    /// Number of archived refs with a blob that is neither in the bucket nor on the nodes.
     pub damaged_refs: u64,
-    /// Packs in the bucket, retired ones included, and their size.
+    /// Number of packs in the bucket, including retired ones. `pack_bytes` is their total size.
     pub packs: u64,
     pub pack_bytes: u64,
     pub backup_at: u64,
     /// Time of the last garbage collection.
     pub collected_at: u64,
-    /// Number of the last purge whose blobs are gone from the bucket.
+    /// Number of the last purge whose blobs have been erased from the bucket.
     pub erased_purge: u64,
-    /// [`Archive::requested`] at the start of the last full round that ended, even in an error.
+    /// The value of [`Archive::requested`] at the start of the last full round that finished,
+    /// successfully or not.
     pub covered: u64,
     /// The reason why the last round failed, if it did.
     pub error: Option<String>,
-    /// [`Retention::pinned`](super::Retention::pinned) as of the last backup.
+    /// The value of [`Retention::pinned`](super::Retention::pinned) at the time of the last backup.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
-    /// Why the bucket has refused to delete garbage in the last collection, if it has.
+    /// The reason why the bucket rejected deletions during the last garbage collection, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undeleted: Option<String>,
-    /// The number of a purge, and what the bucket still holds of its blobs, and why. While
-    /// [`Self::erased_purge`] is behind that number, this is the obstacle.
+    /// The number of a purge, with a description of which of its blobs remain in the bucket and
+    /// why. This explains why [`Self::erased_purge`] has not reached that number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge_remains: Option<(u64, String)>,
 }
 
-/// A change of [`Archive`].
+/// A change to the [`Archive`] state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum ArchiveStep {
-    /// Turns the archive on, or changes its options. Under another id, no ref is archived any more.
+    /// Enables the archive or changes its options. If the archive ID changes, no ref counts as
+    /// archived any more.
     Configure { config: Box<ArchiveConfig> },
-    /// Turns it off. Rejected if the next retention pass is no longer `pass`, for which the
-    /// archived blobs were marked on the nodes.
+    /// Disables the archive. Rejected if the next retention pass is no longer `pass`, the pass with
+    /// which the archived blobs were marked on the nodes.
     Remove { pass: Option<u32> },
     /// Requests a full round, with a backup and garbage collection.
     Request,
-    /// Begins a round.
+    /// Starts a new archiving round, which invalidates earlier ones.
     Begin,
-    /// Retires packs as of a Unix second, which never moves forward. The second 0
-    /// allows their deletion. Without a round, they were found damaged.
+    /// Retires packs as of the Unix time `at`. An existing retirement time is only ever lowered,
+    /// and time 0 allows immediate deletion. `round` is `None` if the packs were found damaged.
     Retire {
         round: Option<u64>,
         packs: Vec<PackId>,
         at: u64,
     },
-    /// Forgets retired packs that are no longer in the bucket.
+    /// Removes the entries of retired packs that are no longer in the bucket.
     Forget { packs: Vec<PackId> },
-    /// Reports on a round.
+    /// Records the progress of a round.
     Report {
         round: u64,
         progress: Box<ArchiveProgress>,
     },
-    /// Announces a backup.
+    /// Reserves the ID of a backup before it is written.
     Reserve { round: u64, backup: BackupId },
     /// Records that the backups up to a sequence number are merged or discarded.
     Settle { sequence: u64 },
-    /// Moves the scrub on.
+    /// Advances the position of the archive scrub.
     Scrubbed { position: ScrubPosition },
-    /// Replaces [`Archive::signing`], if that still has the same revision. Without a key, the
-    /// current one stays.
+    /// Replaces [`Archive::signing`], provided that its revision is unchanged. If the new value has
+    /// no key, the current key is retained.
     ChangeSigning { signing: Box<Signing> },
 }
 
@@ -261,7 +272,8 @@ impl ArchiveStep {
 }
 
 impl ArchiveProgress {
-    /// What the bucket holds of purged blobs after a collection for this purge.
+    /// Returns a description of the blobs of `purge` that remained in the bucket after garbage
+    /// collection.
     #[must_use]
     pub fn remains_of(&self, purge: u64) -> Option<&str> {
         let remains = self
@@ -273,7 +285,7 @@ impl ArchiveProgress {
 }
 
 impl History {
-    /// The history of a cluster that starts from this backup.
+    /// Returns the history of a cluster that is restored from the backup with this sequence number.
     #[must_use]
     pub fn up_to(sequence: u64) -> Self {
         Self {
@@ -287,7 +299,7 @@ impl History {
         self.settled >= Some(backup.sequence) || self.own.contains(&backup)
     }
 
-    /// The highest sequence number that may be in use.
+    /// Returns the highest sequence number that may be in use.
     #[must_use]
     pub fn last(&self) -> u64 {
         let own = self.own.last().map(|backup| backup.sequence);
@@ -301,7 +313,8 @@ impl History {
 
     fn reserve(&mut self, backup: BackupId) {
         self.own.insert(backup);
-        // A round has checked the bucket, so nothing from before sequence numbers is left out.
+        // A round has checked the bucket, so backups that predate sequence numbers are accounted
+        // for.
         self.settle(backup.sequence.saturating_sub(OWN_BACKUPS as u64));
     }
 
@@ -312,7 +325,7 @@ impl History {
 }
 
 impl Archive {
-    /// An archive whose first round is still to come.
+    /// Creates the state of a new archive, with its first full round requested.
     #[must_use]
     pub fn new(config: ArchiveConfig) -> Self {
         Self {
@@ -348,7 +361,8 @@ impl BucketConfig {
 }
 
 impl ClusterState {
-    /// `true` if the closure of a ref is in the cluster's archive, so that the nodes may evict it.
+    /// Returns `true` if the ref's closure is in the cluster's current archive, so that the nodes
+    /// may evict it.
     #[must_use]
     pub fn is_archived(&self, found: &Ref) -> bool {
         let archive = self.archive.as_ref();
@@ -356,7 +370,7 @@ impl ClusterState {
     }
 }
 
-/// The error of operations that need an archive.
+/// Error message for operations that require an archive when none is configured.
 pub const NO_ARCHIVE: &str = "the cluster has no archive; see `weir archive set --help`";
 
 /// Applies a step whose log index is `revision`.
@@ -393,7 +407,7 @@ pub(super) fn apply(
                 *since = at.min(*since);
             }
             if round.is_none() {
-                // The current round may rely on them.
+                // Invalidate the current round, which may rely on the damaged packs.
                 archive.round = revision;
             }
         }
@@ -449,7 +463,8 @@ fn configure(state: &mut ClusterState, config: ArchiveConfig, revision: u64) -> 
         }
         archive => {
             if archive.replace(Archive::new(config)).is_some() {
-                // As for a removal.
+                // As with a removal, the current retention pass has skipped the archived refs and
+                // must not end.
                 state.retention.changed = revision;
             }
         }

@@ -7,8 +7,8 @@
 //! Invariant: a phase ends only when every member has confirmed it. Members are therefore at most
 //! one phase apart, and each trusts the certificate of every other.
 //!
-//! The state names CAs by fingerprint and never holds a key: it is copied to logs and snapshots,
-//! and sent to nodes that were removed.
+//! The state identifies CAs by fingerprint and never contains a key, because it is copied to logs
+//! and snapshots and is sent to removed nodes.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -17,34 +17,36 @@ use weir_core::NodeId;
 
 use super::ClusterState;
 
-/// Rotations of the cluster CA.
+/// The state of the current and last rotation of the cluster CA.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Authority {
-    /// The rotation that has not ended.
+    /// The rotation in progress, if any.
     pub rotation: Option<Rotation>,
-    /// The CA of the last rotation that has ended.
+    /// The CA that the last completed rotation introduced.
     pub rotated_to: Option<CaId>,
     /// `true` while a former CA signs the certificates that nodes present to clients.
     pub has_former_client_ca: bool,
 }
 
-/// SHA-256 of the certificate of a CA.
+/// The SHA-256 fingerprint of a CA's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CaId(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
-/// A rotation in progress.
+/// A rotation of the cluster CA that is in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rotation {
-    /// The new CA.
+    /// The CA that the rotation introduces.
     pub ca: CaId,
     pub phase: Phase,
-    /// `true` if the CA that clients trust keeps signing the certificates for them.
+    /// `true` if client-facing certificates continue to be signed by the CA that clients already
+    /// trust.
     pub keeps_client_ca: bool,
 }
 
-/// What every member has to do, durably, before a rotation continues.
+/// A phase of a CA rotation: an action that every member must complete durably before the rotation
+/// continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Phase {
     /// Store the new CA, and trust it as well as the old one.
@@ -57,16 +59,16 @@ pub enum Phase {
     Clients,
 }
 
-/// One step of a rotation.
+/// A command that starts or advances a rotation of the cluster CA.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum RotationStep {
-    /// Begins a rotation. It replaces one that is still in [`Phase::Trust`], whose key may be lost
-    /// and is not in use.
+    /// Starts a rotation. It may replace a rotation that is still in [`Phase::Trust`], whose key is
+    /// not in use yet and may have been lost.
     Begin { ca: CaId, keeps_client_ca: bool },
     /// Begins [`Phase::Clients`] for the current CA.
     SwitchClients { ca: CaId },
-    /// Ends a phase. Rejected unless these nodes include every member.
+    /// Completes a phase. Rejected unless `nodes` includes every member.
     Confirm {
         ca: CaId,
         phase: Phase,
@@ -81,7 +83,7 @@ impl Authority {
 }
 
 impl Phase {
-    /// Its name in the status document.
+    /// Returns the phase's name in the status document.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -93,7 +95,7 @@ impl Phase {
     }
 }
 
-/// The first 16 hexadecimal digits.
+/// Formats the first 16 hexadecimal digits of the fingerprint.
 impl fmt::Display for CaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut start = self.0.iter().take(8);
@@ -182,7 +184,7 @@ mod tests {
         apply(state, step)
     }
 
-    /// Confirms a phase for this many members.
+    /// Confirms a phase on behalf of the given number of members.
     fn confirm(
         state: &mut ClusterState,
         ca: CaId,

@@ -1,11 +1,11 @@
 //! Purges of blobs: the hashes that no node may store or serve, and which nodes have erased them.
 //!
-//! A purge names hashes, not digests, so it covers every namespace. It stays in force until it
-//! is lifted: a node that was down, a restored volume or a client may bring the bytes back at any
-//! time.
+//! A purge names hashes rather than digests, so it covers every namespace. It stays in force until
+//! it is lifted, because a node that was down, a restored volume or a client may reintroduce the
+//! content at any time.
 //!
-//! Purges have numbers of their own. Log indices would be the obvious choice, but they start
-//! again when a cluster is recovered from a survivor, while this state is kept.
+//! Purges have their own sequence numbers. Log indices would not work, because they restart when a
+//! cluster is recovered from a survivor, while this state is preserved.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,50 +17,51 @@ use weir_core::{Digest, DigestFunction, NodeId, types::digest::hex};
 
 use super::{ChunkErasure, ClusterState};
 
-/// Most purges in force. They are part of the cluster state, which travels whole: about 100 KB.
+/// Maximum number of active blob purges. They take about 100 KB of the cluster state, which is
+/// always transferred whole.
 pub const MAX_BLOB_PURGES: usize = 1_000;
 
-/// Hash of some content by any digest function, in any namespace.
+/// A content hash, independent of digest function and namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ContentHash(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
-/// The purges in force, and the progress of each node.
+/// The active blob purges, and each node's progress in erasing them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BlobPurges {
     /// Number of the latest purge, even if it was lifted.
     latest: u64,
     hashes: BTreeMap<ContentHash, BlobPurge>,
-    /// For each member, the number up to which it has erased all purges from its disk.
+    /// For each member, the purge number up to which it has erased all purged blobs from its disk.
     pub(super) erased: BTreeMap<NodeId, u64>,
-    /// See [`Self::chunk_search`].
+    /// The revision at which the current chunk search began. See [`Self::chunk_search`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) search: Option<u64>,
-    /// See [`Self::chunk_erasure`].
+    /// The chunk erasure in progress. See [`Self::chunk_erasure`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) erasure: Option<ChunkErasure>,
-    /// See [`Self::purged_chunks`].
+    /// The blob that lists the chunks of all purged blobs. See [`Self::purged_chunks`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) chunks: Option<Digest>,
 }
 
-/// The purge of one blob. The blob's hashes by different digest functions share it.
+/// The purge of one blob. It is shared by the blob's hashes under different digest functions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BlobPurge {
     #[serde(rename = "n")]
     pub number: u64,
-    /// Unix second, for people.
+    /// Unix time of the purge, for display only.
     #[serde(rename = "t")]
     pub at: u64,
-    /// `true` if the blob is known to be too small for chunks.
+    /// `true` if the blob is known to be too small to have been chunked.
     #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_small: bool,
 }
 
 impl BlobPurges {
-    /// `true` if no purge is in force.
+    /// Returns `true` if no blob purge is active.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.hashes.is_empty()
@@ -71,12 +72,12 @@ impl BlobPurges {
         self.hashes.contains_key(&ContentHash(*hash))
     }
 
-    /// The purged hashes, ascending.
+    /// Returns the purged hashes in ascending order.
     pub fn hashes(&self) -> impl Iterator<Item = ContentHash> {
         self.hashes.keys().copied()
     }
 
-    /// The purges in force with their hashes, oldest first.
+    /// Returns the active purges with their hashes, oldest first.
     #[must_use]
     pub fn list(&self) -> BTreeMap<BlobPurge, BTreeSet<ContentHash>> {
         let mut list: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -86,7 +87,7 @@ impl BlobPurges {
         list
     }
 
-    /// These hashes, and all that were purged together with one of them.
+    /// Returns `hashes` together with all other hashes that belong to the same purges.
     #[must_use]
     pub fn with_aliases(&self, hashes: &BTreeSet<ContentHash>) -> BTreeSet<ContentHash> {
         let known = hashes.iter().filter_map(|hash| self.hashes.get(hash));
@@ -102,13 +103,13 @@ impl BlobPurges {
             .collect()
     }
 
-    /// Number of the latest purge; 0 before the first.
+    /// Returns the number of the latest purge, or 0 if there has been none.
     #[must_use]
     pub fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// The number up to which a node has erased all purges.
+    /// Returns the purge number up to which `node` has erased all purged blobs.
     #[must_use]
     pub fn erased_by(&self, node: NodeId) -> u64 {
         self.erased.get(&node).copied().unwrap_or(0)
@@ -118,8 +119,8 @@ impl BlobPurges {
         self.latest == 0 && self.search.is_none()
     }
 
-    /// Purges a blob. If it is purged already it gets a new number, so that all nodes search
-    /// their disks again.
+    /// Purges a blob. If the blob is already purged, it gets a new purge number, so that all nodes
+    /// search their disks again.
     pub fn add(&mut self, hashes: &BTreeSet<ContentHash>, at: u64) -> Result<(), String> {
         self.add_sized(hashes, at, false)
     }
@@ -163,7 +164,7 @@ impl BlobPurges {
         Ok(())
     }
 
-    /// Lifts the purges that have any of these hashes. Each must be purged.
+    /// Lifts the purges that contain any of these hashes. Fails if one of the hashes is not purged.
     pub(super) fn lift(&mut self, hashes: &BTreeSet<ContentHash>) -> Result<(), String> {
         if let Some(unknown) = hashes.iter().find(|hash| !self.contains(&hash.0)) {
             return Err(format!("{unknown} is not purged; see `weir blob purges`"));

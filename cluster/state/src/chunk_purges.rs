@@ -1,13 +1,14 @@
-//! The state of purges of chunked blobs: the search for their chunks, and the erasure of those.
+//! The state of purges of chunked blobs: the search for their chunks, and the erasure of those
+//! chunks.
 //!
 //! ```text
 //! BeginChunkSearch ─► search ─► PurgeChunkedBlobs ─► erasure ─► every member has erased
 //!                       └─► EndChunkSearch
 //! ```
 //!
-//! No blob is stored as chunks in either phase, so a chunk that the search found no other user of
-//! gains none before it is erased. Afterwards the chunks are ordinary blobs again: a corrected
-//! image contains most of them.
+//! Chunking is suspended during both phases, so a chunk that the search found to be unshared cannot
+//! become shared before it is erased. Afterwards the chunks may be stored again as ordinary blobs,
+//! since a corrected image usually contains most of them.
 
 use std::collections::BTreeSet;
 
@@ -16,31 +17,35 @@ use weir_core::{Digest, NodeId};
 
 use super::{BlobPurges, ClusterState, ContentHash, blob_purges::BlobPurge};
 
-/// Chunks that count as purged until every member has erased them.
+/// An erasure of chunks in progress. The chunks count as purged until every member has erased them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChunkErasure {
-    /// Number of the first purge that it covers. Later purges extend an unfinished erasure.
+    /// Number of the first purge that the erasure covers. Later purges extend an unfinished
+    /// erasure.
     pub first: u64,
-    /// Number of the last purge that it covers.
+    /// Number of the last purge that the erasure covers.
     pub last: u64,
-    /// An ordinary blob with the hashes of the chunks, which are too many for the cluster state.
+    /// Digest of an ordinary blob that lists the chunks' hashes, which are too many to store in the
+    /// cluster state.
     pub list: Digest,
 }
 
-/// What a search for chunks has seen, and what it leaves for later ones.
+/// The precondition under which a chunk search is valid, and its result for use by later searches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChunkProof {
-    /// The last pin whose refs were searched. A later one may need a chunk as a file of its own.
+    /// Revision of the last pin whose refs were searched. A later pin may need one of the chunks as
+    /// a blob in its own right.
     pub pinned: u64,
-    /// The new [`BlobPurges::purged_chunks`].
+    /// The new value of [`BlobPurges::purged_chunks`].
     pub chunks: Option<Digest>,
 }
 
 impl BlobPurges {
-    /// A list of the chunks of all purged blobs, shared ones included. The blobs' own lists are
-    /// erased, and a node that joins with an old volume may bring the chunks back.
+    /// Returns the blob that lists the chunks of all purged blobs, including shared chunks. It is
+    /// needed because the blobs' own chunk lists are erased, and a node that joins with an old
+    /// volume may reintroduce the chunks.
     #[must_use]
     pub fn purged_chunks(&self) -> Option<Digest> {
         self.chunks
@@ -51,29 +56,29 @@ impl BlobPurges {
         self.chunks = list;
     }
 
-    /// `true` while no blob may be stored as chunks.
+    /// Returns `true` if chunking is suspended because a chunk search or erasure is in progress.
     #[must_use]
     pub fn suspends_chunking(&self) -> bool {
         self.search.is_some() || self.erasure.is_some()
     }
 
-    /// The revision at which the current search for chunks began.
+    /// Returns the revision at which the current chunk search began, if one is in progress.
     #[must_use]
     pub fn chunk_search(&self) -> Option<u64> {
         self.search
     }
 
-    /// The erasure of chunks that some member has not finished.
+    /// Returns the chunk erasure that some member has not finished yet, if any.
     #[must_use]
     pub fn chunk_erasure(&self) -> Option<ChunkErasure> {
         self.erasure
     }
 
-    /// The purge to repeat because a node has not taken part in its erasure. The node may have joined
-    /// with purged chunks, which repair then copies to the others.
+    /// Returns the purge that must be repeated because `node` did not take part in its erasure. The
+    /// node may have joined with purged chunks, which repair then copies to other nodes.
     #[must_use]
     pub fn missed_by(&self, node: NodeId) -> Option<(BlobPurge, BTreeSet<ContentHash>)> {
-        // An erasure under way covers the chunks of all earlier purges, and so does a repeated one.
+        // Both an erasure in progress and a repeated one cover the chunks of all earlier purges.
         if self.chunks.is_none() || self.erasure.is_some() {
             return None;
         }
@@ -81,7 +86,8 @@ impl BlobPurges {
         newest.filter(|(purge, _)| purge.number > self.erased_by(node))
     }
 
-    /// Adapts the purges to a recovery, which has stopped any search and drops these members.
+    /// Adjusts the purge state for a cluster recovery, which stops any search and removes the
+    /// `dropped` members.
     pub(super) fn recover(&mut self, mut dropped: impl Iterator<Item = NodeId>) {
         self.search = None;
         if dropped.any(|node| self.missed_by(node).is_some()) {
@@ -90,8 +96,8 @@ impl BlobPurges {
         }
     }
 
-    /// Supersedes any other search: two concurrent purges would each spare the chunks that their
-    /// blobs share.
+    /// Starts a chunk search, superseding any other. Two concurrent purges would each spare the
+    /// chunks that their blobs share.
     pub(super) fn begin_search(&mut self, revision: u64) {
         self.search = Some(revision);
     }
@@ -107,8 +113,8 @@ impl BlobPurges {
         }
     }
 
-    /// Ends a search and purges its blobs, all or none. A `list` must include the chunks of an
-    /// unfinished erasure, which it replaces.
+    /// Ends a chunk search and purges its blobs atomically. `list` replaces any unfinished erasure,
+    /// so it must include that erasure's chunks.
     pub(super) fn add_chunked(
         &mut self,
         search: u64,
@@ -181,7 +187,7 @@ mod tests {
         }
     }
 
-    /// Applies a command; `true` if it was accepted.
+    /// Applies a command, and returns `true` if it was accepted.
     fn run(state: &mut ClusterState, revision: u64, command: Command) -> bool {
         let effects = apply(state, &BTreeMap::new(), revision, command).unwrap();
         matches!(effects.response, Response::Done { .. })

@@ -1,4 +1,4 @@
-//! Commands: the changes of agreed state that Raft carries.
+//! Commands: the changes to the agreed state that Raft replicates.
 
 use std::collections::BTreeSet;
 
@@ -19,73 +19,76 @@ use super::{
     upstreams::Upstream,
 };
 
-/// Id of a proposal, so that one that is sent again is not applied again.
+/// The ID of a proposal, used to ensure that a retried proposal is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
-/// The time according to the voters' clocks, in Unix seconds. The bounds are equal unless an even
-/// number of clocks is split evenly; each use takes the one that keeps data longer.
+/// The time according to the voters' clocks, in Unix seconds. The two bounds differ only if an even
+/// number of clocks is split evenly. Each caller uses the bound that retains data longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClusterTime {
     pub earliest: u64,
     pub latest: u64,
 }
 
-/// A change of agreed state.
+/// A change to the agreed state, proposed through Raft.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Command {
-    /// Creates the cluster, with its id, version, settings and access rules. Once only.
+    /// Creates the cluster with its ID, version, settings and access rules. Rejected if the cluster
+    /// already exists.
     InitCluster {
         cluster: ClusterId,
         version: ClusterVersion,
         settings: Settings,
         access: String,
     },
-    /// Points every key at one value, in one step, apart from those that are pinned at the value's
+    /// Atomically sets all keys to one value, except for refs that are pinned at the value's push
     /// time.
     SetRefs { keys: Vec<RefKey>, value: RefValue },
-    /// The same for a push that happens now: the leader sets its times ([`Self::set_time`]).
+    /// Like `SetRefs`, for a push that is happening now. The leader sets its timestamps
+    /// ([`Self::set_time`]).
     PushRefs {
         keys: Vec<RefKey>,
         value: RefValue,
-        /// Refs stay that are pinned at this Unix second.
+        /// Refs that are pinned at this Unix time are left unchanged.
         now: u64,
     },
     /// Removes refs, each only if it still has the given revision.
     RemoveRefs {
         refs: Vec<(RefKey, u64)>,
-        /// The reason, for people; empty if an older version wrote it.
+        /// A human-readable reason for the removal. Empty if an older version wrote the command.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         why: String,
-        /// Refs stay that are pinned at this Unix second: a pin does not change the revision.
+        /// Refs that are pinned at this Unix time are not removed. This check is needed because
+        /// pinning does not change the revision.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unless_pinned_at: Option<u64>,
     },
-    /// Enters a node in the node table as joining. Rejected if its name is taken.
+    /// Adds a node to the node table with the status joining. Rejected if its name is taken.
     AddMember { id: NodeId, member: Member },
-    /// Announces a start of a member, with its current addresses. Rejected unless it
-    /// follows the start that the node table knows: anything else comes from an older
-    /// copy of its data directory.
+    /// Announces that a member has started, with its current addresses. Rejected unless this boot
+    /// follows the one recorded in the node table; any other boot comes from an outdated copy of
+    /// the data directory.
     Announce {
         id: NodeId,
         peer_address: String,
         client_address: String,
         admin_address: String,
-        /// Id of this start of the process: random, never zero.
+        /// Random, nonzero ID of this boot of the process.
         boot: u64,
-        /// Earlier starts that its data directory knows.
+        /// IDs of the earlier boots recorded in the node's data directory.
         known_boots: Vec<u64>,
     },
     /// Makes joining members active and begins a new epoch with all active members.
     Activate { nodes: Vec<NodeId> },
-    /// Drains a member: it owns nothing any more, so that it can leave without loss. Or
-    /// ends that (`on` false). Begins a new epoch.
+    /// Starts draining a member, or stops if `on` is false. A draining member owns no slots in the
+    /// new epoch, so that it can leave without data loss.
     Drain { id: NodeId, on: bool },
-    /// Takes a member out of the node table for ever; its id never comes back.
-    /// Without `force`, only one that owns nothing in any epoch alive.
+    /// Permanently removes a member from the node table; its ID is never reused. Without `force`,
+    /// the member must own nothing in any live epoch.
     Remove { id: NodeId, force: bool },
-    /// Replaces a dead member by a new node of the same name, in one step.
+    /// Atomically replaces a dead member with a new node of the same name.
     Replace {
         old: NodeId,
         id: NodeId,
@@ -99,91 +102,93 @@ pub enum Command {
         host: String,
         weight: u32,
     },
-    /// Handoff mark: an owner holds all that it owns in this epoch. When every
-    /// owner has set it, older epochs are retired.
+    /// Records that an owner holds all blobs that it owns in this epoch (its handoff mark). Older
+    /// epochs are retired once every owner has done so.
     HandedOff { id: NodeId, epoch: Epoch },
     /// Replaces the settings; begins a new epoch if placement depends on the change.
     ChangeSettings {
         settings: Settings,
-        /// Rejected if the settings are no longer these: somebody else has changed them.
+        /// The expected current settings. The command is rejected if they have been changed
+        /// concurrently.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<Box<Settings>>,
     },
-    /// Replaces the access rules. Rejected if they are no longer of the revision `replaces`:
-    /// somebody else has changed them.
+    /// Replaces the access rules. Rejected if their revision is no longer `replaces`, because of a
+    /// concurrent change.
     SetAccess { text: String, replaces: u64 },
-    /// Adds a join token under a name that is no secret. Nothing changes if it is there
-    /// already, or expired at `now` (a Unix second).
+    /// Adds a join token under a name that is not secret. Has no effect if the token already exists
+    /// or has expired at the Unix time `now`.
     CreateJoinToken {
         name: u64,
         token: JoinToken,
         now: u64,
     },
-    /// Spends a join token for a node that is about to be added. Rejected if it is used up,
-    /// or the node has started already.
+    /// Spends a join token on a node that is about to be added. Rejected if the token is used up or
+    /// the node has already started.
     SpendJoinToken { name: u64, id: NodeId },
-    /// Makes all join tokens useless. They stay known, so that none is created again.
+    /// Invalidates all join tokens. Their entries remain, so that the same tokens cannot be created
+    /// again.
     RevokeJoinTokens,
-    /// Raises the cluster version, which all members support.
+    /// Raises the cluster version to one that all members support.
     RaiseVersion { version: ClusterVersion },
-    /// Replaces the retention rules, as [`Self::SetAccess`] does the access rules.
+    /// Replaces the retention rules, with the same revision check as [`Self::SetAccess`].
     SetRetention { text: String, replaces: u64 },
-    /// Overwrites or removes the pin without a name, on each ref only if it still has the given
-    /// revision.
+    /// Sets or removes the unnamed pin on each ref that still has the given revision.
     PinRefs {
         refs: Vec<(RefKey, u64)>,
         pin: Option<Pin>,
     },
-    /// Adds a pin to each ref that still has the given revision and has room for it.
+    /// Adds a pin to each ref that still has the given revision and has not reached its pin limit.
     AddPin {
         refs: Vec<(RefKey, u64)>,
         new: NewPin,
-        /// Pins that have ended at this Unix second are dropped.
+        /// Pins that have expired at this Unix time are dropped.
         now: u64,
     },
     /// Removes one pin from each ref that still has the given revision.
     RemovePin { refs: Vec<(RefKey, u64)>, id: PinId },
-    /// Takes parts of artifacts out of what refs promise, each only if it still has the given
+    /// Removes artifact parts from what the refs guarantee, for each ref that still has the given
     /// revision.
     TrimRefs {
         refs: Vec<(RefKey, u64)>,
         parts: ArtifactParts,
-        /// As for [`Self::RemoveRefs`].
+        /// Refs that are pinned at this Unix time are not trimmed, as in [`Self::RemoveRefs`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unless_pinned_at: Option<u64>,
     },
-    /// Makes a retention pass due at once.
+    /// Makes a retention pass due immediately.
     RequestPass,
     /// Takes one step of a rotation of the cluster CA.
     RotateCa { step: RotationStep },
     /// Ends a retention pass.
     EndPass {
         pass: u32,
-        /// [`Retention::changed`](super::Retention::changed) when it began.
+        /// The value of [`Retention::changed`](super::Retention::changed) when the pass began.
         changed: u64,
-        /// Nodes that have marked all that they hold of what is kept.
+        /// The nodes that have marked all their copies of retained blobs.
         nodes: BTreeSet<NodeId>,
         usage: Usage,
     },
-    /// Removes the action results that fit, wherever they are.
+    /// Purges the action results that match the filter, on all nodes.
     PurgeResults { results: ResultFilter },
-    /// The same at a Unix second, from which its number is derived.
+    /// Like `PurgeResults`, but derives the purge number from the Unix time `at`.
     PurgeResultsAt { results: ResultFilter, at: u64 },
-    /// Purges one blob, known by one hash or by one per digest function. `at` is a Unix second.
+    /// Purges one blob, identified by one hash or by one hash per digest function. `at` is the Unix
+    /// time of the purge.
     PurgeBlob {
         hashes: BTreeSet<ContentHash>,
         at: u64,
     },
     /// Lifts the purges with these hashes. Rejected if one of them is not purged.
     LiftPurges { hashes: BTreeSet<ContentHash> },
-    /// A member has erased all purges up to this number from its disk.
+    /// Records that a member has erased the blobs of all purges up to this number from its disk.
     BlobsErased { id: NodeId, number: u64 },
     /// Suspends chunking while a purge searches for chunks. Its revision identifies the search.
     BeginChunkSearch,
-    /// Abandons a search.
+    /// Abandons a chunk search without purging anything.
     EndChunkSearch { search: u64 },
-    /// Ends a search, purges blobs, and begins to erase the chunks that the blob `list` names, if
-    /// there are any.
+    /// Ends a chunk search and purges the blobs. If `list` is given, also starts erasing the chunks
+    /// listed in that blob.
     PurgeChunkedBlobs {
         search: u64,
         blobs: Vec<BTreeSet<ContentHash>>,
@@ -197,7 +202,8 @@ pub enum Command {
         name: String,
         upstream: Option<Box<Upstream>>,
     },
-    /// As [`Self::PushRefs`] for a copy from an upstream: refs that a client pushed stay, too.
+    /// Like [`Self::PushRefs`], for a value copied from an upstream. It also leaves refs that a
+    /// client pushed unchanged.
     MirrorRefs {
         keys: Vec<RefKey>,
         value: RefValue,
@@ -205,29 +211,29 @@ pub enum Command {
     },
     /// Changes the state of the archive.
     ChangeArchive { step: ArchiveStep },
-    /// Records that an archive has the closures of refs, each only if it still has the given
-    /// revision. Without a round, that is known from a backup.
+    /// Records that an archive contains the closure of each ref that still has the given revision.
+    /// `round` is `None` if this is known from a backup.
     ArchiveRefs {
         refs: Vec<(RefKey, u64)>,
         archive: ArchiveId,
         round: Option<u64>,
     },
-    /// Ends that for refs that are not pinned at the Unix second `now`.
+    /// Marks refs as no longer archived, unless they are pinned at the Unix time `now`.
     UnarchiveRefs {
         refs: Vec<(RefKey, u64)>,
         round: u64,
         now: u64,
     },
-    /// Records refs as damaged, and others as no longer damaged.
+    /// Records the `damaged` refs, and clears the damage records of the `healed` ones.
     ReportDamage {
         damaged: Vec<(RefKey, Damage)>,
         healed: Vec<RefKey>,
     },
-    /// A push or a copy from an upstream, which [`Push::decide`] may drop. It takes the place of
+    /// A push, or a copy from an upstream, which [`Push::decide`] may drop. Supersedes
     /// [`Self::PushRefs`] and [`Self::MirrorRefs`].
     Publish(Push),
-    /// Sets or removes refs for an operator, except for those that are pinned at the Unix second
-    /// `now`. The rules for pushes do not apply.
+    /// Sets or removes refs on behalf of an operator, except for those that are pinned at the Unix
+    /// time `now`. The rules for pushes do not apply.
     ReplaceRefs {
         refs: Vec<Replacement>,
         why: String,
@@ -236,7 +242,7 @@ pub enum Command {
     /// Adds flags to refs that an earlier cluster version has written, and moves their pins to
     /// releases. Each ref has to have the given revision.
     UpgradeRefs { refs: Vec<(RefKey, u64, RefFlags)> },
-    /// Adds many pins as [`Self::AddPin`] would, except for those that have ended at the Unix second
+    /// Adds many pins as [`Self::AddPin`] would, skipping pins that have expired at the Unix time
     /// `now`.
     RestorePins { batch: PinBatch, now: u64 },
     /// Blocks pushes of these targets under these keys, or lifts their blocks if `block` is `None`.
@@ -248,7 +254,7 @@ pub enum Command {
     /// recorded only if the cluster state has changed, or if the command is a [`Self::Note`].
     Recorded {
         author: Author,
-        /// The cluster time as a Unix second, which the leader sets.
+        /// The cluster time in Unix seconds, set by the leader.
         at: u64,
         description: Option<Description>,
         command: Box<Self>,
@@ -258,7 +264,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command without its [`Self::Recorded`] wrapper.
+    /// Returns the command without its [`Self::Recorded`] wrapper.
     #[must_use]
     pub fn inner(&self) -> &Self {
         match self {
@@ -267,7 +273,7 @@ impl Command {
         }
     }
 
-    /// `true` if it changes refs, and not the cluster state.
+    /// Returns `true` if the command changes refs rather than the cluster state.
     #[must_use]
     pub fn is_about_refs(&self) -> bool {
         matches!(
@@ -289,7 +295,8 @@ impl Command {
         )
     }
 
-    /// Replaces the proposer's idea of the present, before the leader appends the command to the log.
+    /// Replaces the proposer's timestamps with the cluster time. The leader calls this before
+    /// appending the command to the log.
     pub fn set_time(&mut self, time: ClusterTime) {
         match self {
             Self::Recorded { at, command, .. } => {
@@ -317,8 +324,8 @@ impl Command {
         }
     }
 
-    /// The cluster version from which on it may be proposed, with the fields that it has.
-    /// Nodes that do not know it cannot go on once it is in the log.
+    /// Returns the minimum cluster version at which this command, with the fields that it uses, may
+    /// be proposed. A node that does not know the command cannot continue once it is in the log.
     #[must_use]
     pub(super) fn needs(&self) -> ClusterVersion {
         match self {
@@ -406,7 +413,8 @@ impl Command {
         }
     }
 
-    /// Bytes of text in the command: nearly all of the size of a large one.
+    /// Returns the total size of the command's text fields, which is nearly all of the size of a
+    /// large command.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         match self {
@@ -446,7 +454,7 @@ impl Command {
             Self::SetAccess { text, .. }
             | Self::SetRetention { text, .. }
             | Self::InitCluster { access: text, .. } => text.len(),
-            // Held to less by the limits on labels.
+            // These commands are small, because the length of labels is limited.
             Self::AddMember { .. }
             | Self::Announce { .. }
             | Self::Activate { .. }
@@ -481,8 +489,8 @@ impl Command {
 /// Response to a command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// Done, with the revision of the write.
+    /// The command was applied at this revision.
     Done { revision: u64 },
-    /// Rejected: nothing changed, for this reason.
+    /// The command was rejected for this reason, and nothing changed.
     Refused { reason: String },
 }

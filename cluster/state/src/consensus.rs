@@ -13,30 +13,28 @@ use crate::{
 
 /// Agreement between the nodes on cluster state and refs.
 ///
-/// Calls wait through an election, up to `settings.ref_patience_ms`, and then
-/// answer [`Error::NoQuorum`].
+/// Calls wait up to `settings.ref_patience_ms` for an election to finish, and then fail with
+/// [`Error::NoQuorum`].
 #[async_trait]
 pub trait Consensus: Send + Sync + 'static {
-    /// Proposes a change. When it returns, the change is durable at a majority
-    /// and applied on this node. After an error it may still happen. A proposal
-    /// that is tried again inside is applied once.
+    /// Proposes a change. On success, the change is durable on a majority and applied on this node.
+    /// After an error it may still take effect. Internal retries never apply a proposal twice.
     async fn propose(&self, command: Command) -> Result<Response, Error>;
 
     /// Read barrier: when it returns, everything acknowledged anywhere before the
     /// call is applied on this node.
     async fn barrier(&self) -> Result<(), Error>;
 
-    /// Waits until refs can be read here, which takes a while after a start.
+    /// Waits until refs can be read on this node, which takes a while after startup.
     async fn opened(&self) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Reads a ref from this node's applied state, however old that is.
+    /// Reads a ref from this node's applied state, which may be stale.
     fn applied_ref(&self, key: &RefKey) -> Result<Option<Ref>, Error>;
 
-    /// Reads a page of at most `most` refs, in the order of their keys and from
-    /// behind the key `after`, from this node's applied state. Reads the disk on
-    /// another thread.
+    /// Reads a page of at most `limit` refs from this node's applied state, in key order and
+    /// starting after the key `after`. The disk is read on another thread.
     async fn applied_refs(
         &self,
         after: Option<&RefKey>,
@@ -57,24 +55,24 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// The agreed state without the refs, as applied on this node, and its changes.
+    /// Returns a watch on the agreed state (without the refs) as applied on this node.
     fn state(&self) -> watch::Receiver<Arc<ClusterState>>;
 
-    /// The leader, voters and learners as this node sees them.
+    /// Returns the leader, voters and learners as this node sees them.
     fn roles(&self) -> Roles;
 
-    /// Cluster time in Unix seconds, which one wrong clock does not move. None before this node
-    /// has heard it from a leader.
+    /// Returns the cluster time in Unix seconds, which a single wrong clock cannot skew. Returns
+    /// `None` until this node has received the time from a leader.
     fn now(&self) -> Option<u64> {
         None
     }
 }
 
-/// Roles in Raft as one node sees them.
+/// The Raft leader, voters and learners as one node sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Roles {
-    /// None while nothing can be agreed through this node: it knows no leader that a majority
-    /// follows, cannot call that leader, or does not keep up with it.
+    /// The current leader, or `None` while nothing can be committed through this node: it knows no
+    /// leader with a majority, cannot reach that leader, or is lagging behind it.
     pub leader: Option<NodeId>,
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
@@ -82,19 +80,20 @@ pub struct Roles {
     pub last_applied: u64,
 }
 
-/// Refs that were removed in one step, and why.
+/// The refs that one command removed, and the reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RemovedRefs {
     pub keys: Vec<RefKey>,
     pub why: String,
-    /// Index of the command in the log: the same removal may be told again after a restart.
+    /// Log index of the command. The same removal may be reported again after a restart.
     pub index: u64,
 }
 
-/// Function that is told of removals as they are applied here. It must not block.
+/// Callback that is notified of ref removals as this node applies them. It must not block.
 pub type RemovedRefsSink = Arc<dyn Fn(RemovedRefs) + Send + Sync>;
 
-/// Cluster time, by which refs expire and pins end; this node's own until it has heard a leader.
+/// Returns the cluster time, which determines when refs and pins expire. Falls back to this node's
+/// clock until it has heard from a leader.
 #[must_use]
 pub fn cluster_now(consensus: &dyn Consensus) -> u64 {
     consensus.now().unwrap_or_else(unix_now)

@@ -1,7 +1,8 @@
-//! Damaged refs: pinned or archived ones with a blob that is lost.
+//! Damaged refs: pinned or archived refs that have lost a blob.
 //!
-//! Any other ref is removed for that. These stay, since the blob may return, so the cluster records
-//! them for its operators. Whoever finds damage reports it, and the leader reports its end.
+//! Other refs are removed when they lose a blob. Pinned and archived refs stay, since the blob may
+//! reappear, and the cluster records the damage for operators. The node that finds damage reports
+//! it, and the leader reports when it has healed.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use weir_core::Digest;
 
 use super::{ClusterState, Ref, RefKey};
 
-/// Most refs that are recorded, and most bytes of their keys: the cluster state travels whole.
+/// Limits on the number of damaged refs that are recorded and on the total size of their keys. They
+/// are needed because the cluster state is always transferred whole.
 pub const MAX_DAMAGED_REFS: usize = 1_000;
 const MAX_KEY_BYTES: usize = 256 << 10;
 
@@ -18,18 +20,18 @@ const MAX_KEY_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Damage {
-    /// The revision of the ref.
+    /// The revision of the ref that was found damaged.
     pub revision: u64,
-    /// One of its lost blobs.
+    /// One of the ref's lost blobs.
     pub blob: Digest,
 }
 
-/// What the cluster knows of damage.
+/// The cluster's record of damaged refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DamagedRefs {
     pub refs: BTreeMap<RefKey, Damage>,
-    /// `true` if more were reported than `refs` has space for.
+    /// `true` if more damaged refs were reported than fit into `refs`.
     pub has_more: bool,
     /// `true` from the loss of a volume until a retention pass has checked all pinned refs.
     pub is_unchecked: bool,
@@ -42,35 +44,35 @@ impl DamagedRefs {
 }
 
 impl ClusterState {
-    /// The recorded damage of a ref.
+    /// Returns the damage recorded for the current revision of a ref, if any.
     #[must_use]
     pub fn damage_of(&self, key: &RefKey, found: &Ref) -> Option<Damage> {
         let damage = self.retention.damaged.refs.get(key).copied();
         damage.filter(|damage| damage.revision == found.revision)
     }
 
-    /// `true` if the nodes may evict the blobs of a ref, because the archive has all of them.
+    /// Returns `true` if the nodes may evict a ref's blobs because the archive has all of them.
     #[must_use]
     pub fn relies_on_archive(&self, key: &RefKey, found: &Ref) -> bool {
         self.is_archived(found) && self.damage_of(key, found).is_none()
     }
 
-    /// `false` if it is certain that no ref has ever been pinned.
+    /// Returns `false` only if it is certain that no ref has ever been pinned.
     #[doc(hidden)]
     #[must_use]
     pub fn may_have_pins(&self) -> bool {
         self.retention.pinned > 0 || !self.has_deletion_proofs()
     }
 
-    /// `true` while a placement names a node that is no longer a member, or there is no placement
-    /// yet, as after a restore.
+    /// Returns `true` if a live placement includes a node that is no longer a member, or if there
+    /// is no placement yet, as after a restore.
     pub(super) fn has_lost_owner(&self) -> bool {
         let mut owners = self.epochs.iter().flat_map(|plan| plan.nodes.keys());
         self.epochs.is_empty() || owners.any(|id| !self.members.contains_key(id))
     }
 }
 
-/// Applies a report whose log index is `revision`.
+/// Applies a damage report whose log index is `revision`.
 pub(super) fn report(
     state: &mut ClusterState,
     damaged: Vec<(RefKey, Damage)>,
@@ -93,7 +95,7 @@ pub(super) fn report(
         known.refs.insert(key, damage);
     }
     if known.refs.is_empty() && std::mem::take(&mut known.has_more) {
-        // The others have to be found again.
+        // The damaged refs that did not fit into the list have to be found again.
         known.is_unchecked = true;
         state.retention.changed = revision;
         if let Some(archive) = &mut state.archive {
@@ -102,8 +104,8 @@ pub(super) fn report(
     }
 }
 
-/// Notes the loss of a volume, and makes a retention pass due once the handoff has ended: only then
-/// can the absence of a blob be confirmed.
+/// Records the loss of a volume, and schedules a retention pass once the handoff has ended. Only
+/// then can the absence of a blob be confirmed.
 pub(super) fn follow_owners(state: &mut ClusterState, had_lost_owner: bool, revision: u64) {
     if state.has_lost_owner() {
         state.retention.damaged.is_unchecked |= state.retention.pinned > 0;

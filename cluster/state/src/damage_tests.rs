@@ -1,4 +1,4 @@
-//! Protects: the records on which deletions rest, and that none is written before `weir finalize`.
+//! Tests the records that make deletions safe, and that none is written before `weir finalize`.
 
 use std::collections::BTreeSet;
 

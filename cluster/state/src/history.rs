@@ -1,8 +1,8 @@
 //! The history: a bounded log of replaced and removed refs, pins, and administrative changes.
 //!
-//! An entry is written in the same step as its change, so every node has the same history, and no
-//! crash separates the two. The log is divided into [`Lane`]s, each of which discards only its own
-//! oldest entries. Creating a ref writes no entry, because the ref itself says who pushed it.
+//! An entry is written atomically with its change, so every node has the same history, even after a
+//! crash. The log is divided into [`Lane`]s, each of which discards only its own oldest entries.
+//! Creating a ref writes no entry, because the ref itself records who pushed it.
 
 mod describe;
 mod log;
@@ -16,56 +16,57 @@ use weir_core::Digest;
 pub use self::describe::describe;
 use crate::{ClusterState, ClusterVersion, Command, Pin, PinId, Ref, RefKey, push::DropReason};
 
-/// The longest text in a [`Description`], in bytes. Longer ones are truncated.
+/// Maximum length of each text in a [`Description`], in bytes. Longer texts are truncated.
 pub const MAX_DESCRIPTION_BYTES: usize = 32 << 10;
 
-/// For how long the old value of a retained ref stays pullable after a push has replaced it.
+/// Time for which the old value of a retained ref can still be pulled after a push has replaced it.
 pub const REPLACED_VALUE_SECONDS: u64 = 7 * 24 * 3_600;
 
-/// A part of the history with a size limit of its own.
+/// A category of history entries with its own size limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lane {
-    /// Changes of rules, settings, members and all else that is not a ref or a pin.
+    /// Changes to rules, settings, members and anything else that is not a ref or a pin.
     Admin,
     /// Refs and pins that operators have changed.
     Operators,
     /// Pins that clients have changed.
     ClientPins,
-    /// Pushes that replaced a good artifact that a rule retained, or that was archived.
+    /// Pushes that replaced a successful artifact that was retained by a rule or archived.
     Retained,
-    /// Other pushes that replaced a value.
+    /// Pushes that replaced a value that was neither retained nor archived.
     Pushes,
-    /// Pushes that were acknowledged and dropped.
+    /// Pushes that were acknowledged but not applied.
     Dropped,
-    /// Refs that the cluster has removed by itself, mostly after their blobs were evicted.
+    /// Refs that the cluster removed automatically, usually after their blobs were evicted.
     Cleanup,
 }
 
-/// Who made a change, and from where.
+/// The identity and network address of the caller that made a change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Author {
-    /// The [stored identity](crate::identity). It is empty for the cluster's own work.
+    /// The caller's [stored identity](crate::identity), or empty for changes that the cluster made
+    /// itself.
     pub identity: String,
     pub address: String,
 }
 
-/// One change.
+/// One change recorded in the history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Entry {
-    /// The place of the entry in the order of all lanes, from 1.
+    /// The entry's sequence number across all lanes, starting at 1.
     pub id: u64,
-    /// The log index of the command. It means nothing after a restore from a backup.
+    /// The log index of the command. It is meaningless after a restore from a backup.
     pub revision: u64,
-    /// The cluster time, as a Unix second.
+    /// The cluster time of the change, in Unix seconds.
     pub at: u64,
     pub author: Author,
     pub event: Event,
 }
 
-/// What has changed.
+/// The change that a history entry records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Event {
@@ -76,14 +77,15 @@ pub enum Event {
         new: Option<Box<Ref>>,
         why: String,
     },
-    /// A push was acknowledged and dropped.
+    /// A push was acknowledged but not applied.
     Dropped {
         key: RefKey,
         kept: Option<Digest>,
         pushed: Digest,
         reason: DropReason,
     },
-    /// One pin was added, changed or removed on these refs, which had these targets.
+    /// A pin was added, changed or removed. `refs` lists the affected refs with their targets at
+    /// that time.
     Pins {
         id: PinId,
         old: Option<Pin>,
@@ -93,8 +95,8 @@ pub enum Event {
     Admin(Description),
 }
 
-/// An administrative change, for people. The proposer writes it, so that its wording can change
-/// between releases without making nodes disagree. It contains no secret.
+/// A human-readable description of an administrative change, without secrets. The proposer writes
+/// it, so that the wording can change between releases without making nodes diverge.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Description {
@@ -103,7 +105,7 @@ pub struct Description {
     pub new: String,
 }
 
-/// The bounds of the history.
+/// The range of entries that each lane of the history contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HistoryIndex {
@@ -112,7 +114,7 @@ pub struct HistoryIndex {
     pub lanes: BTreeMap<Lane, LaneBounds>,
 }
 
-/// The entries of a lane have the positions `discarded + 1..=written`.
+/// The extent of one lane, whose entries have the positions `discarded + 1..=written`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneBounds {
@@ -134,8 +136,8 @@ impl Lane {
         Self::Cleanup,
     ];
 
-    /// The size limit. Every snapshot and backup contains the history, and 16 MiB hold about 25,000
-    /// replaced artifacts. Changing a limit needs a new cluster version.
+    /// Returns the lane's size limit. Every snapshot and backup contains the history, and 16 MiB
+    /// holds about 25,000 replaced artifacts. Changing a limit requires a new cluster version.
     #[must_use]
     pub fn max_bytes(self) -> u64 {
         match self {
@@ -147,7 +149,7 @@ impl Lane {
 }
 
 impl Author {
-    /// `true` if the cluster has made the change by itself.
+    /// Returns `true` if the cluster made the change itself, rather than for a caller.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.identity.is_empty()
@@ -155,16 +157,17 @@ impl Author {
 }
 
 impl Command {
-    /// `true` if it raises the cluster version to one with a history. All nodes support that version
-    /// by then, so this command can be the first entry.
+    /// Returns `true` if the command raises the cluster version to one that has a history. All
+    /// nodes support that version by then, so this command can be the first entry.
     pub(crate) fn enables_history(&self) -> bool {
         matches!(self, Self::RaiseVersion { version } if *version >= ClusterVersion::RELEASES)
     }
 }
 
 impl ClusterState {
-    /// Wraps a command so that the history records it under an author. It stays as it is if it has
-    /// an author already, if it is not worth an entry, or if the cluster version has no history.
+    /// Wraps a command so that the history records it with its author. Returns the command
+    /// unchanged if it already has an author, if it needs no entry, or if the cluster version has
+    /// no history.
     #[must_use]
     pub fn attributed(&self, command: Command, author: Author, now: u64) -> Command {
         let description = match &command {

@@ -19,10 +19,12 @@ use weir_core::types::{digest::hex, glob::Glob};
 
 use crate::RefValue;
 
-/// The longest token name that is displayed in full: an issuer's name and a subject of 255 bytes.
+/// Maximum length of a token name that is displayed in full. It fits an issuer's name and a subject
+/// of 255 bytes.
 pub const MAX_DISPLAYED_BYTES: usize = 320;
 
-/// The limit for an identity with its aliases. The longest subject of a token fits.
+/// Maximum size of a stored identity including its aliases. It fits the longest possible token
+/// subject.
 pub const MAX_STORED_BYTES: usize = 4_608;
 
 /// Joins a displayed name and its aliases, omitting aliases that exceed [`MAX_STORED_BYTES`].
@@ -44,14 +46,14 @@ pub fn displayed(stored: &str) -> &str {
 }
 
 impl RefValue {
-    /// The displayed identity of the caller that pushed the value.
+    /// Returns the displayed identity of the caller that pushed the value.
     #[must_use]
     pub fn pusher(&self) -> &str {
         displayed(&self.pushed_by)
     }
 }
 
-/// Shortens a token's name for display. A hash keeps names with the same start apart.
+/// Shortens a long token name for display. A hash suffix distinguishes names with the same prefix.
 #[must_use]
 pub fn displayed_token(name: &str) -> Cow<'_, str> {
     if name.len() <= MAX_DISPLAYED_BYTES {
@@ -63,12 +65,13 @@ pub fn displayed_token(name: &str) -> Cow<'_, str> {
     format!("{}...{hash}", start.unwrap_or_default()).into()
 }
 
-/// Selects stored identities as `who` in an access rule selects callers.
+/// A pattern that matches stored identities in the same way as `who` in an access rule matches
+/// callers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IdentityPattern(Glob);
 
 impl IdentityPattern {
-    /// Reads a pattern that an operator has written.
+    /// Parses a pattern written by an operator.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self::from_canonical(match text.strip_prefix("token:") {
@@ -78,12 +81,14 @@ impl IdentityPattern {
         })
     }
 
-    /// Takes a stored pattern literally, so that the purges of earlier releases keep their meaning.
+    /// Wraps a stored pattern without normalizing it, so that purges made by earlier releases keep
+    /// their meaning.
     pub(crate) fn from_canonical(text: String) -> Self {
         Self(Glob::new(text))
     }
 
-    /// The form that is stored and sent to other nodes. Earlier releases understand it too.
+    /// Returns the form of the pattern that is stored and sent to other nodes. Earlier releases
+    /// understand it too.
     #[must_use]
     pub fn canonical(&self) -> &str {
         self.0.pattern()

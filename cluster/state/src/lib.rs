@@ -1,10 +1,9 @@
 //! Agreed state: cluster state and refs, and the one function that changes them.
 //!
-//! [`ClusterState`] is the small part: settings, node table, epochs. Refs are
-//! rows beside it, too many to hold in memory, and reached through
-//! [`RefRows`]. [`apply()`] is pure: the same state, rows and command give the
-//! same [`Effects`] on every node, whatever the time or the machine. So are [`ring`], [`placement`] and
-//! [`membership`], which derive decisions from the state.
+//! [`ClusterState`] is the small part: settings, node table and epochs. Refs are too numerous to
+//! hold in memory, so they are stored as separate rows and read through [`RefRows`]. [`apply()`] is
+//! pure: the same state, rows and command give the same [`Effects`] on every node. [`ring`],
+//! [`placement`] and [`membership`], which derive decisions from the state, are pure too.
 //!
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.
@@ -65,19 +64,19 @@ use weir_core::{ClusterId, Epoch, Error, NodeId};
 
 use self::records::{Record, RecordKey};
 
-/// Most live epochs; a further one waits until the oldest is retired.
+/// Maximum number of live epochs. A further epoch has to wait until the oldest is retired.
 pub const LIVE_EPOCHS: usize = 8;
 
-/// Cluster state: everything agreed but the refs.
+/// All agreed state except the refs and records.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterState {
     pub cluster: Option<ClusterId>,
     pub version: ClusterVersion,
     pub settings: Settings,
-    /// The node table.
+    /// The node table: the current members by ID.
     pub members: BTreeMap<NodeId, Member>,
-    /// Ids of former members. None of them comes back.
+    /// IDs of former members, which can never rejoin.
     pub removed: BTreeSet<NodeId>,
     /// Placements not yet retired, oldest first. The last is the current one.
     pub epochs: Vec<EpochPlan>,
@@ -85,11 +84,11 @@ pub struct ClusterState {
     /// The CAs that nodes trust, once the cluster CA has been rotated.
     #[serde(default, skip_serializing_if = "authority::Authority::is_unused")]
     pub authority: authority::Authority,
-    /// By a name that is made from the token, and does not give it away.
+    /// Join tokens, keyed by a name that is derived from the token but does not reveal it.
     pub join_tokens: BTreeMap<u64, JoinToken>,
     #[serde(default, skip_serializing_if = "Retention::is_unused")]
     pub retention: Retention,
-    /// Removals of action results.
+    /// Purges of action results.
     #[serde(default, skip_serializing_if = "Purges::is_empty")]
     pub purges: Purges,
     /// Blobs that no node may store or serve.
@@ -99,43 +98,43 @@ pub struct ClusterState {
     pub upstreams: upstreams::Upstreams,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<archive::Archive>,
-    /// The number of blocked values. While there are none, a push looks none up.
+    /// Number of blocked values. While it is zero, pushes skip the lookup of blocks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub blocks: u64,
 }
 
-/// A secret with which machines become nodes, for some time and a number of them.
+/// A secret that lets a limited number of nodes join the cluster for a limited time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinToken {
     pub key: JoinKey,
-    /// Unix second from which on it is rejected. The node that is asked judges that: agreed
-    /// state knows no clock.
+    /// Unix time at which the token expires. The node that receives the join request checks this,
+    /// because the state machine has no clock.
     pub expires_at: u64,
-    /// Number of nodes that it admits.
+    /// Number of nodes that the token admits.
     pub uses: u32,
-    /// Nodes that it was spent for.
+    /// The nodes on which the token has been spent.
     pub nodes: BTreeSet<NodeId>,
 }
 
-/// Key that is made from the secret of a join token. Whoever has it can join.
+/// A key derived from the secret of a join token. Anyone who has it can join the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinKey(#[serde(with = "serde_bytes")] pub [u8; 32]);
 
-/// No log or report shows a key.
+/// Omits the key, so that it never appears in logs or reports.
 impl fmt::Debug for JoinKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JoinKey")
     }
 }
 
-/// A document of rules that operators write. Agreed is its text alone: each node reads it, and
-/// one of another version may understand more or less of it.
+/// A rules document written by operators. Only its text is agreed: each node parses it, and nodes
+/// of different versions may understand different parts of it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Document {
     pub text: String,
-    /// Revision of its last change; zero before the first.
+    /// Revision of the document's last change, or 0 if it has never been set.
     pub revision: u64,
 }
 
@@ -143,34 +142,34 @@ pub struct Document {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// A label for people; unique among members.
+    /// The member's human-readable name, which is unique in the cluster.
     pub name: String,
-    /// Failure domain; replicas are spread over zones.
+    /// The member's failure domain. Replicas are spread over zones.
     pub zone: String,
-    /// The machine; nodes on one machine share a host.
+    /// The machine that the node runs on. Nodes on one machine have the same host.
     pub host: String,
-    /// Share of the ring relative to other nodes, at least 1.
+    /// The member's share of the ring relative to other nodes, at least 1.
     pub weight: u32,
-    /// `host:port` where other nodes reach it.
+    /// The `host:port` at which other nodes reach this member.
     pub peer_address: String,
-    /// `host:port` where clients reach it.
+    /// The `host:port` at which clients reach this member.
     pub client_address: String,
-    /// `host:port` where operators reach it.
+    /// The `host:port` at which operators reach this member.
     pub admin_address: String,
     pub status: MemberStatus,
-    /// The start of its process that it announced last; zero before the first.
+    /// ID of the last boot that the member announced, or 0 before the first.
     pub boot: u64,
 }
 
-/// Stage in the life of a member.
+/// The stage of a member's life cycle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberStatus {
-    /// In the table, owner of nothing yet.
+    /// The member is in the node table but owns no slots yet.
     Joining,
-    /// Owns its share of the ring.
+    /// The member owns its share of the ring.
     Active,
-    /// Owns nothing in the current epoch; leaves when nothing needs it.
+    /// The member owns no slots in the current epoch, and is removed once its handoff is complete.
     Draining,
 }
 
@@ -181,11 +180,11 @@ pub struct EpochPlan {
     pub epoch: Epoch,
     pub replicas: u32,
     pub nodes: BTreeMap<NodeId, Share>,
-    /// Owners that hold all they own in this epoch (the handoff marks).
+    /// The owners that hold all blobs they own in this epoch (the handoff marks).
     pub handed_off: BTreeSet<NodeId>,
 }
 
-/// Input of placement for one node, as it was when the epoch began.
+/// One node's inputs to placement, as they were when the epoch began.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Share {
@@ -198,20 +197,21 @@ pub struct Share {
 pub trait RefRows {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error>;
 
-    /// Reads what [`Effects::records`] has written. By default there are no records.
+    /// Reads a record written through [`Effects::records`]. The default implementation has no
+    /// records.
     fn record(&self, _key: &RecordKey) -> Result<Option<Record>, Error> {
         Ok(None)
     }
 }
 
-/// Refs in memory.
+/// Lets an in-memory map serve as the ref table.
 impl RefRows for BTreeMap<RefKey, Ref> {
     fn get(&self, key: &RefKey) -> Result<Option<Ref>, Error> {
         Ok(Self::get(self, key).cloned())
     }
 }
 
-/// Effects of a command.
+/// The outcome of applying a command: the rows to write, and the response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Effects {
     /// `true` if [`ClusterState`] changed.
@@ -223,7 +223,7 @@ pub struct Effects {
     pub response: Response,
 }
 
-/// For fields that earlier cluster versions do not have.
+/// Lets serde omit zero-valued fields that earlier cluster versions do not know.
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }

@@ -1,4 +1,4 @@
-//! Node table: members that leave, return, are replaced or start again.
+//! Tests of the node table: members that leave, return, are replaced or restart.
 
 use super::{
     apply::MAX_JOIN_TOKENS,
@@ -11,7 +11,7 @@ fn id(number: u64) -> NodeId {
     NodeId(number)
 }
 
-/// Active members 1, 2, … in zones a, b, c, a, …
+/// Creates a cluster with active members 1, 2, … in zones a, b, c, a, …
 fn cluster(nodes: u64) -> Machine {
     let mut machine = Machine::founded();
     let numbers: Vec<_> = (1..=nodes).collect();
@@ -179,7 +179,7 @@ fn a_new_node_takes_a_dead_ones_place_in_one_step() {
     machine.done(replace(2, 7, "n2"));
     assert!(machine.state.removed.contains(&id(2)));
     assert_eq!(machine.state.members[&id(7)].status, MemberStatus::Joining);
-    // In name only, until the new one has caught up.
+    // The old node nominally remains an owner until the new one has caught up.
     assert_eq!(owners(&machine), [1, 2, 3]);
     let command = machine.activate(&[7]);
     machine.done(command);
@@ -225,7 +225,7 @@ fn a_start_that_does_not_go_on_from_the_last_is_refused() {
     machine.done(announce(11, &[10]));
     let reason = machine.refused(announce(12, &[10]));
     assert!(reason.contains("older copy"), "{reason}");
-    // Cut off between the announcement and the note of it: both are known.
+    // The node crashed between announcing a boot and recording that, so it lists both boots.
     machine.done(announce(13, &[10, 11]));
     let reason = machine.refused(Command::Announce {
         id: id(99),
@@ -251,7 +251,7 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
     machine.done(create(5, 99));
     machine.done(spend(5, 2));
     assert!(!machine.done(create(5, 99)).changed, "asked again");
-    // Its answer was lost: it asks again, until it has started.
+    // If the response is lost, the node can repeat its request until it has started.
     machine.add(2, "n2", "b");
     assert!(!machine.done(spend(5, 2)).changed, "asked again");
     machine.done(Command::Announce {
@@ -266,7 +266,7 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
     assert!(reason.contains("was used"), "{reason}");
     machine.done(spend(5, 3));
     machine.refused(spend(5, 4));
-    // Nor does it bring back a node that was removed.
+    // The token does not readmit a removed node either.
     machine.done(remove(2, true));
     machine.refused(spend(5, 2));
 }

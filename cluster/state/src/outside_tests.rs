@@ -1,5 +1,5 @@
-//! Protects: a copy from an upstream replaces no push and no pin, and no ref is recorded as archived
-//! by a round that may rely on a retired pack.
+//! Tests that a copy from an upstream never replaces a pushed or pinned ref, and that a round which
+//! may rely on a retired pack cannot mark refs as archived.
 
 use super::{
     archive::{ArchiveId, ArchiveStep, CredentialSource, MAX_RETIRED_PACKS, PackId},
@@ -28,7 +28,7 @@ impl Machine {
         self.done(Command::PinRefs { refs, pin });
     }
 
-    /// Returns the number of the round.
+    /// Starts an archiving round and returns its number.
     fn begin_round(&mut self) -> u64 {
         self.done(step(ArchiveStep::Begin));
         self.state.archive.as_ref().unwrap().round
@@ -70,7 +70,7 @@ fn retire(round: Option<u64>, packs: std::ops::Range<u64>, at: u64) -> Command {
     step(ArchiveStep::Retire { round, packs, at })
 }
 
-/// A cluster with archive 1 and the ref `a`.
+/// Creates a cluster with archive 1 and the ref `a`.
 fn with_archive() -> Machine {
     let mut machine = Machine::founded();
     machine.done(set_archive(archive_config(1)));

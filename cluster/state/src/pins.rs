@@ -1,10 +1,9 @@
-//! Pins: a ref stays as it is, with all its blobs, while any of its pins holds.
+//! Pins, which protect a ref and all its blobs from change and removal until the last pin expires.
 //!
-//! Releases share most of their artifacts, so a ref has one pin for each name and owner, and no
-//! change of one affects another. The operators' pin without a name is stored in [`Ref::pin`],
-//! which all cluster versions have. All others need [`ClusterVersion::NAMED_PINS`], and from
-//! [`ClusterVersion::RELEASES`] on they are stored as release records. A pin in the ref itself is
-//! called *inline*.
+//! Releases share most of their artifacts, so a ref has an independent pin for each name and owner.
+//! The operators' unnamed pin is stored in [`Ref::pin`], which all cluster versions have. All other
+//! pins need [`ClusterVersion::NAMED_PINS`], and from [`ClusterVersion::RELEASES`] on they are
+//! stored as release records. A pin that is stored in the ref itself is called *inline*.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, ClusterVersion, Command, Ref, RefKey};
 
-/// Longest name of a pin, in bytes: enough for a branch name and a commit hash.
+/// Maximum length of a pin's name, in bytes. It fits a branch name and a commit hash.
 pub const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum length of a pin's note, in bytes.
@@ -24,7 +23,7 @@ pub const MAX_NOTE_BYTES: usize = 256;
 pub const MAX_PINS: usize = 400;
 pub const MAX_PIN_BYTES: usize = 32 << 10;
 
-/// The part of these limits that clients may fill, so that operators can always pin.
+/// The share of the inline pin limits that clients may use, so that operators can always add pins.
 pub const MAX_CLIENT_PINS: usize = 300;
 pub const MAX_CLIENT_PIN_BYTES: usize = 24 << 10;
 
@@ -33,25 +32,26 @@ static UNNAMED: PinId = PinId {
     owner: String::new(),
 };
 
-/// End and note of a pin.
+/// The expiry time and note of a pin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pin {
-    /// Unix second of its end; none for never.
+    /// Unix time at which the pin expires, or `None` if it never does.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// For people.
+    /// A free-form note for people to read.
     #[serde(rename = "n")]
     pub note: String,
 }
 
-/// What tells the pins of a ref apart. The default is the operators' pin without a name.
+/// The name and owner that identify a pin on a ref. The default value is the operators' unnamed
+/// pin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinId {
     #[serde(rename = "n")]
     pub name: String,
-    /// The identity of the client that set it; empty for operators.
+    /// The identity of the client that set the pin, or empty for operators.
     #[serde(rename = "w", default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
 }
@@ -62,7 +62,7 @@ pub struct PinId {
 pub struct NewPin {
     pub id: PinId,
     pub pin: Pin,
-    /// `true` if it replaces a pin with the same id even if that lasts longer.
+    /// `true` to replace an existing pin with the same ID even if that one expires later.
     pub force: bool,
 }
 
@@ -72,7 +72,7 @@ impl Pin {
         now < self.end()
     }
 
-    /// Unix second of its end; `u64::MAX` for never.
+    /// Returns the Unix time at which the pin expires, or `u64::MAX` if it never does.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.until.unwrap_or(u64::MAX)
@@ -85,13 +85,14 @@ impl Pin {
 }
 
 impl PinId {
-    /// `true` for the one pin that all cluster versions have.
+    /// Returns `true` for the operators' unnamed pin, which is the only pin that all cluster
+    /// versions support.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == UNNAMED
     }
 
-    /// The command that removes this pin from refs.
+    /// Returns the command that removes this pin from `refs`.
     #[must_use]
     pub fn removal(self, refs: Vec<(RefKey, u64)>) -> Command {
         match self.is_default() {
@@ -110,13 +111,13 @@ impl NewPin {
 }
 
 impl Ref {
-    /// The inline pins, also those that have ended, in the order of their ids.
+    /// Returns the inline pins, including expired ones, ordered by ID.
     pub fn pins(&self) -> impl Iterator<Item = (&PinId, &Pin)> {
         let unnamed = self.pin.iter().map(|pin| (&UNNAMED, pin));
         unnamed.chain(&self.named_pins)
     }
 
-    /// `true` if it has a pin, which may have ended.
+    /// Returns `true` if the ref has any pin, even an expired one.
     #[must_use]
     pub fn has_pins(&self) -> bool {
         self.pin.is_some() || !self.named_pins.is_empty() || !self.releases.is_empty()
@@ -127,7 +128,7 @@ impl Ref {
         self.pinned_until().is_some_and(|end| now < end)
     }
 
-    /// The latest [`Pin::end`] of its inline pins and releases, if it has any.
+    /// Returns the latest [`Pin::end`] of the ref's inline pins and releases, if it has any.
     #[must_use]
     pub fn pinned_until(&self) -> Option<u64> {
         self.longest_pin()
@@ -135,7 +136,7 @@ impl Ref {
             .max(self.releases.last_end())
     }
 
-    /// A copy that has no pins and is in no release.
+    /// Returns a copy of the ref without pins or release memberships.
     #[must_use]
     pub fn without_pins(&self) -> Self {
         Self {
@@ -147,7 +148,7 @@ impl Ref {
         }
     }
 
-    /// The inline pin that ends last.
+    /// Returns the inline pin that expires last.
     #[must_use]
     pub fn longest_pin(&self) -> Option<&Pin> {
         self.pins().map(|(_, pin)| pin).max_by_key(|pin| pin.end())
@@ -161,7 +162,8 @@ impl Ref {
         }
     }
 
-    /// `true` if its pin with this id lasts at least as long as `pin`.
+    /// Returns `true` if the ref has an inline pin with this ID that lasts at least as long as
+    /// `pin`.
     #[must_use]
     pub fn covers(&self, id: &PinId, pin: &Pin) -> bool {
         self.pin_by_id(id)
@@ -174,7 +176,7 @@ impl Ref {
         self.named_pins.retain(|id, pin| keep(id, pin));
     }
 
-    /// Sets a pin, without regard to limits or to the pin that it replaces.
+    /// Sets an inline pin unconditionally, ignoring limits and any existing pin with the same ID.
     pub fn set_pin(&mut self, id: PinId, pin: Pin) {
         if id.is_default() {
             self.pin = Some(pin);
@@ -183,8 +185,9 @@ impl Ref {
         }
     }
 
-    /// Adds a pin, unless that would exceed a limit, and drops those that have ended at `now`.
-    /// Without force it neither shortens the pin with the same id nor erases its note.
+    /// Drops the pins that have expired at `now`, and adds a pin unless that would exceed a limit.
+    /// Without `force`, an existing pin with the same ID is never shortened and its note is never
+    /// erased.
     pub(super) fn add_pin(&mut self, new: &NewPin, now: u64) {
         self.retain_pins(|_, pin| pin.holds_at(now));
         let mut pin = new.pin.clone();
@@ -217,16 +220,16 @@ impl Ref {
 }
 
 impl ClusterState {
-    /// `true` if the cluster version has several pins on a ref.
+    /// Returns `true` if the cluster version supports several named pins on a ref.
     #[must_use]
     pub fn has_named_pins(&self) -> bool {
         self.version >= ClusterVersion::NAMED_PINS
     }
 
-    /// The commands that add a pin to refs at the Unix second `now`.
+    /// Returns the commands that add a pin to `refs` at the Unix time `now`.
     ///
-    /// Earlier cluster versions can only overwrite the pin of a ref. There the result is computed
-    /// from `refs`, so a pin that is set before the commands are applied can be shortened.
+    /// Earlier cluster versions can only overwrite a ref's pin. For them the resulting pin is
+    /// computed from `refs`, so a pin that is set concurrently may be shortened.
     #[must_use]
     pub fn pinning(&self, refs: Vec<(RefKey, Ref)>, new: &NewPin, now: u64) -> Vec<Command> {
         if self.has_named_pins() || !new.id.is_default() {

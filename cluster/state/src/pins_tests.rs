@@ -1,4 +1,4 @@
-//! Protects: no pin weakens another, in any cluster version, and a ref has a bounded size.
+//! Tests that no pin weakens another in any cluster version, and that the size of a ref is bounded.
 
 use proptest::prelude::*;
 
@@ -17,7 +17,7 @@ fn new_pin(name: &str, owner: &str, until: Option<u64>, note: &str) -> NewPin {
     }
 }
 
-/// A cluster of this version with one ref.
+/// A test cluster with a single ref.
 struct OneRef(Machine);
 
 impl OneRef {
@@ -47,7 +47,7 @@ impl OneRef {
 
 #[test]
 fn a_pin_is_shortened_only_by_force_before_and_after_finalize() {
-    // The pin that is there, the new one, force, and the result.
+    // Each case: the existing pin, the new pin, `force`, and the expected result.
     let cases = [
         ((None, "4.2"), (Some(30), "4.3"), false, (None, "4.2")),
         ((Some(90), "4.2"), (Some(30), ""), false, (Some(90), "4.2")),
@@ -154,7 +154,8 @@ fn a_long_name_or_note_is_refused() {
 }
 
 proptest! {
-    /// A ref resists a push and a removal exactly while a pin holds that was not removed.
+    /// A ref is protected from pushes and removal exactly while it has a pin that has neither
+    /// expired nor been removed.
     #[test]
     fn a_ref_stays_while_any_pin_holds(
         steps in prop::collection::vec((0..3_usize, 0..2_usize, prop::option::of(1..9_u64)), 0..12),

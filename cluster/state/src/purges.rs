@@ -1,9 +1,9 @@
-//! Removals of action results: agreed rules that readers apply.
+//! Purges of action results, stored as agreed filters that readers apply.
 //!
-//! A node that was away may still hold a result that was removed, and a store that is rebuilt
-//! from its files has those back which it had dropped. So nobody looks for the copies: a removal
-//! stays, and results that it covers are misses. It covers none that was written by a node which
-//! knew of it; each result says which removals its writer knew. No clock decides.
+//! A node that was down may still hold a purged result, and a store that is rebuilt from its files
+//! recovers results that it had dropped. Copies are therefore not deleted. Instead the purge stays
+//! in force, and matching results are treated as misses. Each result records the latest purge that
+//! its writer knew of, and only later purges apply to it, so no clock is involved.
 
 use std::fmt;
 
@@ -12,47 +12,47 @@ use weir_core::types::digest::hex;
 
 use super::{identity::IdentityPattern, refs::is_within};
 
-/// Most removals at once.
+/// Maximum number of active purges of action results.
 pub const MAX_PURGES: usize = 1_000;
 
-/// Most actions that one removal names.
+/// Maximum number of actions that one purge can name.
 pub const MAX_PURGED_ACTIONS: usize = 100;
 
-/// Longest name of an instance or identity in a removal, in bytes.
+/// Maximum length of an instance name or identity in a purge, in bytes.
 const MAX_NAME_BYTES: usize = 1_024;
 
-/// Removals of action results, oldest first.
+/// The active purges of action results, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Purges(Vec<Purge>);
 
-/// A removal of action results.
+/// A purge of the action results that match a filter.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Purge {
-    /// Number of the removal; a later one has a higher number.
+    /// The purge's number. Later purges have higher numbers.
     #[serde(rename = "r")]
     pub revision: u64,
     #[serde(rename = "f")]
     pub results: ResultFilter,
 }
 
-/// Filter for action results. What is left open fits all.
+/// A filter for action results. A field that is unset or empty matches everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResultFilter {
-    /// This instance and those below it.
+    /// Matches results of this instance and the instances below it.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// The writer, as [`IdentityPattern::canonical`] returns it.
+    /// A pattern for the writer's identity, as returned by [`IdentityPattern::canonical`].
     #[serde(rename = "b", default, skip_serializing_if = "String::is_empty")]
     pub written_by: String,
-    /// Unix seconds of their writes in cluster time, both included.
+    /// `since` and `until` are inclusive bounds on the write time, in Unix seconds of cluster time.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// Hashes of actions, sorted.
+    /// Hashes of the actions to match, sorted.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub actions: Vec<ActionHash>,
 }
@@ -68,24 +68,26 @@ impl fmt::Display for ActionHash {
     }
 }
 
-/// Fields of a stored result that a removal compares.
+/// The fields of a stored result that a purge filter compares.
 #[derive(Clone, Copy, Debug)]
 pub struct WrittenResult<'a> {
     pub instance: &'a str,
     pub action: ActionHash,
-    /// Unix second.
+    /// Time of the write, in Unix seconds.
     pub written_at: u64,
     pub written_by: &'a str,
 }
 
 impl Purges {
-    /// The newest removal, 0 before the first: what a writer notes in a result.
+    /// Returns the number of the newest purge, or 0 if there is none. Writers record this number in
+    /// each result.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.0.last().map_or(0, |purge| purge.revision)
     }
 
-    /// `true` if a removal covers a result whose writer knew those up to `known`.
+    /// Returns `true` if a purge newer than `known`, the last one that the result's writer knew of,
+    /// matches the result.
     #[must_use]
     pub fn cover(&self, result: WrittenResult<'_>, known: u64) -> bool {
         let unknown = self.0.iter().rev();
@@ -97,13 +99,14 @@ impl Purges {
         self.0.is_empty()
     }
 
-    /// Adds a removal with a number from a Unix second. A log index would start again in a cluster
-    /// that keeps the blobs of a lost one, whose results would seem to know of the removal.
+    /// Adds a purge whose number is derived from a Unix time. A log index would not work: it
+    /// restarts in a cluster that reuses the blobs of a lost one, whose results would then appear
+    /// to be newer than the purge.
     pub(crate) fn add_at(&mut self, second: u64, results: ResultFilter) -> Result<(), String> {
         self.add(second.saturating_mul(1 << 20), results)
     }
 
-    /// Adds a removal, in the place of those that it includes.
+    /// Adds a purge, replacing any existing purges that it subsumes.
     #[doc(hidden)]
     pub fn add(&mut self, revision: u64, mut results: ResultFilter) -> Result<(), String> {
         results.actions.sort_unstable();
@@ -134,7 +137,7 @@ impl Purges {
 }
 
 impl ResultFilter {
-    /// `true` if the filter fits a result.
+    /// Returns `true` if the filter matches `result`.
     #[must_use]
     pub fn fits(&self, result: WrittenResult<'_>) -> bool {
         let instance = self.instance.as_deref();
@@ -147,7 +150,8 @@ impl ResultFilter {
             && (self.actions.is_empty() || self.actions.binary_search(&result.action).is_ok())
     }
 
-    /// `true` if each result that fits `other` fits this one as well, as far as is easy to see.
+    /// Returns `true` if this filter matches every result that `other` matches. The test is
+    /// conservative and may miss some such cases.
     fn includes(&self, other: &Self) -> bool {
         let holds_instance = match (&self.instance, &other.instance) {
             (None, _) => true,
@@ -204,8 +208,8 @@ mod tests {
     }
 
     proptest! {
-        /// Removals that others took the place of are not missed, and what is written with
-        /// knowledge of a removal is not covered by it.
+        /// Replacing subsumed purges loses no coverage, and a purge does not cover results whose
+        /// writer already knew of it.
         #[test]
         fn a_result_is_covered_by_each_later_removal_that_fits(
             filters in proptest::collection::vec(filters(), 0..8),

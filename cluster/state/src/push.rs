@@ -1,8 +1,8 @@
 //! Decides whether a push replaces the refs that it names (docs/adr/0041).
 //!
-//! The gateway finds out what needs blobs or retention rules, and puts it into the [`Push`]. The
-//! decision itself is made when the command is applied, because two runners can push one key
-//! through different nodes at the same time.
+//! The gateway determines everything that depends on blobs or retention rules, and puts it into the
+//! [`Push`]. The decision itself is made when the command is applied, because two runners can push
+//! the same key through different nodes concurrently.
 
 use std::fmt;
 
@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterState, Ref, RefKey, RefValue, refs::RefFlags};
 
-/// The most blocks of a cluster. A revert adds about two for each bad artifact.
+/// Maximum number of blocked values in a cluster. A revert adds about two for each bad artifact.
 pub const MAX_BLOCKS: u64 = 200_000;
 
-/// A value for one or more keys. The names of fields are short, since the log is full of pushes.
+/// A push of one value to one or more keys. The serialized field names are short because most log
+/// entries are pushes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Push {
@@ -21,7 +22,7 @@ pub struct Push {
     pub names: Vec<PushedName>,
     #[serde(rename = "v")]
     pub value: RefValue,
-    /// The Unix second by which pins and refs have expired. The leader sets it.
+    /// The Unix time against which the expiry of pins and refs is checked. The leader sets it.
     #[serde(rename = "t")]
     pub now: u64,
     /// The client's address, for the history.
@@ -29,7 +30,7 @@ pub struct Push {
     pub address: String,
 }
 
-/// One key of a push.
+/// One key of a push, with what the gateway has determined about it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushedName {
@@ -45,24 +46,25 @@ pub struct PushedName {
     pub lost: Option<u64>,
 }
 
-/// What the retention rules say about a good artifact under some key.
+/// The protection that the retention rules give to a successful artifact under a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Protection {
     Retained,
     Immutable,
 }
 
-/// What a push does to one of its keys.
+/// The effect of a push on one of its keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Decision {
     Set,
     /// This key stays as it is, and the other keys are not affected.
     Skip,
-    /// No key of the push changes. Otherwise its weak key would still serve the rejected artifact.
+    /// The whole push is dropped. If only this key were skipped, its weak key would still serve the
+    /// rejected artifact.
     Drop(DropReason),
 }
 
-/// Why a push was acknowledged and dropped.
+/// The reason why a push was acknowledged but not applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DropReason {
@@ -71,13 +73,14 @@ pub enum DropReason {
     Blocked,
 }
 
-/// The reason why one target may not be pushed under one key.
+/// A block that prevents one target from being pushed under one key, with the revert that caused
+/// it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Block {
     /// The identity whose push was reverted.
     pub writer: String,
-    /// The Unix second of the revert.
+    /// Time of the revert, in Unix seconds.
     pub at: u64,
 }
 
@@ -94,7 +97,7 @@ pub struct Replacement {
 }
 
 impl Push {
-    /// Decides about one key, whose current ref is `held`.
+    /// Decides the effect of this push on the key `name`, whose current ref is `held`.
     #[must_use]
     pub fn decide(
         &self,
@@ -146,8 +149,9 @@ impl Push {
 }
 
 impl PushedName {
-    /// `true` unless the current ref is a failed build or a weak key. The new value says whether
-    /// the key is weak only where the current one cannot, since a pusher could lie about it.
+    /// Returns `true` if the current ref `held` is neither a failed build nor a weak key. The
+    /// pushed flags decide whether the key is weak only if the current ref has not been inspected,
+    /// since a pusher could lie about it.
     #[must_use]
     pub fn holds_strong_success(&self, held: &Ref) -> bool {
         let is_inspected = held.flags.contains(RefFlags::INSPECTED);
@@ -155,7 +159,7 @@ impl PushedName {
         !flags.contains(RefFlags::WEAK) && !held.is_failure()
     }
 
-    /// `true` if a rule retains the current ref, or the archive has it.
+    /// Returns `true` if the current ref `held` is retained by a rule or archived.
     #[must_use]
     pub fn retains(&self, state: &ClusterState, held: &Ref) -> bool {
         let has_rule = self.protection.is_some() && !held.flags.contains(RefFlags::UNRETAINED);
@@ -164,7 +168,7 @@ impl PushedName {
 }
 
 impl DropReason {
-    /// The name in metrics and JSON.
+    /// Returns the reason's name in metrics and JSON.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -174,7 +178,7 @@ impl DropReason {
         }
     }
 
-    /// The explanation for people.
+    /// Returns a human-readable explanation of the reason.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {

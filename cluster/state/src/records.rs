@@ -1,8 +1,8 @@
 //! Records: agreed data other than refs that is too large for [`ClusterState`](crate::ClusterState).
 //!
-//! The cluster state is copied and written as a whole whenever it changes. Releases, history
-//! entries and blocks number in the tens of thousands, so each is a row beside the refs, and a
-//! command pays only for the rows that it touches.
+//! The cluster state is copied and written in full whenever it changes. There can be tens of
+//! thousands of releases, history entries and blocks, so each is stored as a separate row, like a
+//! ref, and a command only writes the rows that it changes.
 
 mod founding;
 pub(crate) mod transaction;
@@ -23,7 +23,7 @@ use crate::{
 /// The key of a record. Records are stored and listed in the order of this type.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum RecordKey {
-    /// The pushes of one target under one key. Blocks come first in a listing.
+    /// A block on pushing one target under one key. Blocks come first in a listing.
     Block(RefKey, Digest),
     HistoryIndex,
     /// A history entry, by its position in its lane. Positions begin at 1.
@@ -35,7 +35,7 @@ pub enum RecordKey {
     ReleaseName(PinId),
 }
 
-/// A record. Its variant has the same name as that of its [`RecordKey`].
+/// The value of a record. Each variant belongs to the [`RecordKey`] variant of the same name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Record {
     Block(Block),
@@ -53,7 +53,7 @@ pub enum RowKey {
     Record(RecordKey),
 }
 
-/// Any stored row. Its variant is that of its [`RowKey`].
+/// The value of any stored row. Each variant belongs to the [`RowKey`] variant of the same name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all rows are refs")]
 pub enum Row {
@@ -73,7 +73,7 @@ impl Row {
     }
 }
 
-/// Refs and records in memory.
+/// An in-memory table of refs and records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryRows {
     pub refs: BTreeMap<RefKey, Ref>,

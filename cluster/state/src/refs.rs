@@ -1,7 +1,6 @@
 //! Refs: keys that resolve to a digest.
 //!
-//! A cluster may have millions of them, so the names of fields are short where they are
-//! written.
+//! A cluster may have millions of refs, so their serialized field names are short.
 
 pub mod artifact_name;
 #[doc(hidden)]
@@ -19,20 +18,20 @@ use weir_core::Digest;
 use self::{artifact_name::ArtifactName, manifest::ArtifactParts};
 use super::{Pin, PinId, archive::ArchiveId, releases::Memberships};
 
-/// Kind of a ref, by the service it belongs to. The same URI may name one ref of
-/// each kind.
+/// The kind of a ref, which identifies the service that it belongs to. The same URI may name one
+/// ref of each kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RefKind {
-    /// Remote Asset, a blob.
+    /// A Remote Asset ref to a blob.
     Blob,
-    /// Remote Asset, a directory.
+    /// A Remote Asset ref to a directory.
     Directory,
-    /// BuildStream 1's reference storage: a Directory.
+    /// A ref in BuildStream 1's reference storage, which points to a directory.
     BuildStream1,
 }
 
-/// The key of a ref.
+/// The key of a ref: its kind, instance, URI and qualifiers.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefKey {
@@ -43,7 +42,7 @@ pub struct RefKey {
     pub instance: String,
     #[serde(rename = "u")]
     pub uri: String,
-    /// Name and value, sorted; part of the key.
+    /// The qualifiers as sorted pairs of name and value. They are part of the key.
     #[serde(rename = "q")]
     pub qualifiers: Vec<(String, String)>,
 }
@@ -54,36 +53,36 @@ pub struct RefKey {
 pub struct RefValue {
     #[serde(rename = "d")]
     pub digest: Digest,
-    /// Everything the ref needs, as a manifest blob
-    /// ([`crate::refs::manifest`]); none if that is the blob itself alone.
+    /// Digest of the manifest blob that lists the ref's closure ([`crate::refs::manifest`]), or
+    /// `None` if the closure is just the target blob.
     #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Digest>,
-    /// `true` if it was pushed to an index ([`super::Settings::is_index_only`]): its
-    /// closure was never checked. Where its instance is no index any more, it is not
-    /// shown.
+    /// `true` if the ref was pushed to an index-only instance ([`super::Settings::is_index_only`]),
+    /// so its closure was never checked. The ref is hidden if the instance is no longer index-only.
     #[serde(rename = "x")]
     pub index_only: bool,
-    /// Unix second of expiry: from then on the ref is not found any more.
+    /// Unix time at which the ref expires and is no longer served.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     pub expire_at: Option<u64>,
-    /// Unix second of the push, in cluster time. Retention rules count from it.
+    /// Time of the push, in Unix seconds of cluster time. Retention periods start from it.
     #[serde(rename = "t")]
     pub pushed_at: u64,
-    /// The identity that pushed it, with its aliases. [`Self::pusher`] is the part to display.
+    /// The identity that pushed the value, with its aliases. [`Self::pusher`] returns the part to
+    /// display.
     #[serde(rename = "w")]
     pub pushed_by: String,
 }
 
 impl RefValue {
-    /// The blobs without which the ref is useless, and which are used whenever it
-    /// is: when one of them is gone, the ref may be withdrawn. None for an entry
-    /// of an index, whose blobs are elsewhere.
+    /// Returns the ref's manifest and target. Every use of the ref also uses these blobs, and the
+    /// ref may be withdrawn if one is lost. The target of an index-only ref is omitted, because it
+    /// is stored elsewhere.
     pub fn anchors(&self) -> impl Iterator<Item = Digest> {
         let target = (!self.index_only).then_some(self.digest);
         self.manifest.into_iter().chain(target)
     }
 
-    /// `true` if two values differ at most in who pushed them, and when.
+    /// Returns `true` if two values are equal apart from who pushed them and when.
     #[must_use]
     pub fn means_the_same(&self, other: &Self) -> bool {
         let meaning = |it: &Self| (it.digest, it.manifest, it.index_only, it.expire_at);
@@ -92,21 +91,22 @@ impl RefValue {
 }
 
 bitflags! {
-    /// What the cluster has found out about a ref, beyond what the pusher said.
+    /// Properties of a ref that the cluster has determined itself, in addition to the pushed value.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
     pub struct RefFlags: u32 {
-        /// The ref names an artifact whose target was read, so the next two flags are reliable.
+        /// The ref names an artifact whose target was read, so `FAILED` and `WEAK` are reliable.
         const INSPECTED = 1;
         /// The artifact records a failed build.
         const FAILED = 2;
         /// The key is the artifact's weak key, which moves with each rebuild of a dependency.
         const WEAK = 4;
-        /// No retention rule applies, because a caller who may not push had it downloaded.
+        /// No retention rule applies, because the ref was downloaded on behalf of a caller without
+        /// push permission.
         const UNRETAINED = 8;
     }
 }
 
-/// See [`Ref::closure_id`].
+/// A cache key for the closure of a ref. See [`Ref::closure_id`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ClosureId(u64, u32, [u8; 12]);
 
@@ -115,47 +115,47 @@ pub struct ClosureId(u64, u32, [u8; 12]);
 #[serde(deny_unknown_fields)]
 pub struct FirstPush {
     pub by: String,
-    /// A Unix second.
+    /// Time of the push, in Unix seconds.
     pub at: u64,
 }
 
-/// A ref as it is stored.
+/// A stored ref: its pushed value, revision, pins and other metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ref {
     #[serde(rename = "v")]
     pub value: RefValue,
-    /// Unique and increasing over all writes of the cluster (the Raft log index).
+    /// Raft log index of the write. It increases with every write in the cluster.
     #[serde(rename = "r")]
     pub revision: u64,
-    /// The operators' pin without a name.
+    /// The operators' unnamed pin.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<Pin>,
     /// The inline pins that have a name or an owner. A stored ref has them only if an earlier
     /// cluster version wrote it. `ReleaseReader::expand` fills them from [`Self::releases`].
     #[serde(rename = "s", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub named_pins: BTreeMap<PinId, Pin>,
-    /// Revision at which it last gained a pin; see [`super::Retention::pinned`].
+    /// Revision at which the ref last gained a pin; see [`super::Retention::pinned`].
     #[serde(rename = "k", default, skip_serializing_if = "super::is_zero")]
     pub pinned: u64,
-    /// Parts of the artifact that it does not promise any more, as a retention rule says.
+    /// The artifact parts that a retention rule has trimmed, and that the ref no longer guarantees.
     #[serde(rename = "o", default, skip_serializing_if = "ArtifactParts::is_empty")]
     pub without: ArtifactParts,
-    /// The archive that has its closure; see [`super::ClusterState::is_archived`].
+    /// The archive that contains the ref's closure; see [`super::ClusterState::is_archived`].
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveId>,
-    /// The releases that pin it.
+    /// The releases that pin this ref.
     #[serde(rename = "m", default, skip_serializing_if = "Memberships::is_empty")]
     pub releases: Memberships,
     #[serde(rename = "f", default, skip_serializing_if = "RefFlags::is_empty")]
     pub flags: RefFlags,
-    /// Set if the same target was pushed again; see [`Self::origin`].
+    /// The original push, if the same target has been pushed again since; see [`Self::origin`].
     #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
     pub first_push: Option<FirstPush>,
 }
 
 impl Ref {
-    /// A ref as it is after a push.
+    /// Creates a newly pushed ref, without pins or flags.
     #[must_use]
     pub fn new(value: RefValue, revision: u64) -> Self {
         Self {
@@ -172,8 +172,8 @@ impl Ref {
         }
     }
 
-    /// The identity that first pushed the current target under this key, and the Unix second.
-    /// Pushing the same target again neither takes the blame for it nor makes it suspect.
+    /// Returns the identity that first pushed the current target under this key, and the Unix time
+    /// of that push. Pushing the same target again does not change its attribution.
     #[must_use]
     pub fn origin(&self) -> (&str, u64) {
         match &self.first_push {
@@ -182,7 +182,8 @@ impl Ref {
         }
     }
 
-    /// `true` if the ref names an artifact whose outcome is not known yet, and could be.
+    /// Returns `true` if the ref names an artifact whose build outcome has not been read yet, and
+    /// whose blobs are in this cluster.
     #[must_use]
     pub fn needs_inspection(&self, key: &RefKey) -> bool {
         !self.flags.contains(RefFlags::INSPECTED)
@@ -202,21 +203,21 @@ impl Ref {
         )
     }
 
-    /// `true` if the ref is known to be a failed build.
+    /// Returns `true` if the ref is known to be a failed build.
     #[must_use]
     pub fn is_failure(&self) -> bool {
         self.flags.contains(RefFlags::FAILED)
     }
 
-    /// Parts of the artifact without which the ref is useless.
+    /// Returns the artifact parts that the ref still guarantees.
     #[must_use]
     pub fn parts(&self) -> ArtifactParts {
         ArtifactParts::all() - self.without
     }
 }
 
-/// `true` for an instance and those below it. A prefix matches whole segments: `team` for `team`
-/// and `team/a`, not for `teams`.
+/// Returns `true` if `instance` equals `prefix` or is below it. Only whole segments match: `team`
+/// matches `team` and `team/a`, but not `teams`.
 #[must_use]
 pub fn is_within(instance: &str, prefix: &str) -> bool {
     let rest = instance.strip_prefix(prefix);
@@ -224,7 +225,7 @@ pub fn is_within(instance: &str, prefix: &str) -> bool {
 }
 
 impl RefKey {
-    /// A key with sorted qualifiers.
+    /// Creates a key, sorting its qualifiers.
     #[must_use]
     pub fn new(
         kind: RefKind,
@@ -241,7 +242,7 @@ impl RefKey {
         }
     }
 
-    /// Bytes of text in the key.
+    /// Returns the total length of the key's strings, in bytes.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         let qualifiers = self.qualifiers.iter();
@@ -253,12 +254,12 @@ impl RefKey {
     }
 }
 
-/// Totals of a set of refs.
+/// Summary statistics of a set of refs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RefCounts {
     pub refs: u64,
     pub pinned: u64,
-    /// Unix second of the newest push; 0 if there is none.
+    /// Unix time of the newest push, or 0 if there is none.
     pub newest_push: u64,
 }
 

@@ -1,5 +1,6 @@
-//! Protects: releases behave like the pins that they replace, and cost the same however many there
-//! are; a push replaces only what it may; and the history is bounded lane by lane.
+//! Tests that releases behave like the inline pins that they replace and that their cost does not
+//! grow with their number, that a push replaces only what it may, and that each lane of the history
+//! is bounded.
 
 use proptest::prelude::*;
 
@@ -14,7 +15,7 @@ use super::{
 const GOOD: RefFlags = RefFlags::INSPECTED;
 const FAILED: RefFlags = GOOD.union(RefFlags::FAILED);
 
-/// The push of an artifact under the keys `strong` and `weak`.
+/// Builds a push of an artifact under the keys `strong` and `weak`.
 fn artifact(text: &str, flags: RefFlags, protection: Option<Protection>) -> Push {
     let name = |uri, flags| PushedName {
         key: key(uri),
@@ -247,8 +248,8 @@ fn pushes_do_not_crowd_administrative_entries_out_of_the_history() {
 }
 
 proptest! {
-    /// A cluster that is finalized at any step has the pins of one that never is, and no release
-    /// outlives its refs.
+    /// Whenever a cluster is finalized, it ends up with the same pins as one that is never
+    /// finalized, and no release outlives its refs.
     #[test]
     fn releases_are_equivalent_to_inline_pins(
         steps in prop::collection::vec((0..8, 0..4_usize, 0..3_usize, prop::option::of(1..12_u64)), 1..30),

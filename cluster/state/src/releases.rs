@@ -6,8 +6,9 @@
 //! ```
 //!
 //! A ref stores the numbers of its releases as a compressed set, so its size hardly depends on how
-//! many releases share it. The note and the end of a numbered release never change. Refs that are
-//! pinned again with another note or end move to a new number, and a number without refs is deleted.
+//! many releases share it. The note and expiry time of a numbered release never change. Refs that
+//! are pinned again with a different note or expiry move to a new number, and a release without
+//! refs is deleted.
 
 mod reader;
 mod restore;
@@ -23,10 +24,10 @@ pub use self::{
 };
 use crate::{Pin, PinId};
 
-/// The most releases of a cluster. A century of nightly releases is 36,500.
+/// Maximum number of releases in a cluster. A century of nightly releases is 36,500.
 pub const MAX_RELEASES: u64 = 50_000;
 
-/// The part of that limit that clients may fill, so that operators can always pin.
+/// The share of `MAX_RELEASES` that clients may use, so that operators can always add pins.
 pub const MAX_CLIENT_RELEASES: u64 = 40_000;
 
 /// A pin that any number of refs share.
@@ -35,11 +36,11 @@ pub const MAX_CLIENT_RELEASES: u64 = 40_000;
 pub struct Release {
     pub id: PinId,
     pub pin: Pin,
-    /// The number of its refs.
+    /// Number of refs in the release.
     pub refs: u64,
 }
 
-/// The counters of all releases.
+/// The number of releases, and the last release number that was assigned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseTotals {
@@ -47,8 +48,8 @@ pub struct ReleaseTotals {
     pub last_number: u64,
 }
 
-/// The releases of one ref. It repeats their earliest and latest end, so that a push or a fetch
-/// knows from the ref alone whether it is pinned.
+/// The releases that one ref belongs to. It also stores their earliest and latest expiry, so that a
+/// push or fetch can tell from the ref alone whether it is pinned.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Memberships {
@@ -71,13 +72,13 @@ impl Memberships {
         &self.numbers
     }
 
-    /// The latest [`Pin::end`] of the releases, if there are any.
+    /// Returns the latest [`Pin::end`] of the releases, if there are any.
     #[must_use]
     pub fn last_end(&self) -> Option<u64> {
         (!self.is_empty()).then_some(self.last_end)
     }
 
-    /// Adds releases, each with its number and its end.
+    /// Adds releases, given as pairs of release number and expiry time.
     pub(crate) fn add_all(&mut self, releases: impl IntoIterator<Item = (u64, u64)>) {
         let mut numbers = Vec::new();
         for (number, end) in releases {

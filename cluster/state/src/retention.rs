@@ -1,6 +1,6 @@
-//! Agreed part of retention: rules, and the passes that keep blobs.
+//! The agreed state of retention: the rules, and the passes that mark blobs to retain.
 //!
-//! The loop around it is in `weir_replication::retention`.
+//! The task that runs the passes is in `weir_replication::retention`.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,24 @@ use weir_core::NodeId;
 
 use super::{ClusterState, ClusterVersion, Command, Document, RefKey, damage::DamagedRefs};
 
-/// Most rows of one kind in [`Usage`].
+/// Maximum number of rows in each list of a [`Usage`].
 pub const MAX_USAGE_ROWS: usize = 64;
 
-/// Agreed state of retention, beside the pins of refs.
+/// The agreed state of retention, apart from the pins, which are stored with the refs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Retention {
     pub rules: Document,
     /// Number of the last retention pass that has ended; 0 before the first.
     pub pass: u32,
-    /// Last pass that has reached each node whole. What only earlier ones have marked there
-    /// is not kept any more.
+    /// For each node, the last pass whose marks fully reached it. Copies on that node with only
+    /// older marks are no longer retained.
     pub reached: BTreeMap<NodeId, u32>,
-    /// Revision of the last change after which a pass is due at once.
+    /// Revision of the last change that makes a pass due immediately.
     pub changed: u64,
-    /// The one that the last pass has taken into account.
+    /// The value of `changed` that the last completed pass took into account.
     pub covered: u64,
-    /// Figures of the last pass.
+    /// Usage statistics from the last pass.
     pub usage: Usage,
     /// Revision of the last command that added a pin; 0 if there is none, or the cluster version
     /// does not record it.
@@ -43,12 +43,12 @@ pub struct Retention {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Usage {
-    /// Unix second of the end of the pass.
+    /// Unix time at which the pass ended.
     pub at: u64,
-    /// By retention rule, those of pins and of no rule included.
+    /// Usage by retention rule, including rows for pinned refs and for refs that match no rule.
     pub rules: Vec<UsageRow>,
     pub instances: Vec<UsageRow>,
-    /// By part of an artifact.
+    /// Usage by artifact part.
     pub parts: Vec<UsageRow>,
 }
 
@@ -61,13 +61,14 @@ pub struct UsageRow {
 }
 
 impl Retention {
-    /// The pass whose marks blobs get now. They count until a later one has ended.
+    /// Returns the pass number with which blobs are currently marked. These marks remain valid
+    /// until a later pass has ended.
     #[must_use]
     pub fn next_pass(&self) -> u32 {
         self.pass.saturating_add(1)
     }
 
-    /// `true` if a pass was requested and has not ended.
+    /// Returns `true` if a pass has been requested and has not ended yet.
     #[must_use]
     pub fn is_pass_pending(&self) -> bool {
         self.changed != self.covered
@@ -79,14 +80,15 @@ impl Retention {
 }
 
 impl ClusterState {
-    /// `true` if the cluster version has retention, and shares of instances.
+    /// Returns `true` if the cluster version supports retention and per-instance shares.
     #[must_use]
     pub fn has_retention(&self) -> bool {
         self.version >= ClusterVersion::RETENTION
     }
 
-    /// The command that removes refs, apart from those that are pinned at a Unix second. It has
-    /// that and the reason where this version has a place for them.
+    /// Builds the command that removes refs unless they are pinned at the Unix time
+    /// `unless_pinned_at`. That condition and the reason are omitted if the cluster version does
+    /// not support them.
     #[must_use]
     pub fn removal(
         &self,
@@ -102,8 +104,9 @@ impl ClusterState {
         }
     }
 
-    /// `true` if a retention pass is due at a Unix second: after a change of the rules, and so
-    /// many seconds after the last one. Or before it: the clock that ended it may have been ahead.
+    /// Returns `true` if a retention pass is due at the Unix time `now`: either one was requested,
+    /// or `now` differs from the end of the last pass by at least `seconds`. A difference in either
+    /// direction counts, because the clock that ended that pass may have been ahead.
     #[must_use]
     pub fn is_pass_due(&self, now: u64, seconds: u64) -> bool {
         let Retention {
@@ -116,17 +119,17 @@ impl ClusterState {
         is_due && self.has_retention()
     }
 
-    /// `true` if a full node may request a retention pass at a Unix second: there are rules or
-    /// an archive, and [`Self::allows_pass_request`].
+    /// Returns `true` if a full node may request a retention pass at the Unix time `now`. This
+    /// requires retention rules or an archive, and [`Self::allows_pass_request`].
     #[must_use]
     pub fn allows_early_pass(&self, now: u64) -> bool {
         let may_free_space = !self.retention.rules.text.is_empty() || self.archive.is_some();
         may_free_space && self.allows_pass_request(now)
     }
 
-    /// `true` if no pass is requested yet at a Unix second, and the last one is ten minutes old, or
-    /// a lease if that is shorter. A request restarts a running pass, so frequent ones would keep
-    /// it from ever ending.
+    /// Returns `true` if no pass is pending and, at the Unix time `now`, the last pass is at least
+    /// ten minutes old (or one lease, if that is shorter). A request restarts a running pass, so
+    /// frequent requests would keep it from ever ending.
     #[must_use]
     pub fn allows_pass_request(&self, now: u64) -> bool {
         let pause = u64::from(self.settings.lease_seconds).min(600);

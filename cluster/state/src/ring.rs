@@ -7,12 +7,11 @@
 //!   every machine computes the same ring from the same members;
 //! - a walk visits each node once, in the order of its first vnode from there.
 //!
-//! `hashring` serves as a sorted set of points and nothing more. Its default
-//! hasher is deterministic, but what `derive(Hash)` feeds it is not (native
-//! endianness, `usize` prefixes): positions are therefore our own and the
-//! hasher passes them through. Its `get_with_replicas` is the tempting call;
-//! it copies the whole ring each time, returns vnodes (mostly the same node
-//! again) and knows no zones.
+//! The `hashring` crate serves only as a sorted set of points. Its default hasher is deterministic,
+//! but the input that `derive(Hash)` gives it is not (native endianness, `usize` prefixes), so
+//! positions are computed here and the hasher passes them through. Its `get_with_replicas` is not
+//! used, because it copies the whole ring on each call, returns vnodes rather than distinct nodes,
+//! and ignores zones.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 
@@ -20,27 +19,27 @@ use hashring::HashRing;
 use sha2::{Digest as _, Sha256};
 use weir_core::NodeId;
 
-/// Vnodes for each unit of weight: 256 keep the largest of five equal arcs
-/// within 7 % of the mean, and 100 nodes within 25,600 points.
+/// Number of vnodes per unit of weight. With 256, the largest share among five equal nodes is
+/// within 7% of the mean, and 100 nodes need only 25,600 points.
 pub const VNODES_PER_WEIGHT: u32 = 256;
 
-/// Largest weight that counts; bounds the ring at 16,384 vnodes a node. Weights
-/// are relative: a cluster whose disks differ by more divides all of them.
+/// Maximum effective weight, which limits a node to 16,384 vnodes. Weights are relative, so a
+/// cluster with larger values can scale all of them down.
 pub const WEIGHT_LIMIT: u32 = 64;
 
 /// Consistent hash ring of weighted nodes.
 pub struct Ring {
     /// Vnodes by position, to find the start of a walk.
     points: HashRing<Vnode, PassThrough>,
-    /// Index of each vnode's node, in ring order: a walk passes hundreds of vnodes,
-    /// too many to look each of them up.
+    /// The node index of each vnode, in ring order. A walk passes hundreds of vnodes, too many to
+    /// look up individually.
     order: Vec<u32>,
     nodes: Vec<NodeId>,
 }
 
 impl Ring {
-    /// Builds a ring of these nodes and weights. A weight counts as at least 1 and
-    /// at most [`WEIGHT_LIMIT`]; each node is given once.
+    /// Builds a ring from nodes and their weights. Weights are clamped to the range from 1 to
+    /// [`WEIGHT_LIMIT`]. Each node must appear only once.
     pub fn new(nodes: impl IntoIterator<Item = (NodeId, u32)>) -> Self {
         let mut vnodes = Vec::new();
         let mut ids = Vec::new();
@@ -50,8 +49,8 @@ impl Ring {
             vnodes.extend((0..number).map(|number| (Vnode::new(id, number), node)));
             ids.push(id);
         }
-        // Two vnodes at one point (one chance in 2^64 for a pair): the lower id
-        // stands first on every node, whatever the order they were given in.
+        // If two vnodes collide (a chance of 1 in 2^64 per pair), the lower ID wins on every node,
+        // regardless of input order.
         vnodes.sort_unstable_by_key(|(vnode, _)| (vnode.position, vnode.node));
         vnodes.dedup_by_key(|(vnode, _)| vnode.position);
         let order = vnodes.iter().map(|(_, node)| *node).collect();
@@ -66,7 +65,7 @@ impl Ring {
         }
     }
 
-    /// All nodes, each once, in ring order from this position on.
+    /// Returns each node once, in ring order starting at `position`.
     pub fn walk(&self, position: u64) -> impl Iterator<Item = NodeId> + '_ {
         let first = self.points.get(&Position(position));
         let (before, from) = self.order.split_at(first.map_or(0, |vnode| vnode.place));
@@ -79,7 +78,7 @@ impl Ring {
             .take(self.nodes.len())
     }
 
-    /// The last position that has the same walk as this one.
+    /// Returns the last position whose walk is identical to the walk from `position`.
     pub fn alike_until(&self, position: u64) -> u64 {
         match self.points.get(&Position(position)) {
             Some(vnode) if vnode.position >= position => vnode.position,
@@ -94,7 +93,7 @@ impl Ring {
 struct Vnode {
     position: u64,
     node: NodeId,
-    /// Number of vnodes before it.
+    /// The vnode's index in ring order.
     place: usize,
 }
 
@@ -196,7 +195,7 @@ mod tests {
             };
             position = next;
         }
-        // One for each vnode, and the way from the last one around.
+        // There is one arc per vnode, plus the wrap-around after the last one.
         assert_eq!(arcs, ring.points.len() + 1);
         assert_eq!(Ring::new([]).alike_until(7), u64::MAX);
     }

@@ -1,4 +1,5 @@
-//! Cluster settings: the same on all nodes, and kept in Raft, not in `weir.toml`.
+//! Cluster settings, which are the same on all nodes and are stored in Raft rather than in
+//! `weir.toml`.
 
 pub mod allow_list;
 pub mod downloads;
@@ -13,72 +14,76 @@ pub use text::SettingError;
 use self::downloads::Downloads;
 use super::refs::is_within;
 
-/// Most copies of a blob. Beyond it a write costs more than any loss it guards against.
+/// Maximum value of the `replicas` setting. Beyond it, the cost of each write outweighs the added
+/// protection.
 pub const MAX_REPLICAS: u32 = 9;
 
-/// Most nodes that the first placement may wait for: a number that is never
-/// reached would leave the cluster without owners for ever.
+/// Maximum number of nodes that the first placement may wait for. A number that is never reached
+/// would leave the cluster without owners forever.
 pub const MAX_INITIAL_NODES: u32 = 50;
 
-/// Longest wait for a leader that may be set: past it a client has given up.
+/// Maximum configurable time that a ref call waits for a leader, in milliseconds. Clients give up
+/// before then.
 pub const MAX_REF_PATIENCE_MS: u32 = 60_000;
 
-/// Shortest time until a member that is down is removed. A removal moves all
-/// blobs that it held; a reboot must not cost that.
+/// Minimum configurable time before a member that is down is removed. A removal moves all of its
+/// blobs, which a reboot must not trigger.
 pub const MIN_AUTO_REMOVE_SECONDS: u32 = 600;
-/// Lowest limit of repair, in bytes a second. Below it repair would never end.
+/// Minimum configurable repair rate limit, in bytes per second. At a lower rate, repair would never
+/// finish.
 pub const MIN_REPAIR_RATE: u64 = 1 << 20;
-/// Shortest scrub interval. Below it a disk would do little else.
+/// Minimum configurable scrub interval. With a shorter one, the disk would do little else.
 pub const MIN_SCRUB_SECONDS: u32 = 3_600;
-/// Most prefixes of [`Settings::index_only`]: each push and fetch goes through them.
+/// Maximum number of prefixes in [`Settings::index_only`]. Every push and fetch checks all of them.
 pub const MAX_INDEX_PREFIXES: usize = 32;
 /// Wildcard for every instance in [`Settings::index_only`].
 pub(super) const ALL_INSTANCES: &str = "*";
 
-/// Cluster settings.
+/// The settings that apply to all nodes of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Copies wanted of each blob (R).
+    /// Desired number of copies of each blob (R).
     pub replicas: u32,
-    /// Copies that are durable before an upload is answered (W).
+    /// Number of copies that must be durable before an upload is acknowledged (W).
     pub write_quorum: u32,
-    /// Seconds for which FindMissing, uploads and reads keep a blob from eviction.
+    /// Seconds for which FindMissing, uploads and reads protect a blob from eviction.
     pub lease_seconds: u32,
     pub ref_reads: ReadMode,
-    /// Milliseconds a ref call waits for a leader before it answers UNAVAILABLE.
+    /// Milliseconds that a ref call waits for a leader before it fails with UNAVAILABLE.
     pub ref_patience_ms: u32,
-    /// Nodes that the first placement waits for, so that a cluster that begins
-    /// with several nodes does not begin by moving blobs between them.
+    /// Number of nodes that the first placement waits for, so that a new multi-node cluster does
+    /// not start by moving blobs between its nodes.
     pub initial_nodes: u32,
     /// Seconds after which a member that is down is removed; 0 for never.
     pub auto_remove_seconds: u32,
-    /// Bytes a second that repair moves to each node at most; 0 for no limit.
+    /// Maximum rate at which repair copies data to each node, in bytes per second, or 0 for no
+    /// limit.
     pub repair_bytes_per_second: u64,
-    /// Seconds within which every copy at rest is verified once.
+    /// Interval in seconds within which every stored copy is verified once.
     pub scrub_seconds: u32,
     /// `true` if a gateway compresses the copies that it writes to other zones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub compress_between_zones: bool,
-    /// Prefixes of the instance names whose refs are an index only.
+    /// Prefixes of the names of index-only instances, whose refs point to blobs on other servers.
     pub index_only: Vec<String>,
     #[serde(default, skip_serializing_if = "Downloads::is_default")]
     pub downloads: Downloads,
 }
 
-/// Consistency of ref reads (promise P4).
+/// Consistency of ref reads (guarantee P4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadMode {
-    /// A hit from applied state, a miss only after a read barrier.
+    /// Hits are served from the local applied state. A miss is reported only after a read barrier.
     #[default]
     Available,
-    /// Every read after a read barrier.
+    /// Every read waits for a read barrier.
     Linearizable,
 }
 
 impl ReadMode {
-    /// Name in settings.
+    /// Returns the mode's name in the cluster settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -89,9 +94,9 @@ impl ReadMode {
 }
 
 impl Settings {
-    /// `true` if the refs of an instance are an index only: the blobs that they name
-    /// are kept by other servers. Then no blobs are checked when such a ref is pushed
-    /// or fetched, and none is withdrawn because blobs are missing.
+    /// Returns `true` if `instance` is index-only, meaning that the blobs of its refs are stored on
+    /// other servers. Blobs are then not checked when a ref is pushed or fetched, and no ref is
+    /// withdrawn because of missing blobs.
     ///
     /// A prefix matches whole segments ([`is_within`]).
     #[must_use]
@@ -100,14 +105,15 @@ impl Settings {
         prefixes.any(|prefix| prefix == ALL_INSTANCES || is_within(instance, prefix))
     }
 
-    /// Time after which a silent member is removed; none for never.
+    /// Returns the time after which an unresponsive member is removed, or `None` if automatic
+    /// removal is disabled.
     #[must_use]
     pub fn auto_remove_after(&self) -> Option<Duration> {
         let seconds = self.auto_remove_seconds;
         (seconds > 0).then(|| Duration::from_secs(seconds.into()))
     }
 
-    /// Checks values and their combination; an error says what was expected.
+    /// Validates the settings and their combination. The error states what was expected.
     pub fn check(&self) -> Result<(), String> {
         let (r, w) = (self.replicas, self.write_quorum);
         if !(1..=MAX_REPLICAS).contains(&r) {

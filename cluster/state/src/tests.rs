@@ -1,4 +1,4 @@
-//! Rules of [`apply`], one by one and over random histories.
+//! Tests of the rules of [`apply`], individually and over random histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +69,7 @@ impl Machine {
         effects
     }
 
-    /// A ref with its releases as inline pins.
+    /// Returns a ref with its releases expanded into inline pins.
     pub(super) fn expanded(&self, uri: &str) -> Ref {
         let mut found = self.rows[&key(uri)].clone();
         for number in std::mem::take(&mut found.releases).numbers().iter() {
@@ -535,7 +535,7 @@ fn check_invariants(state: &ClusterState) -> Result<(), TestCaseError> {
     prop_assert!(1 <= settings.write_quorum && settings.write_quorum <= settings.replicas);
     let names: BTreeSet<_> = state.members.values().map(|row| &row.name).collect();
     prop_assert_eq!(names.len(), state.members.len(), "two members share a name");
-    // A removal may begin an epoch where all else waits.
+    // A removal may start an epoch even when the epoch limit is reached.
     prop_assert!(state.epochs.len() <= LIVE_EPOCHS + state.removed.len());
     prop_assert!(
         state

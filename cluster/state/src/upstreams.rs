@@ -1,4 +1,4 @@
-//! Upstreams: other caches that the cluster asks on a miss.
+//! Upstreams: other caches that the cluster queries on a miss.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,35 @@ use serde::{Deserialize, Serialize};
 
 use super::{RefValue, refs::is_within};
 
-/// Most upstreams. A miss asks all that cover its instance.
+/// Maximum number of upstreams. A miss queries all upstreams that cover its instance.
 pub const MAX_UPSTREAMS: usize = 16;
 
-/// Longest name of an upstream.
+/// Maximum length of an upstream's name, in bytes.
 pub const MAX_NAME_BYTES: usize = 32;
 
-/// Most text in the configuration of one upstream or bucket, nearly all of it CA certificates.
+/// Maximum total size of the strings in the configuration of one upstream or bucket. Nearly all of
+/// it is for CA certificates.
 pub const MAX_CONFIG_BYTES: usize = 32 << 10;
 
-/// Start of the identity under which mirrored refs and results are stored. No client has one.
+/// Prefix of the identity under which mirrored refs and results are stored. No client identity has
+/// this prefix.
 const IDENTITY_PREFIX: &str = "upstream:";
 
-/// The upstreams by name. Where several have a ref, the first name wins.
+/// The upstreams by name. If several have a ref, the one whose name sorts first wins.
 pub type Upstreams = BTreeMap<String, Upstream>;
 
-/// Configuration of an upstream. It holds no secret: those are files that each node reads.
+/// The configuration of an upstream. It contains no secrets, which each node reads from files
+/// instead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Upstream {
-    /// Serves refs and action results, and blobs unless there is a `storage_url`.
+    /// URL of the server for refs and action results, and for blobs unless `storage_url` is set.
     pub url: String,
     pub storage_url: Option<String>,
-    /// It is asked for this instance and those below it; empty for all.
+    /// The upstream is queried for this instance and the instances below it. Empty matches all
+    /// instances.
     pub instance: String,
-    /// Replaces the prefix `instance` in requests to the upstream.
+    /// The name that replaces the `instance` prefix in requests to the upstream.
     pub upstream_instance: Option<String>,
     /// CA certificates in PEM, trusted instead of the system's.
     pub ca: Option<String>,
@@ -41,17 +45,19 @@ pub struct Upstream {
     pub build_trees: bool,
     /// Age at which a mirrored ref or result is compared with the upstream's again.
     pub refresh_seconds: u32,
-    /// Time after which a lookup counts as a miss.
+    /// Time after which an upstream lookup counts as a miss.
     pub timeout_ms: u32,
-    /// Bytes per second that each node reads from it at most; 0 for no limit.
+    /// Maximum rate at which each node reads from the upstream, in bytes per second, or 0 for no
+    /// limit.
     pub bytes_per_second: u64,
-    /// `true` if a refresh removes a copy whose absence the upstream confirms.
+    /// `true` if a refresh removes the local copy when the upstream confirms that it no longer has
+    /// the entry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drop_absent: bool,
 }
 
 impl Upstream {
-    /// An upstream for all instances, with the default of every option.
+    /// Creates the configuration of an upstream that covers all instances and has default options.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         Self {
@@ -71,7 +77,7 @@ impl Upstream {
         }
     }
 
-    /// `true` if misses of this instance are asked there.
+    /// Returns `true` if this upstream is queried for misses in `instance`.
     #[must_use]
     pub fn covers(&self, instance: &str) -> bool {
         is_within(instance, &self.instance)
@@ -92,13 +98,13 @@ impl Upstream {
     }
 }
 
-/// The identity under which copies from an upstream are stored.
+/// Returns the identity under which copies from the named upstream are stored.
 #[must_use]
 pub fn identity(name: &str) -> String {
     format!("{IDENTITY_PREFIX}{name}")
 }
 
-/// The name of the upstream whose copies have this identity; `None` for that of a client.
+/// Returns the name of the upstream that this identity denotes, or `None` for a client's identity.
 #[doc(hidden)]
 #[must_use]
 pub fn name_of(identity: &str) -> Option<&str> {
@@ -106,7 +112,8 @@ pub fn name_of(identity: &str) -> Option<&str> {
 }
 
 impl RefValue {
-    /// Name of the upstream that it was copied from; none if a client pushed it.
+    /// Returns the name of the upstream that the value was copied from, or `None` if a client
+    /// pushed it.
     #[must_use]
     pub fn upstream(&self) -> Option<&str> {
         name_of(&self.pushed_by)

@@ -1,29 +1,30 @@
-//! Commands that depend on the [`ClusterVersion`].
+//! Construction and validation of commands whose form depends on the [`ClusterVersion`].
 
 pub use weir_core::types::cluster_version::{ClusterVersion, UnsupportedVersion};
 
 use super::{ClusterState, Command, RefKey, RefValue, push::Push};
 
 impl ClusterState {
-    /// `true` if the cluster version has [`ClusterVersion::DELETION_PROOFS`].
+    /// Returns `true` if the cluster version is at least [`ClusterVersion::DELETION_PROOFS`].
     #[must_use]
     pub fn has_deletion_proofs(&self) -> bool {
         self.version >= ClusterVersion::DELETION_PROOFS
     }
 
-    /// `true` if the cluster version has [`ClusterVersion::RELEASES`].
+    /// Returns `true` if the cluster version is at least [`ClusterVersion::RELEASES`].
     #[must_use]
     pub fn has_releases(&self) -> bool {
         self.version >= ClusterVersion::RELEASES
     }
 
-    /// The precondition of a command, if the cluster version has a place for it.
+    /// Returns `value` for use as a command's precondition, or `None` if the cluster version does
+    /// not support preconditions.
     pub fn precondition<T>(&self, value: T) -> Option<T> {
         (self.version >= ClusterVersion::PRECONDITIONS).then_some(value)
     }
 
-    /// The command for a client's push. Its time is the leader's to set, if the cluster version has
-    /// that.
+    /// Builds the command for a client's push. The leader sets the push time if the cluster version
+    /// supports that.
     #[must_use]
     pub fn push(&self, keys: Vec<RefKey>, value: RefValue) -> Command {
         let now = value.pushed_at;
@@ -33,7 +34,8 @@ impl ClusterState {
         }
     }
 
-    /// The command for a push or a copy from an upstream, in the form that the cluster version has.
+    /// Builds the command for a push or a copy from an upstream, in the form that the cluster
+    /// version supports.
     #[doc(hidden)]
     #[must_use]
     pub fn publishing(&self, push: Push) -> Command {

@@ -23,7 +23,8 @@ fn pack(key: Option<ActionKey>) -> Vec<u8> {
     key.map_or_else(Vec::new, |key| key.0.to_vec())
 }
 
-/// The filter of a message, which operators' programs send as well.
+/// Decodes a result filter from its Protobuf message, which is sent both by nodes and by admin
+/// clients.
 pub fn filter_of(message: FilterMessage) -> Result<ResultFilter, Error> {
     let actions = message.actions.iter().map(|hash| {
         let hash = (&**hash).try_into().map(ActionHash);
@@ -89,7 +90,7 @@ pub fn page_of(message: FindResultsResponse) -> Result<ResultPage, Error> {
     })
 }
 
-/// The messages of events, which operators' programs get as well.
+/// Encodes result events as Protobuf messages, which are sent both to nodes and to admin clients.
 #[must_use]
 pub fn event_messages(events: Vec<ResultEvent>) -> Vec<EventMessage> {
     let events = events.into_iter().map(|event| EventMessage {

@@ -1,28 +1,30 @@
-//! Memory of what became of action results, so that a node can say why one is missing.
+//! A log of recent evictions and rejections of action results, so that a node can explain a cache
+//! miss.
 //!
-//! Nothing depends on it: it is short, and gone with the process.
+//! The log is only diagnostic: it is bounded, and lost on restart.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 use weir_core::{memory, types::key::ActionKey};
 
-/// Most events that a node remembers: some 6 MB.
+/// Maximum number of events that a node retains, which takes about 6 MB.
 const REMEMBERED: usize = 100_000;
 
-/// The latest events on one node. Clones share them.
+/// The most recent action result events on one node. Clones share the log.
 #[derive(Clone, Default)]
 pub struct ResultEvents {
-    /// A blocking mutex: held to add one or to go through them.
+    /// The events, oldest first. The blocking mutex is held only to append or scan.
     latest: Arc<Mutex<VecDeque<(ActionKey, ResultEvent)>>>,
 }
 
-/// Eviction of a result, or refusal to store it.
+/// The eviction of an action result, or a rejected attempt to store one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResultEvent {
-    /// Unix second.
+    /// Time of the event, in Unix seconds.
     pub at: u64,
-    /// Identity of a client that had no right to store it; none if it was evicted.
+    /// Identity of the client that was not permitted to store the result, or `None` for an
+    /// eviction.
     pub refused: Option<String>,
 }
 
@@ -35,7 +37,7 @@ impl ResultEvents {
         latest.push_back((action, event));
     }
 
-    /// The events of an action, oldest first.
+    /// Returns the events of an action, oldest first.
     #[must_use]
     pub fn of(&self, action: ActionKey) -> Vec<ResultEvent> {
         let latest = self.latest.lock();

@@ -1,6 +1,7 @@
-//! Content inside of records: small values, and the files and output that a result inlines.
+//! Content that is inlined in records: small values, and the output files and streams of an action
+//! result.
 //!
-//! It is no blob of its own, so a purge has to look for it.
+//! Inlined content is not stored as a blob, so a purge has to search the records for it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,7 +11,8 @@ use weir_core::{
 };
 use weir_proto::{cluster::ActionRecord, reapi::ActionResult};
 
-/// `true` if a record has purged content inside, by the digest function of its action.
+/// Returns `true` if the record contains purged content inline. The content is hashed with the
+/// digest function of the record's action.
 #[must_use]
 pub fn inlines_purged(record: &ActionRecord, is_purged: impl Fn(&[u8; 32]) -> bool) -> bool {
     let space = record
@@ -29,7 +31,7 @@ pub fn inlines_purged(record: &ActionRecord, is_purged: impl Fn(&[u8; 32]) -> bo
         .any(|content| !content.is_empty() && is_purged(&function.hash(content)))
 }
 
-/// As [`inlines_purged`], for a record in the form in which it is stored.
+/// Like [`inlines_purged`], for a record in its stored encoding.
 #[must_use]
 pub fn stored_inlines_purged(stored: &Bytes, is_purged: impl Fn(&[u8; 32]) -> bool) -> bool {
     let record = stored.slice(RECORD_HEAD_BYTES.min(stored.len())..);

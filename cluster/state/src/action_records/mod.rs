@@ -28,22 +28,23 @@ use weir_core::{
 
 use crate::purges::{ActionHash, WrittenResult};
 
-/// Newest result of an action that a node has, without the result itself.
+/// The newest record of an action on one node, without the result's content.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FoundResult {
     pub version: u32,
     pub record: ActionRecord,
 }
 
-/// A part of the results that fit a filter.
+/// One page of the results that match a filter.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ResultPage {
     pub found: BTreeMap<ActionKey, FoundResult>,
-    /// Start of the next page; none at the end.
+    /// The key after which the next page starts, or `None` on the last page.
     pub next: Option<ActionKey>,
 }
 
-/// Fields of a record that a removal compares; none if the record is malformed.
+/// Extracts the fields of a record that a purge filter compares. Returns `None` if the record is
+/// malformed.
 #[must_use]
 pub fn written(record: &ActionRecord) -> Option<WrittenResult<'_>> {
     let action: &[u8; BLOB_HASH_BYTES] = (&*record.action).try_into().ok()?;
@@ -57,7 +58,7 @@ pub fn written(record: &ActionRecord) -> Option<WrittenResult<'_>> {
     })
 }
 
-/// Number of a record among those of its action.
+/// Returns the version number of an action result record, which is encoded in its digest.
 #[doc(hidden)]
 pub fn version_of(record: &Digest) -> u32 {
     let mut version = [0; 4];

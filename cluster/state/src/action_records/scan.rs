@@ -1,7 +1,7 @@
-//! Search of a store for results by who wrote them and when.
+//! Searches a store for action results by writer and time.
 //!
-//! There is no index of that: the records are read one after the other, a part of them for each
-//! question.
+//! There is no index on these fields, so the records are scanned sequentially, one page per
+//! request.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,13 @@ use weir_proto::cluster::{ActionRecord, Value};
 use super::{FoundResult, ResultPage, version_of, written};
 use crate::ResultFilter;
 
-/// Records that one question looks at.
+/// Number of records that one request scans.
 const RECORDS: usize = 8_192;
-/// Records that are read at once: of the largest, 32 MiB.
+/// Number of records read in one batch. At the maximum record size this is 32 MiB.
 const AT_ONCE: usize = 32;
 
-/// Finds the results that fit a filter, behind the key `after`. Reading them is no use of them.
+/// Returns the next page of results that match `filter`, starting after the key `after`. The scan
+/// does not count as a use of the records.
 pub async fn find(
     store: &dyn Inventory,
     filter: &ResultFilter,
@@ -53,8 +54,8 @@ pub async fn find(
     Ok(page)
 }
 
-/// The newest record of each action whose key begins with a byte. Their slots lie together in
-/// a store.
+/// Returns the newest record of each action whose key starts with `byte`. These keys fall into
+/// adjacent slots.
 async fn records_in(store: &dyn Inventory, byte: u8) -> Result<BTreeMap<ActionKey, Digest>, Error> {
     let begin = usize::from(byte) * (SLOTS / 256);
     let slots = (begin..begin + SLOTS / 256).filter_map(Slot::from_index);
@@ -73,7 +74,7 @@ async fn records_in(store: &dyn Inventory, byte: u8) -> Result<BTreeMap<ActionKe
     Ok(newest)
 }
 
-/// Reads records. One that was evicted meanwhile, or is damaged, is left out.
+/// Reads and decodes records, skipping any that have been evicted or are damaged.
 async fn read(
     store: &dyn Inventory,
     records: &[(ActionKey, Digest)],
@@ -95,8 +96,8 @@ async fn read(
     found.collect()
 }
 
-/// A record for operators: all but the bytes that clients have stored. The rest is copied, since a
-/// slice would keep those in memory.
+/// Strips the client-supplied content from a record, for display to operators. The remaining fields
+/// are copied, because slices would keep that content in memory.
 fn without_contents(record: ActionRecord) -> ActionRecord {
     let value = record.value.map(|value| Value {
         content: Bytes::new(),

@@ -1,12 +1,12 @@
-//! Commands on join tokens: create one, spend it for a new node, revoke all.
+//! Commands that create, spend and revoke join tokens.
 //!
-//! A token is spent for the id that the new node has chosen. So a node that has lost the
-//! answer may ask again, until it starts: from then on the token is of no use.
+//! A token is spent on the ID that the new node has chosen. If the response is lost, the node can
+//! therefore repeat its request. Once the node has started, the token no longer admits it.
 
 use super::{CHANGED, Change, MAX_JOIN_TOKENS, NodeId, Rejection, UNCHANGED};
 use crate::{ClusterState, JoinToken};
 
-/// Adds a token, and forgets those that have expired.
+/// Adds a join token, and removes expired ones.
 pub(super) fn create(
     state: &mut ClusterState,
     name: u64,
@@ -47,7 +47,8 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
     Ok(CHANGED)
 }
 
-/// Revokes all tokens, also for nodes that have spent one and may still ask again.
+/// Revokes all join tokens, including for nodes that have spent one and could still repeat their
+/// request.
 pub(super) fn revoke(state: &mut ClusterState) -> Change {
     let mut change = UNCHANGED;
     for token in state

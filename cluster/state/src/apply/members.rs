@@ -1,8 +1,8 @@
 //! Commands on the node table: add, announce, drain, remove, replace, relabel.
 //!
-//! Rules: a removed id never comes back; the last owner cannot leave; an epoch
-//! is retired only by handoff marks, so no placement that may still be needed
-//! to find a blob is ever dropped.
+//! Invariants: a removed ID is never reused, and the last owner cannot leave. An epoch is retired
+//! only after its handoff is complete, so no placement that may still be needed to find a blob is
+//! dropped.
 
 use weir_core::Epoch;
 
@@ -19,7 +19,7 @@ pub(super) fn add(
 ) -> Result<Change, Rejection> {
     if let Some(row) = state.members.get(&id) {
         return if row.name == member.name {
-            // The same node asks again; its addresses change by Announce.
+            // The same node is retrying. Its addresses are updated by `Announce`.
             Ok(UNCHANGED)
         } else {
             Err(format!("node id {id} belongs to member {:?}", row.name))
@@ -76,8 +76,8 @@ pub(super) fn announce(
             "node {id} comes from an older copy of its data directory: it has started since"
         ));
     }
-    // An address may be another member's old one: machines swap addresses, and
-    // that member announces its own. Callers name the node they mean.
+    // The address may be another member's old one, since machines can swap addresses. That member
+    // will announce its own, and each call names the node that it is intended for.
     let [peer_address, client_address, admin_address] = addresses;
     let row = Member {
         peer_address,
@@ -91,8 +91,8 @@ pub(super) fn announce(
     Ok(Change { changed })
 }
 
-/// `true` if a start of a node follows the one that was announced last: its data
-/// directory knows that one, or it is the same start again.
+/// Returns `true` if `boot` may follow the last announced boot of a node: either its data directory
+/// knows the announced boot, or the same boot is being announced again.
 #[must_use]
 pub fn is_next_boot(announced: u64, boot: u64, known_boots: &[u64]) -> bool {
     announced == 0 || announced == boot || known_boots.contains(&announced)
@@ -104,13 +104,13 @@ pub(super) fn drain(state: &mut ClusterState, id: NodeId, on: bool) -> Result<Ch
         (MemberStatus::Draining, true)
         | (MemberStatus::Active, false)
         | (MemberStatus::Joining, false) => return Ok(UNCHANGED),
-        // It owns nothing yet, so no epoch has to begin.
+        // A joining node owns nothing yet, so no new epoch is needed.
         (MemberStatus::Joining, true) => {
             set_status(state, id, MemberStatus::Draining);
             return Ok(CHANGED);
         }
         (MemberStatus::Active, true) => MemberStatus::Draining,
-        // Becomes an owner as a joining node does: when it has caught up.
+        // Like any joining node, it becomes an owner once it has caught up.
         (MemberStatus::Draining, false) => {
             set_status(state, id, MemberStatus::Joining);
             return Ok(CHANGED);
@@ -143,8 +143,8 @@ pub(super) fn remove(
     }
     take_out(state, id);
     let is_owner = |plan: &super::EpochPlan| plan.nodes.contains_key(&id);
-    // A removal is the way out when handoffs wait for a dead node, so it may
-    // begin an epoch where all others have to wait.
+    // Removal is the remedy when handoffs are stuck on a dead node, so it may start an epoch even
+    // when the epoch limit is reached.
     if state.epochs.last().is_some_and(is_owner) {
         begin_epoch(state);
     }
@@ -170,8 +170,8 @@ pub(super) fn replace(
         return Err(format!("node id {id} is taken"));
     }
     check_member(&member)?;
-    // The old one stays an owner of the current epoch, in name only, until the
-    // new one has caught up: one epoch moves less than two.
+    // The old node nominally remains an owner in the current epoch until the new one has caught up,
+    // because one epoch change moves less data than two.
     take_out(state, old);
     add(state, id, member)?;
     retire(state);
@@ -216,7 +216,7 @@ pub(super) fn handed_off(
         return Err("the cluster has no epoch yet".into());
     };
     if current.epoch != epoch {
-        // A mark of an epoch that another has followed says nothing any more.
+        // A handoff mark for a superseded epoch is irrelevant.
         return Ok(UNCHANGED);
     }
     if !current.nodes.contains_key(&id) {
@@ -229,8 +229,8 @@ pub(super) fn handed_off(
     Ok(CHANGED)
 }
 
-/// Retires the epochs that nobody needs any more: all but the current one, once
-/// every owner of it that is still a member holds what it owns.
+/// Retires all epochs except the current one, once every current owner that is still a member has
+/// finished its handoff.
 fn retire(state: &mut ClusterState) {
     let Some(current) = state.epochs.last() else {
         return;
@@ -264,7 +264,7 @@ fn set_status(state: &mut ClusterState, id: NodeId, status: MemberStatus) {
     }
 }
 
-/// Refuses to remove the last owner.
+/// Fails if `id` is the last active member.
 fn check_owners_left(state: &ClusterState, id: NodeId) -> Result<(), Rejection> {
     let others = state
         .members

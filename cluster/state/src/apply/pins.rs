@@ -9,7 +9,7 @@ use crate::{
     releases::{MAX_CLIENT_RELEASES, MAX_RELEASES, PinBatch},
 };
 
-/// Overwrites the pin without a name.
+/// Sets or overwrites the unnamed pin of each ref.
 pub(super) fn set_unnamed(
     state: &mut ClusterState,
     rows: &mut Transaction<'_>,
@@ -90,8 +90,9 @@ pub(super) fn announce(state: &mut ClusterState, revision: u64) -> Change {
     CHANGED
 }
 
-/// Edits refs while their pin with this id is inline, and records what became of that pin. The refs
-/// leave the releases that have ended at the Unix second `now`, if that is given.
+/// Applies `edit` to each ref with the pin `id` temporarily stored inline, and logs how that pin
+/// changed. If `now` is given, the refs are also removed from releases that have expired by that
+/// Unix time.
 fn change_pin(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,

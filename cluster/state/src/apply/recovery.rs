@@ -1,4 +1,4 @@
-//! The state with which the survivors of a cluster begin a new one.
+//! The initial state of a new cluster that is recovered from the survivors of an old one.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,12 @@ use super::begin_epoch;
 use crate::{ClusterState, MemberStatus};
 
 impl ClusterState {
-    /// This state under a new cluster id, without the members that have not survived.
+    /// Returns this state with a new cluster ID and only the surviving members.
     ///
-    /// Survivors stay in the node table and in the live epochs although they have yet to rejoin.
-    /// So they count as down, and no ref is withdrawn for a blob that only they have. The others
-    /// do not count as removed: one that turns up may still join with its blobs.
+    /// Survivors stay in the node table and the live epochs although they have not rejoined yet.
+    /// They therefore count as down, and no ref is withdrawn because of a blob that only they hold.
+    /// The other members are not marked as removed, so one that reappears can still join with its
+    /// blobs.
     #[must_use]
     pub fn recovered(mut self, cluster: ClusterId, survivors: &BTreeSet<NodeId>) -> Self {
         self.cluster = Some(cluster);

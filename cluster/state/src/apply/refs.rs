@@ -13,7 +13,7 @@ use crate::{
     refs::{FirstPush, RefFlags},
 };
 
-/// Applies a push as [`Push::decide`] says.
+/// Applies a push according to [`Push::decide`].
 pub(super) fn publish(
     state: &ClusterState,
     rows: &mut Transaction<'_>,
@@ -70,7 +70,7 @@ pub(super) fn publish(
     Ok(UNCHANGED)
 }
 
-/// The ref that a push leaves in place of `held`.
+/// Builds the row with which a push replaces the existing ref `held`.
 fn pushed_row(value: &RefValue, name: &PushedName, held: Option<&Ref>, revision: u64) -> Ref {
     let mut new = Ref::new(value.clone(), revision);
     new.flags = name.flags;
@@ -91,7 +91,8 @@ fn pushed_row(value: &RefValue, name: &PushedName, held: Option<&Ref>, revision:
     new
 }
 
-/// Sets refs, except for those that `stays` selects. This is a push of earlier cluster versions.
+/// Sets refs, skipping existing ones for which `stays` returns `true`. This is how earlier cluster
+/// versions apply a push.
 pub(super) fn set(
     rows: &mut Transaction<'_>,
     keys: Vec<RefKey>,
@@ -114,8 +115,8 @@ pub(super) fn set(
     Ok(UNCHANGED)
 }
 
-/// Removes refs whose revision is as given. A ref that was written again since has
-/// another revision and stays: a withdrawal never takes away a newer push.
+/// Removes each ref if it still has the given revision. A ref that has been rewritten since is left
+/// alone, so that a withdrawal never removes a newer push.
 pub(super) fn remove(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
@@ -133,7 +134,7 @@ pub(super) fn remove(
     Ok(UNCHANGED)
 }
 
-/// Replaces the refs that are as expected, and not pinned at the Unix second `now`.
+/// Replaces each ref that has the expected revision and is not pinned at the Unix time `now`.
 pub(super) fn replace(
     state: &mut ClusterState,
     rows: &mut Transaction<'_>,
@@ -179,7 +180,8 @@ pub(super) fn replace(
     })
 }
 
-/// Adds the flags that an inspection has found. Writing a ref also moves its pins to releases.
+/// Adds flags that were found by inspecting the refs. Rewriting a ref also moves its inline pins to
+/// releases.
 pub(super) fn upgrade(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64, RefFlags)>,
@@ -195,7 +197,7 @@ pub(super) fn upgrade(
     Ok(UNCHANGED)
 }
 
-/// Adds blocks, or lifts them if `block` is `None`.
+/// Blocks pushes of the given values to the given refs, or lifts those blocks if `block` is `None`.
 pub(super) fn block(
     state: &mut ClusterState,
     rows: &mut Transaction<'_>,

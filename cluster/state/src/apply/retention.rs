@@ -1,4 +1,4 @@
-//! Commands on retention: parts that refs go without, archived refs, and the end of a pass.
+//! Retention commands: trimming parts of artifacts, marking refs as archived, and ending a pass.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use crate::{
     retention::{MAX_USAGE_ROWS, Usage},
 };
 
-/// Longest document of retention rules, in bytes.
+/// Maximum size of the retention rules document, in bytes.
 pub const MAX_RETENTION_BYTES: usize = 64 * 1024;
 
-/// Ends a retention pass, which has reached these nodes whole. Rejected if another one has
-/// ended, or the rules have changed since it began: then blobs may be kept that it has not
-/// marked.
+/// Ends a retention pass whose marks have fully reached `nodes`. The command is rejected if another
+/// pass has ended or the rules have changed since this one began, because it may then have missed
+/// blobs that must be retained.
 pub(super) fn end_pass(
     state: &mut ClusterState,
     pass: u32,
@@ -48,7 +48,8 @@ pub(super) fn end_pass(
     Ok(CHANGED)
 }
 
-/// Takes parts of artifacts out of what refs promise, so that their blobs may go.
+/// Removes the given artifact parts from what the refs guarantee, so that their blobs can be
+/// evicted.
 pub(super) fn trim(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::Archive;
 use crate::{ClusterState, history::Description};
 
-/// The maximum number of former keys. Each take-over adds one, which is dropped with its last
-/// backup.
+/// Maximum number of former signing keys. Each takeover of the archive adds one, which is dropped
+/// together with its last backup.
 pub const MAX_FORMER_KEYS: usize = 64;
 
 /// The maximum number of entries in [`Trust::unsigned`] and in [`Signing::rejected`]. Each of them
@@ -28,11 +28,12 @@ pub struct SigningKey(#[serde(with = "serde_bytes")] pub [u8; 32]);
 #[serde(try_from = "String")]
 pub struct Fingerprint(String);
 
-/// Decides which backups are authentic. It holds no secret, and is saved in every backup.
+/// The keys and checksums that determine which backups are authentic. This contains no secrets, and
+/// is saved in every backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trust {
-    /// The key that signs new backups.
+    /// The fingerprint of the key that signs new backups.
     pub signer: Fingerprint,
     /// Earlier keys, each with the highest sequence number for which it is valid.
     pub former: BTreeMap<Fingerprint, u64>,
@@ -96,7 +97,7 @@ impl fmt::Display for Fingerprint {
 }
 
 impl Trust {
-    /// Trusts one key and nothing else.
+    /// Creates a trust configuration that accepts only backups signed by `signer`.
     #[must_use]
     pub fn only(signer: Fingerprint) -> Self {
         Self {
@@ -122,7 +123,8 @@ impl Trust {
         }
     }
 
-    /// Records the checksum of an unsigned backup, unless it has one. Returns `false` at the limit.
+    /// Records the checksum of an unsigned backup, unless one is already recorded. Returns `false`
+    /// if the list is full.
     pub fn add_unsigned(&mut self, name: &str, checksum: &str) -> bool {
         if self.unsigned.len() < MAX_NAMED_BACKUPS && !self.unsigned.contains_key(name) {
             self.unsigned.insert(name.into(), checksum.into());
@@ -130,7 +132,8 @@ impl Trust {
         self.unsigned.contains_key(name)
     }
 
-    /// Also accepts the earlier backups that the backup with this sequence number vouches for.
+    /// Adds the former keys and unsigned backups from `vouched`, the trust data saved in the backup
+    /// with this sequence number.
     pub fn extend(&mut self, vouched: &Self, sequence: u64) {
         for (key, last) in &vouched.former {
             self.add_former(key, sequence.min(*last));
@@ -151,7 +154,7 @@ impl Trust {
 }
 
 impl Signing {
-    /// The state of a cluster that can check backups, but cannot sign them.
+    /// Creates the state of a cluster that can verify backups but cannot sign them.
     #[must_use]
     pub fn without_key(trust: Trust) -> Self {
         Self {
@@ -174,7 +177,7 @@ impl Signing {
         (old != new).then_some(Description { subject, old, new })
     }
 
-    /// The rejected backups that no operator has acknowledged.
+    /// Returns the names of the rejected backups that no operator has acknowledged.
     pub fn unacknowledged(&self) -> impl Iterator<Item = &String> {
         let rejected = self.rejected.iter();
         rejected.filter_map(|(name, is_acknowledged)| (!is_acknowledged).then_some(name))
@@ -182,7 +185,7 @@ impl Signing {
 }
 
 impl Archive {
-    /// The key with which this cluster signs backups.
+    /// Returns the key with which this cluster signs backups, if it has one.
     #[must_use]
     pub fn signing_key(&self) -> Option<&SigningKey> {
         self.signing.as_ref()?.key.as_ref()

@@ -14,7 +14,7 @@ use crate::{
 
 /// Describes the change that a command would make to a state, if the history should record it.
 ///
-/// The match has no wildcard, so that whoever adds a command has to decide whether it is recorded.
+/// The match has no wildcard, so that each new command forces a decision on whether to record it.
 #[must_use]
 pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> {
     let member = |id: &NodeId| state.members.get(id);
@@ -84,7 +84,7 @@ pub fn describe(state: &ClusterState, command: &Command) -> Option<Description> 
             Vec::new(),
             conditions(results),
         ),
-        // The hashes are omitted, because that of a short secret is enough to guess it.
+        // The hashes are omitted, because a short secret can be guessed from its hash.
         Command::PurgeBlob { .. } => change("purges of blobs", "", "1 blob"),
         Command::PurgeChunkedBlobs { blobs, .. } => {
             change("purges of blobs", "", format!("{} blobs", blobs.len()))

@@ -9,19 +9,19 @@ use crate::{
     records::{Record, RecordKey, transaction::Transaction},
 };
 
-/// The approximate sizes of the parts of an entry that are not text. The limits of lanes count
-/// these and not the encoded size, which is not the business of the state machine.
+/// Approximate sizes of the non-text parts of an entry. Lane limits use these estimates, because
+/// the state machine must not depend on the storage encoding.
 const ENTRY_BYTES: usize = 120;
 const VALUE_BYTES: usize = 160;
 const TARGET_BYTES: usize = 70;
 
-/// A change of more pins than fit into this many bytes is split over several entries. Seventeen of
-/// them have to fit into 128 KiB: sled keeps a larger page in a file of its own, and can fail to
-/// delete that file when the page is replaced.
+/// Maximum size of an entry about pins; larger changes are split over several entries. Seventeen
+/// entries must fit into 128 KiB, because sled stores a larger page in a separate file and can fail
+/// to delete that file when the page is replaced.
 const MAX_PINS_ENTRY_BYTES: usize = 6 << 10;
 
 impl Transaction<'_> {
-    /// Adds an entry for the current command, if that has an author.
+    /// Adds a history entry for the current command, unless the command has no author.
     pub(crate) fn log(&mut self, lane: Lane, event: Event) -> Result<(), Error> {
         let (Some((author, at)), revision) = (self.author.clone(), self.revision) else {
             return Ok(());
@@ -85,7 +85,8 @@ impl Transaction<'_> {
         self.log(Lane::Admin, Event::Admin(description))
     }
 
-    /// Notes that the changes of an upgraded cluster up to this Unix second have no entries.
+    /// Starts the history of an upgraded cluster, recording that changes up to the Unix time `at`
+    /// have no entries.
     pub(crate) fn start_history(&mut self, at: u64) -> Result<(), Error> {
         let mut index = self.history_index()?;
         for lane in Lane::ALL {
@@ -95,7 +96,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// The lane for a change of a ref that is not a push.
+    /// Returns the lane for a ref change other than a push, based on the command's author.
     pub(crate) fn lane_of_author(&self) -> Lane {
         match &self.author {
             Some((author, _)) if !author.is_cluster() => Lane::Operators,
@@ -103,7 +104,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Stores the entry that `make` returns for the next id.
+    /// Appends the entry that `make` builds for the next ID, and discards the oldest entries if the
+    /// lane is full.
     pub(crate) fn append(
         &mut self,
         lane: Lane,
@@ -141,7 +143,7 @@ impl Transaction<'_> {
 }
 
 impl Entry {
-    /// The size with which the entry counts towards [`Lane::max_bytes`].
+    /// Returns the size that the entry counts towards [`Lane::max_bytes`].
     fn bytes(&self) -> u64 {
         let event = match &self.event {
             Event::Ref { key, old, new, why } => {

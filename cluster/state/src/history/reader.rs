@@ -11,21 +11,21 @@ use crate::{
     records::{Record, RecordKey},
 };
 
-/// The entries of one lane that are read at once: at most about 4 MiB.
+/// Number of entries read from one lane at a time, which is at most about 4 MiB.
 const PAGE_ENTRIES: u64 = 64;
 
 /// The position of the last entry that was read in each of [`Lane::ALL`].
 pub type Cursor = [u64; Lane::ALL.len()];
 
-/// Where an entry is stored.
+/// The location of a history entry: its lane and its position in that lane.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     pub lane: Lane,
     pub position: u64,
 }
 
-/// Merges the lanes into one sequence, oldest first. It ends with the entry that was the newest
-/// when the reader was created, so a later reader that starts at its cursor skips nothing.
+/// A reader that merges the lanes into one sequence, oldest first. It stops at the entry that was
+/// newest when it was created, so a later reader that starts at its cursor skips nothing.
 pub struct HistoryReader<'a> {
     consensus: &'a dyn Consensus,
     index: HistoryIndex,
@@ -34,7 +34,7 @@ pub struct HistoryReader<'a> {
 }
 
 impl<'a> HistoryReader<'a> {
-    /// Starts after a cursor. The default cursor starts at the oldest entry.
+    /// Creates a reader that starts after `cursor`. The default cursor starts at the oldest entry.
     pub fn new(consensus: &'a dyn Consensus, cursor: Cursor) -> Result<Self, Error> {
         Ok(Self {
             consensus,
@@ -150,7 +150,7 @@ impl HistoryIndex {
         }
     }
 
-    /// Returns the Unix second from which no entry of these lanes is missing.
+    /// Returns the Unix time from which the given lanes have all their entries.
     #[must_use]
     pub fn complete_since(&self, lanes: &[Lane]) -> u64 {
         let ends = lanes

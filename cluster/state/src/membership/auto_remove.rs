@@ -1,20 +1,20 @@
-//! Automatic removal of members that are dead for good.
+//! Automatic removal of permanently dead members.
 //!
-//! Off unless `auto_remove_after` is set. Removing costs a move of all that the
-//! node held, so it is done only where a dead node is the likeliest cause:
+//! This is disabled unless `auto_remove_after` is set. A removal moves all of the node's data, so
+//! it happens only when a dead node is the most likely explanation:
 //!
-//! - silence counts while this node leads, by its own steady clock, and only in
-//!   small steps: a leader that was itself asleep has not heard anybody either;
-//! - members of two zones that fell silent together ([`TOGETHER`]) are more likely
-//!   a network that split, or this node's own fault: neither is removed. Those
-//!   that fell silent far apart died each by itself;
-//! - never with the last copies: in each epoch alive another owner of every slot
-//!   answers, with a volume that works;
-//! - never so many that fewer than a write quorum of owners that answer remain;
-//! - a member that joins and owns nothing is left alone: nobody waits for it.
+//! - Silence is counted only while this node is the leader, on its monotonic clock and in small
+//!   steps, because a leader that was suspended has not heard from anyone either.
+//! - If members in two zones became silent at about the same time ([`TOGETHER`]), neither is
+//!   removed: a network partition or a fault of this node is more likely. Members that became
+//!   silent far apart are assumed to have failed independently.
+//! - A member with the last copy of a slot is never removed. In each live epoch, every slot must
+//!   have another responding owner with a working volume.
+//! - At least a write quorum of responding owners must remain.
+//! - A joining member that owns nothing is not removed, since nothing waits for it.
 //!
-//! The tempting rule, to wait until no handoff is under way, would wait for ever:
-//! a handoff waits for the account of every member, the dead ones included.
+//! Waiting until no handoff is in progress would not work, because a handoff waits for every
+//! member's report, including those of dead members.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,23 +28,24 @@ use crate::{
     placement::{failure_impact::last_copies, view::View},
 };
 
-/// Most time that one observation adds to a silence. A leader makes ten a second.
+/// Maximum time that one observation adds to a member's silence. A leader makes ten observations
+/// per second.
 const MAX_PER_OBSERVATION: Duration = Duration::from_secs(1);
 
-/// Members of different zones that fell silent within this time did so together.
-/// Those that a split network cuts off fall silent within seconds; what spreads
-/// from zone to zone, as a bad rollout does, takes minutes.
+/// Members of different zones that become silent within this time are assumed to share a cause. A
+/// network partition silences nodes within seconds, and a fault that spreads between zones, such as
+/// a bad rollout, takes minutes.
 const TOGETHER: Duration = Duration::from_secs(600);
 
-/// Duration of each silent member's silence, as the leader sees it.
+/// How long each unresponsive member has been silent, as observed by the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Silence {
     since: BTreeMap<NodeId, Duration>,
 }
 
 impl Silence {
-    /// Adds the time since the last observation to the silence of the members that do
-    /// not answer.
+    /// Adds the time since the last observation to the silence of each member in `silent`, and
+    /// resets all others.
     pub fn observe(&mut self, silent: &BTreeSet<NodeId>, after: Duration) {
         self.since.retain(|id, _| silent.contains(id));
         for id in silent {
@@ -57,15 +58,15 @@ impl Silence {
         self.since.get(&id).copied().unwrap_or_default()
     }
 
-    /// `true` if any member has been silent for so long.
+    /// Returns `true` if any member has been silent for at least `limit`.
     #[must_use]
     pub fn lasts(&self, limit: Duration) -> bool {
         self.since.values().any(|since| *since >= limit)
     }
 }
 
-/// Chooses the member to remove now, if any. The copies on `unusable` members, which answer but
-/// have no working volume, do not count. Walks all slots of all epochs alive.
+/// Chooses the member to remove now, if any. Copies on `unusable` members, which respond but have
+/// no working volume, do not count. Iterates over all slots of all live epochs.
 #[must_use]
 pub fn to_remove(view: &View, silence: &Silence, unusable: &BTreeSet<NodeId>) -> Option<NodeId> {
     let state = view.state();
@@ -116,14 +117,14 @@ mod tests {
 
     const AFTER: u32 = 3_600;
 
-    /// Members 1, 2, … in these zones, and removal after an hour.
+    /// Returns a state with members 1, 2, … in these zones, and automatic removal after an hour.
     fn state(zones: &[&str], replicas: u32) -> ClusterState {
         let mut state = ClusterState::clone(&state_of(zones, replicas, replicas.min(2)));
         state.settings.auto_remove_seconds = AFTER;
         state
     }
 
-    /// Members that have been silent for so many seconds.
+    /// Builds a `Silence` from pairs of a member and its seconds of silence.
     fn silent(since: &[(u64, u32)]) -> Silence {
         let since = since.iter();
         let since = since.map(|(id, s)| (node(*id), Duration::from_secs((*s).into())));

@@ -1,29 +1,29 @@
-//! Check-in messages: what a node that starts tells the others, and their answer.
+//! Check-in messages: what a starting node reports to its peers, and their response.
 
 use crate::ClusterVersion;
 
 /// One start of a node's process, as its data directory records it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Start {
-    /// Random number of this start.
+    /// Random ID of this boot.
     pub boot: u64,
-    /// Numbers of the earlier starts that the directory still lists.
+    /// IDs of the earlier boots that the data directory still lists.
     pub known_boots: Vec<u64>,
-    /// Index of the last entry in its Raft log.
+    /// Index of the last entry in the node's Raft log.
     pub last_log_index: u64,
 }
 
-/// Answer to a node that checks in.
+/// The response to a node that checks in.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CheckIn {
-    /// Nothing speaks against it, if it supports the cluster version; `by_leader` if the leader
-    /// of a majority says so.
+    /// The node may participate, provided that it supports the cluster version. `by_leader` is set
+    /// if the response comes from a leader with a majority.
     Welcome {
         by_leader: bool,
         version: ClusterVersion,
     },
-    /// It was removed from the cluster.
+    /// The node was removed from the cluster.
     Removed,
-    /// Its data directory is an older copy; `why` names what it lacks.
+    /// The node's data directory is an outdated copy. `why` describes what is missing from it.
     Outdated { why: String },
 }

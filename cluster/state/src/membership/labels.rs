@@ -1,4 +1,4 @@
-//! Checks of what operators say about a node.
+//! Validation of the labels and weight that operators assign to a node.
 
 use crate::ring::WEIGHT_LIMIT;
 
@@ -13,7 +13,8 @@ pub fn check_label(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Checks the weight of a node: the ring would count a larger one as [`WEIGHT_LIMIT`].
+/// Checks the weight of a node. Weights above [`WEIGHT_LIMIT`] are rejected because the ring would
+/// cap them.
 pub fn check_weight(weight: u32) -> Result<(), String> {
     if (1..=WEIGHT_LIMIT).contains(&weight) {
         return Ok(());

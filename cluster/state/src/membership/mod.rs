@@ -1,26 +1,25 @@
-//! Choice of Raft's voters, and admission of nodes that start.
+//! Selection of Raft voters, and admission of starting nodes.
 //!
-//! Pure policy; `raft::membership` carries it out. Rules for voters, in order of
-//! weight:
+//! This module is pure policy, which `raft::membership` executes. The rules for voters, in order of
+//! priority:
 //!
-//! - at most [`MOST_VOTERS`], and an odd number where that costs no zone: an
-//!   even number survives no more losses than one fewer;
-//! - not fewer than three while three members could vote: a draining member
-//!   votes until others can in its place;
-//! - spread over zones, so that with three zones or more no zone holds a
-//!   majority;
-//! - present voters stay, since each change is a risk.
+//! - There are at most [`MOST_VOTERS`], and an odd number unless that would leave out a zone. An
+//!   even number tolerates no more failures than one voter fewer.
+//! - There are at least three while three members could vote. A draining member keeps voting until
+//!   another can replace it.
+//! - Voters are spread over zones, so that with three or more zones no zone has a majority.
+//! - Current voters stay, since every change is a risk.
 //!
 //! # Two members
 //!
-//! With two members left, one votes and the other follows. Two voters would
-//! keep each change on two disks before it is answered, but either one's death
-//! would stop the cluster for ever: not even the removal of the dead node could
-//! be agreed. One voter survives the loss of the other node whole, and what its
-//! own disk takes with it is no more than what had not reached the follower.
-//! So nothing goes down to one voter early: while a third member is in the
-//! table, on its way in or out, two voters stay two, and whoever shrinks a
-//! cluster to two nodes does so by removing the third.
+//! In a two-member cluster, one member votes and the other is a learner. Two voters would store
+//! each change on two disks before acknowledging it, but the death of either would stop the cluster
+//! permanently: not even the dead node's removal could be committed. A single voter fully survives
+//! the loss of the other node, and losing its own disk loses only what had not reached the learner.
+//!
+//! The cluster therefore never drops to one voter early. While a third member is in the node table,
+//! whether joining or leaving, two voters remain two. Only removing the third member reduces them
+//! to one.
 
 mod auto_remove;
 mod check_in;
@@ -36,16 +35,16 @@ use weir_core::NodeId;
 
 use crate::{ClusterState, MemberStatus, apply::is_next_boot};
 
-/// Most voters. Five survive the loss of any two; more only slow each write down.
+/// Maximum number of voters. Five tolerate the loss of any two, and more would only slow down every
+/// write.
 pub const MOST_VOTERS: usize = 5;
 
-/// Fewest voters that survive a loss.
+/// Minimum number of voters that tolerates the loss of one.
 const MIN_VOTERS: usize = 3;
 
-/// Chooses the voters among the members, preferably out of `able`: those that keep up.
-/// Draining members leave once others can vote; present voters that are members
-/// stay even while they are not able, as long as nobody better can take their
-/// place.
+/// Chooses the voters among the members, preferring those in `able`, which are keeping up with the
+/// log. `present` is the current set of voters. Draining members stop voting once others can
+/// replace them. A current voter that is not in `able` stays unless a better candidate exists.
 #[must_use]
 pub fn choose_voters(
     state: &ClusterState,
@@ -78,7 +77,7 @@ pub fn choose_voters(
     let voting = by_zone.values().flatten();
     let voting = voting.filter(|(rank, _)| !rank.newcomer).count();
     if candidates == 2 && voting == 2 && state.members.len() > 2 {
-        // A third is on its way in or out.
+        // A third member is joining or leaving.
         wanted = 2;
     }
     loop {
@@ -97,8 +96,8 @@ pub fn choose_voters(
     }
 }
 
-/// Picks so many members in rounds: in each the best one left of each zone, the better
-/// ones first.
+/// Picks `wanted` members in rounds. Each round takes the best remaining member of every zone, in
+/// order of rank.
 fn pick(by_zone: &BTreeMap<&str, Vec<(Rank, NodeId)>>, wanted: usize) -> BTreeSet<NodeId> {
     let mut chosen = BTreeSet::new();
     for round in 0.. {
@@ -116,8 +115,8 @@ fn pick(by_zone: &BTreeMap<&str, Vec<(Rank, NodeId)>>, wanted: usize) -> BTreeSe
     chosen
 }
 
-/// Answer to the check-in of a node that has just started. `record` is what
-/// this one knows besides if it leads a majority.
+/// Decides the response to the check-in of a node that has just started. `record` is given if this
+/// node is a leader with a majority.
 #[must_use]
 pub fn check_in(
     state: &ClusterState,
@@ -148,10 +147,10 @@ pub fn check_in(
     }
 }
 
-/// Knowledge of a node's log that only the leader of a majority has.
+/// What the leader of a majority knows about another node's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LeaderRecord {
-    /// The last entry of the Raft log that is on that node's disk for sure.
+    /// Index of the last Raft log entry that is known to be on that node's disk.
     pub acknowledged: Option<u64>,
 }
 
@@ -201,9 +200,9 @@ mod tests {
         // Six nodes in three zones: five voters, two zones with two of them.
         let six = state(&[0, 1, 2, 0, 1, 2]);
         assert_eq!(choose_voters(&six, &all, &ids(1..=6)).len(), 5);
-        // A voter that is down stays while nobody can take its place …
+        // A voter that is down stays while no other member can replace it …
         assert_eq!(choose_voters(&three, &all, &ids([1, 2])), all);
-        // … and goes when somebody in its zone can.
+        // … and is replaced once a member in its zone can.
         assert_eq!(
             choose_voters(&state(&[0, 1, 2, 2]), &all, &ids([1, 2, 4])),
             ids([1, 2, 4])
@@ -219,13 +218,13 @@ mod tests {
         };
         drain(&mut four, 3);
         let (all, three) = (ids(1..=4), ids(1..=3));
-        // The fourth has not caught up yet, and then it has.
+        // The fourth member before and after it has caught up.
         assert_eq!(choose_voters(&four, &three, &three), three);
         assert_eq!(choose_voters(&four, &three, &all), ids([1, 2, 4]));
-        // A draining node that does not vote never comes to vote.
+        // A draining node that is not a voter never becomes one.
         let by_others = choose_voters(&four, &ids([1]), &three);
         assert_eq!(by_others, ids([1]));
-        // Three nodes, one drains: three voters to the end.
+        // With three nodes of which one drains, all three vote until it is removed.
         let mut last = state(&[0, 1, 2]);
         drain(&mut last, 2);
         assert_eq!(choose_voters(&last, &three, &three), three);
@@ -244,7 +243,7 @@ mod tests {
         let (present, able) = (ids([1, 2, 9]), ids([1, 2]));
         assert_eq!(choose_voters(&replaced, &present, &able), able);
         assert_eq!(choose_voters(&replaced, &able, &ids(1..=3)), ids(1..=3));
-        // A cluster that grows does not begin with two.
+        // A growing cluster never goes from one voter to two.
         assert_eq!(choose_voters(&replaced, &ids([1]), &able), ids([1]));
     }
 

@@ -4,7 +4,8 @@ use weir_core::{Slot, types::ids::SLOTS};
 
 use super::{PlacedNode, Placement, start_position};
 
-/// Rules for two nodes that hold copies of one slot, strictest first.
+/// Conditions under which two nodes count as sufficiently far apart to hold copies of one slot,
+/// strictest first.
 const SPREADS: [fn(&PlacedNode, &PlacedNode) -> bool; 3] = [
     |a, b| a.zone != b.zone,
     |a, b| a.host != b.host,
@@ -32,7 +33,7 @@ impl Placement {
         table
     }
 
-    /// A walk of the ring from a position, which later slots share.
+    /// Starts a cached walk of the ring from `position`, which following slots can reuse.
     fn walked(&self, position: u64) -> Walked<impl Iterator<Item = u16>> {
         Walked {
             until: self.ring.alike_until(position),
@@ -41,8 +42,8 @@ impl Placement {
         }
     }
 
-    /// Chooses the owners of one slot: for each copy the first node on the walk
-    /// that keeps the strictest spread still possible, with room if any such has.
+    /// Chooses the owners of one slot. Each copy goes to the first node on the walk that satisfies
+    /// the strictest spread still possible, preferring nodes that are below their slot cap.
     fn choose(
         &self,
         walked: &mut Walked<impl Iterator<Item = u16>>,
@@ -62,7 +63,7 @@ impl Placement {
                 let roomy = |number: u16| held[usize::from(number)] < caps[usize::from(number)];
                 walked
                     .find(|number| fits(number) && roomy(number))
-                    // The walk has been to its end.
+                    // All suitable nodes are at their cap, so ignore the cap.
                     .or_else(|| walked.find(fits))
             });
             owners.extend(found);
@@ -73,14 +74,14 @@ impl Placement {
 
 /// A walk of the ring that remembers the nodes it has passed.
 struct Walked<W> {
-    /// The last position that has the same walk.
+    /// The last ring position whose walk is identical to this one.
     until: u64,
     order: Vec<u16>,
     rest: W,
 }
 
 impl<W: Iterator<Item = u16>> Walked<W> {
-    /// Finds the first node that fits, from the start of the walk.
+    /// Returns the first node on the walk that satisfies `fits`.
     fn find(&mut self, fits: impl Fn(u16) -> bool) -> Option<u16> {
         let known = self.order.iter().copied().find(|number| fits(*number));
         known.or_else(|| {

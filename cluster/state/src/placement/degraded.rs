@@ -1,7 +1,7 @@
-//! Degraded promises: those that agreed state alone makes weaker than configured.
+//! Guarantees that are degraded, as far as the agreed state alone shows.
 //!
-//! Whoever asks the members adds what only they can tell: which of them are down,
-//! whose volume is out of use, and what repair lacks.
+//! Callers that query the members add what only the members know: which of them are down, whose
+//! volume is out of service, and which blobs repair is still missing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,16 +13,16 @@ use weir_core::{Epoch, NodeId};
 use super::{Placement, REPLICA_LIMIT, view::View};
 use crate::MemberStatus;
 
-/// A promise that is kept only in part.
+/// A guarantee that currently holds only in part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Degraded {
-    /// Stable identifier of the reason, whatever the numbers.
+    /// Stable identifier of the reason. It does not depend on the numbers in the description.
     pub key: String,
-    /// Names of the promises, e.g. `P1, P2`.
+    /// Names of the affected guarantees, such as `P1, P2`.
     pub promises: &'static str,
-    /// Description of the reason.
+    /// A human-readable description of why the guarantee is degraded.
     pub what: String,
-    /// Event that ends it.
+    /// Description of the event that will end the degradation.
     pub until: String,
 }
 
@@ -48,11 +48,11 @@ impl fmt::Display for Degraded {
     }
 }
 
-/// Key of the entry for blobs that move to the owners of a new epoch.
+/// The `Degraded::key` of the entry that reports blobs moving to the owners of a new epoch.
 pub const MOVING: &str = "moving";
 
 impl View {
-    /// Lists the promises that are weaker than configured, and why.
+    /// Lists the guarantees that are weaker than configured, with the reasons.
     #[must_use]
     pub fn degraded_promises(&self) -> Vec<Degraded> {
         let Some(current) = self.current() else {
@@ -134,15 +134,15 @@ impl View {
         degraded
     }
 
-    /// `true` if the cluster has one node and never had another: it was meant so,
-    /// or the others have not joined yet. The impact of its loss is shown
-    /// elsewhere; a permanent warning would hide the real ones.
+    /// Returns `true` if the cluster has only ever had one node, either by design or because the
+    /// others have not joined yet. The impact of losing that node is shown elsewhere, and a
+    /// permanent warning would hide real ones.
     fn has_always_been_alone(&self) -> bool {
         self.epoch() == Epoch(1) && self.is_alone() && self.state().members.len() == 1
     }
 
-    /// Hosts of the current epoch; a node without a label counts as a host of its
-    /// own.
+    /// Returns the host of each node in the current epoch. A node without a host label counts as a
+    /// separate host.
     fn hosts(&self) -> impl Iterator<Item = (Option<NodeId>, &str)> {
         let shares = self.state().epochs.last().map(|plan| plan.nodes.iter());
         shares.into_iter().flatten().map(|(id, share)| {

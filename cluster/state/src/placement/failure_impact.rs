@@ -1,4 +1,4 @@
-//! Impact of the loss of a node or a zone, by placement alone.
+//! The impact of losing a node or a zone, computed from the placement alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,8 @@ use weir_core::{NodeId, Slot};
 use super::Placement;
 use crate::ClusterState;
 
-/// Impact of the loss of some nodes at once, whether they are up or not.
+/// The impact of losing a group of nodes simultaneously, regardless of whether they are currently
+/// up.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailureImpact {
@@ -19,20 +20,19 @@ pub struct FailureImpact {
     pub nodes: u64,
     /// Number of Raft voters that are lost.
     pub voters: u64,
-    /// Slots that lose every copy.
+    /// Number of slots that lose every copy.
     pub slots_lost: u64,
-    /// Slots that keep a single copy.
+    /// Number of slots that are left with a single copy.
     pub slots_single: u64,
-    /// `true` if pushes would wait, for want of a majority of voters.
+    /// `true` if pushes would block because no majority of voters remains.
     pub majority_lost: bool,
-    /// `true` if uploads would be rejected, as fewer nodes are left than copies are
-    /// durable before an answer.
+    /// `true` if uploads would be rejected because fewer nodes remain than the write quorum.
     pub uploads_stop: bool,
-    /// `true` if new blobs would be in fewer zones than otherwise.
+    /// `true` if new blobs would be stored in fewer zones than before.
     pub fewer_zones: bool,
 }
 
-/// Impact of losing each zone that has a member or an owner, by name.
+/// Returns the impact of losing each zone that has a member or an owner, keyed by zone name.
 #[must_use]
 pub fn impact_by_zone(
     state: &ClusterState,
@@ -44,7 +44,7 @@ pub fn impact_by_zone(
     impact_by(state, placement, voters, member, owner)
 }
 
-/// Impact of losing each single node.
+/// Returns the impact of losing each single node.
 #[must_use]
 pub fn impact_by_node(
     state: &ClusterState,
@@ -54,8 +54,8 @@ pub fn impact_by_node(
     impact_by(state, placement, voters, |id| Some(*id), Some)
 }
 
-/// Impact of losing each group of nodes. A member's zone may be another one than it
-/// has as an owner, until the next epoch.
+/// Returns the impact of losing each group of nodes. Members and owners are grouped separately,
+/// because a member's zone can differ from its zone in the placement until the next epoch.
 fn impact_by<K: Ord + Clone>(
     state: &ClusterState,
     placement: &Placement,
@@ -87,7 +87,7 @@ fn impact_by<K: Ord + Clone>(
         let owners = placement.owner_numbers(slot);
         let owners = owners.iter().map(|number| &groups[usize::from(*number)]);
         for (index, group) in owners.clone().enumerate() {
-            // Each group once: where it comes first.
+            // Count each group only at its first occurrence.
             if owners.clone().take(index).any(|earlier| earlier == group) {
                 continue;
             }
@@ -105,9 +105,9 @@ fn impact_by<K: Ord + Clone>(
     impacts
 }
 
-/// Number of slots whose last copies may go with a node: those it owns in a live
-/// epoch, while every other owner of that epoch is among the `gone`. Older epochs
-/// count as well, because blobs may not have moved on from them yet.
+/// Counts the slots whose last copy may be on `node`: slots that it owns in a live epoch in which
+/// all their other owners are in `gone`. Older epochs count too, because blobs may not have been
+/// handed off yet.
 #[must_use]
 pub fn last_copies(placements: &[Arc<Placement>], node: NodeId, gone: &BTreeSet<NodeId>) -> u64 {
     let lost = |placement: &Placement, slot| {
@@ -119,7 +119,7 @@ pub fn last_copies(placements: &[Arc<Placement>], node: NodeId, gone: &BTreeSet<
     slots.count() as u64
 }
 
-/// Number of slots that none of these nodes owns in some live epoch.
+/// Counts the slots that have no owner among `nodes` in at least one live epoch.
 #[must_use]
 pub fn slots_without(placements: &[Arc<Placement>], nodes: &BTreeSet<NodeId>) -> u64 {
     let lost = |placement: &Placement, slot| !placement.owners(slot).any(|it| nodes.contains(&it));

@@ -5,20 +5,19 @@
 //!   (agreed)      (ring.rs)          zones, hosts, cap       (this table)
 //! ```
 //!
-//! A pure function of the plan that Raft agreed on. Promised, and pinned by
-//! tests:
+//! The table is a pure function of the plan that Raft agreed on. Tests check these guarantees:
 //!
-//! - the same plan gives the same table on every node and in every build;
-//! - a slot has min(R, nodes) owners, all different; in different zones as far
-//!   as there are zones, then on different hosts as far as there are hosts;
-//! - no node holds more than 1.03 of its fair share, unless nothing else fits;
-//! - adding a node moves at most 1.24 of what must move, in clusters of up to
-//!   ten nodes whose zones are of like size. One large zone of several that
-//!   grows moves more (1.32 with four zones of four): the price of the cap.
+//! - The same plan gives the same table on every node and in every build.
+//! - A slot has min(R, nodes) distinct owners. They are in different zones if there are enough
+//!   zones, and otherwise on different hosts if there are enough hosts.
+//! - No node holds more than 1.03 times its fair share, unless no other node is suitable.
+//! - Adding a node moves at most 1.24 times the necessary minimum, in clusters of up to ten nodes
+//!   with zones of similar size. Growing one of several large zones moves more (1.32 times with
+//!   four zones of four nodes), as a consequence of the cap.
 //!
-//! Zones come before the cap: the tempting order, cap first, would put two
-//! copies into one zone whenever a small zone is at its cap, and so trade
-//! survival of a zone (promise P2) for balance.
+//! Spreading over zones takes priority over the cap. The opposite order would put two copies into
+//! one zone whenever a small zone is at its cap, sacrificing tolerance of a zone failure (guarantee
+//! P2) for balance.
 
 mod choose;
 pub mod degraded;
@@ -45,20 +44,20 @@ use crate::{
     ring::{Ring, WEIGHT_LIMIT},
 };
 
-/// Most copies of a blob that placement gives; a larger R counts as this. Bounds
-/// the fan-out of every write; seven copies survive six losses.
+/// Maximum number of copies of a blob; a larger R is capped at this. It bounds the fan-out of every
+/// write, and seven copies tolerate six losses.
 pub const REPLICA_LIMIT: usize = 7;
 
-/// Most nodes that take part; bounds the table. Nodes beyond it (those with the
-/// largest ids) own nothing.
+/// Maximum number of nodes in a placement, which bounds the table. If there are more, those with
+/// the largest IDs own nothing.
 pub const NODE_LIMIT: usize = 4_096;
 
-/// Nodes that may hold a blob under one placement, counted from its first
-/// owner: writers look no further for fallback replicas, and so readers need not
-/// either. More than that many nodes down at once is no quorum.
+/// Maximum number of nodes, including the owners, that may hold a blob under one placement. Writers
+/// look no further for fallback replicas, so readers need not either. If more nodes than this are
+/// down, writes may find no quorum.
 pub const REACH: usize = 32;
 
-/// Most slots of a node, in percent of its fair share.
+/// Maximum number of slots per node, as a percentage of its fair share.
 const CAP_PERCENT: u64 = 103;
 
 /// Owners of every slot in one epoch.
@@ -66,20 +65,20 @@ pub struct Placement {
     epoch: Epoch,
     /// Number of owners of each slot.
     width: usize,
-    /// Nodes, ascending by id; a node's number is its index here.
+    /// The nodes in ascending order of ID. A node's number is its index in this list.
     nodes: Vec<PlacedNode>,
-    /// Names of the zones, ascending; a zone's number is its index here.
+    /// The zone names in ascending order. A zone's number is its index in this list.
     zones: Vec<String>,
-    /// Numbers of the owners, `width` for each slot. Two bytes an entry: 96 KiB
-    /// for three copies, where ids would take four times as much.
+    /// The node numbers of each slot's owners, `width` entries per slot. At two bytes per entry
+    /// this takes 96 KiB for three copies, a quarter of what node IDs would take.
     table: Vec<u16>,
     ring: Ring,
-    /// Numbers of the fallback replicas of each slot, once they were needed: 1.5 MB for all
-    /// slots. Reads of many absent blobs need thousands.
+    /// The node numbers of each slot's fallback replicas, computed on first use. They take 1.5 MB
+    /// for all slots, and are cached because a read of many absent blobs needs thousands of them.
     fallbacks: Vec<OnceLock<Box<[u16]>>>,
 }
 
-/// A node that takes part in a placement.
+/// A node in a placement, with its zone and host as numbers.
 struct PlacedNode {
     id: NodeId,
     zone: u16,
@@ -88,7 +87,7 @@ struct PlacedNode {
 }
 
 impl Placement {
-    /// Computes the table: some milliseconds for ten nodes.
+    /// Computes the placement for an epoch plan. This takes a few milliseconds for ten nodes.
     #[must_use]
     pub fn compute(plan: &EpochPlan) -> Self {
         let (nodes, zones) = number(&plan.nodes);
@@ -114,22 +113,22 @@ impl Placement {
         self.epoch
     }
 
-    /// Copies of each blob: R, or as many as there are nodes.
+    /// Returns the number of copies of each blob: R, or the number of nodes if that is smaller.
     #[must_use]
     pub fn width(&self) -> usize {
         self.width
     }
 
-    /// The owners of a slot, in ring order.
+    /// Returns the owners of a slot in ring order.
     pub fn owners(&self, slot: Slot) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
         self.owner_numbers(slot)
             .iter()
             .map(|number| self.nodes[usize::from(*number)].id)
     }
 
-    /// The nodes that hold a slot's blobs for owners that are down, first to
-    /// last: nodes in zones without an owner before the others, each in ring
-    /// order, and no further than [`REACH`]. Readers and writers use the same order.
+    /// Returns the nodes that store a slot's blobs while owners are down, in order of preference.
+    /// Nodes in zones without an owner come first, each group in ring order, up to the limit
+    /// [`REACH`]. Readers and writers use the same order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let known = &self.fallbacks[slot.index()];
         let numbers = known.get_or_init(|| self.find_fallbacks(slot));
@@ -155,7 +154,7 @@ impl Placement {
         all.take(REACH.saturating_sub(self.width)).collect()
     }
 
-    /// Nodes that take part, ascending.
+    /// Returns the IDs of all nodes in the placement, in ascending order.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
         self.nodes.iter().map(|node| node.id)
     }
@@ -165,19 +164,20 @@ impl Placement {
         self.number_of(node).is_some()
     }
 
-    /// A node's zone, as a number below the number of zones.
+    /// Returns the index of a node's zone in `zones()`, or `None` if the node is not in the
+    /// placement.
     #[must_use]
     pub fn zone(&self, node: NodeId) -> Option<usize> {
         Some(usize::from(self.nodes[self.number_of(node)?].zone))
     }
 
-    /// Zones of the nodes that take part.
+    /// Returns the names of all zones in the placement.
     #[must_use]
     pub fn zones(&self) -> &[String] {
         &self.zones
     }
 
-    /// Number of slots that a node owns.
+    /// Returns the number of slots that a node owns.
     #[must_use]
     pub fn slots_of(&self, node: NodeId) -> usize {
         let Some(number) = self.number_of(node) else {
@@ -189,7 +189,7 @@ impl Placement {
             .count()
     }
 
-    /// Each node with the number of slots that it owns, counted in one pass.
+    /// Returns each node with the number of slots that it owns, counted in a single pass.
     pub fn slots_by_node(&self) -> impl Iterator<Item = (NodeId, usize)> + '_ {
         let mut slots = vec![0; self.nodes.len()];
         for number in &self.table {
@@ -206,21 +206,22 @@ impl Placement {
         &self.table[slot.index() * self.width..][..self.width]
     }
 
-    /// Numbers of all nodes in ring order from a position.
+    /// Returns the numbers of all nodes in ring order, starting at `position`.
     fn walk(&self, position: u64) -> impl Iterator<Item = u16> + '_ {
         self.ring
             .walk(position)
             .filter_map(|node| self.number_of(node).map(|number| number as u16))
     }
 
-    /// Most slots that each node gets while others have room.
+    /// Returns each node's slot cap, which is exceeded only if all other suitable nodes have
+    /// reached theirs.
     fn caps(&self) -> Vec<u64> {
         let shares = self.fair_shares();
         let cap = |share: u64| (share * CAP_PERCENT).div_ceil(100);
         shares.into_iter().map(cap).collect()
     }
 
-    /// Fair share of each node in slots, by weights and zones alone.
+    /// Returns each node's fair share of slots, based only on weights and zones.
     fn fair_shares(&self) -> Vec<u64> {
         let slots = SLOTS as u64;
         let width = self.width as u64;
@@ -235,7 +236,7 @@ impl Placement {
             .iter()
             .map(|&(weight, count)| Taker {
                 weight,
-                // With fewer zones than copies each zone has one of every slot.
+                // With fewer zones than copies, each zone holds at least one copy of every slot.
                 least: if spread { 0 } else { slots },
                 most: if spread { slots } else { slots * count },
             })
@@ -262,8 +263,8 @@ impl Placement {
     }
 }
 
-/// Position on the ring where a slot begins: a slot is the first 14 bits of a hash,
-/// a position the first 64.
+/// Returns the ring position at which a slot begins. A slot is the first 14 bits of a hash, and a
+/// position is the first 64.
 fn start_position(slot: Slot) -> u64 {
     (slot.index() as u64) << (u64::BITS - SLOTS.ilog2())
 }

@@ -1,10 +1,9 @@
 //! Preview of a change of members or settings: the slots and bytes that it would
 //! move.
 //!
-//! The change is applied to a copy of agreed state by the function that would
-//! apply it for real, so what it rejects is rejected here, and the owners are
-//! those that there would be. Bytes are an estimate: each node's own account,
-//! spread evenly over the slots that it owns.
+//! The change is applied to a copy of the agreed state by the real `apply` function, so the preview
+//! rejects the same changes and computes the same owners. Byte counts are estimates: each node's
+//! reported usage is assumed to be spread evenly over its slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +15,11 @@ use crate::{
     refs::{Ref, RefKey},
 };
 
-/// A change to preview.
+/// A change of members or settings to preview.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// No change: what is moving now, from the oldest live epoch to the current
-    /// one.
+    /// No change. This previews the current data movement, from the oldest live epoch to the
+    /// current one.
     Nothing,
     /// A node joins and becomes an owner.
     Join {
@@ -39,45 +38,46 @@ pub enum Change {
     Settle(Settings),
 }
 
-/// Effects of a change.
+/// The predicted effects of a change on placement and data movement.
 #[derive(Debug)]
 pub struct Preview {
-    /// The epochs compared; the same number if no new one would begin.
+    /// The epochs before and after the change. They are equal if no new epoch would begin.
     pub from: Epoch,
     pub to: Epoch,
-    /// Copies of each blob before and after.
+    /// Number of copies of each blob before and after the change.
     pub copies: (usize, usize),
-    /// Pairs of a slot and an owner that it did not have before.
+    /// Number of slot copies that would move to a new owner.
     pub moved: u64,
-    /// Fewest such pairs that fair shares alone require.
+    /// Minimum number of slot copies that would have to move to reach the new fair shares.
     pub ideal: u64,
-    /// Bytes that owners would fetch.
+    /// Estimated number of bytes that the new owners would fetch.
     pub moved_bytes: u64,
-    /// Each node that is an owner before or after, by id.
+    /// The effects on each node that is an owner before or after the change, ordered by ID.
     pub nodes: Vec<NodeMove>,
-    /// The node that would join.
+    /// The placeholder ID of the node that would join.
     pub newcomer: Option<NodeId>,
-    /// Agreed state and placement afterwards.
+    /// The agreed state and placement after the change.
     pub state: ClusterState,
     pub placement: Placement,
 }
 
-/// Effects of a change on one node.
+/// The predicted effects of a change on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeMove {
     pub id: NodeId,
     pub zone: String,
     pub slots_before: u64,
     pub slots_after: u64,
-    /// Slots that it would own and does not now, and bytes to fetch for them.
+    /// Number of slots that the node would gain. `fetches_bytes` is the data that it would fetch
+    /// for them.
     pub gains: u64,
     pub fetches_bytes: u64,
-    /// Bytes it would hold in the end.
+    /// Estimated number of bytes that the node would hold afterwards.
     pub bytes_after: u64,
 }
 
-/// Computes the effects of a change. `bytes` is what each node says it holds.
-/// Rejections are [`Error::Invalid`].
+/// Computes the effects of a change. `bytes` is the storage usage that each node reports. A
+/// rejected change returns [`Error::Invalid`].
 pub fn preview(
     state: &ClusterState,
     change: &Change,
@@ -118,7 +118,7 @@ pub fn preview(
     })
 }
 
-/// Commands that would make a change.
+/// Returns the commands that would make the change.
 fn commands(change: &Change, newcomer: Option<NodeId>) -> Vec<Command> {
     match (change.clone(), newcomer) {
         (Change::Join { zone, weight }, Some(id)) => {
@@ -164,8 +164,8 @@ fn commands(change: &Change, newcomer: Option<NodeId>) -> Vec<Command> {
     }
 }
 
-/// Finds an id that no node has: the real one is random, and its share differs by
-/// as little as points on the ring do.
+/// Returns an unused ID for a node that would join. The real ID will be random, but the node's
+/// share varies only slightly with its ID.
 fn fresh_id(state: &ClusterState) -> NodeId {
     let hash = Digest::of(b"a node that joins").hash;
     let first = u64::from_be_bytes(*hash.first_chunk().unwrap_or(&[1; 8]));
@@ -213,8 +213,8 @@ fn moves(before: &Placement, after: &Placement, bytes: &BTreeMap<NodeId, u64>) -
     moves.into_values().collect()
 }
 
-/// Estimates the bytes of one copy of each slot: the mean of what its owners have,
-/// as far as they say; else the mean of all slots.
+/// Estimates the size of one copy of each slot as the mean over its owners that reported their
+/// usage. Falls back to the overall mean if none did.
 fn slot_bytes(
     placement: &Placement,
     nodes: &BTreeMap<NodeId, NodeMove>,
@@ -239,7 +239,7 @@ fn slot_bytes(
         .collect()
 }
 
-/// Fewest pairs of a slot and an owner that must move, by fair shares alone.
+/// Returns the minimum number of slot copies that must move, based only on fair shares.
 fn ideal(before: &Placement, after: &Placement) -> u64 {
     let fair = |placement: &Placement| -> BTreeMap<_, _> {
         placement.nodes().zip(placement.fair_shares()).collect()
@@ -251,7 +251,7 @@ fn ideal(before: &Placement, after: &Placement) -> u64 {
     fair(after).into_iter().map(more).sum()
 }
 
-/// Empty refs: no change that is previewed reads them.
+/// An empty ref table, which suffices because no previewed change reads refs.
 struct NoRefs;
 
 impl RefRows for NoRefs {

@@ -18,7 +18,7 @@ use crate::{
 
 const KIB: u64 = 1 << 10;
 
-/// Each node holds one KiB for each slot that it owns.
+/// Returns storage usage of one KiB for each slot that a node owns.
 fn bytes(state: &ClusterState) -> BTreeMap<NodeId, u64> {
     let placement = Placement::compute(state.epochs.last().unwrap());
     let held = |id| (id, placement.slots_of(id) as u64 * KIB);
@@ -200,7 +200,7 @@ mod slow {
         assert_eq!(lost(&view, &[1]), 0);
         assert_eq!(lost(&view, &[1, 2]), 0);
         assert_eq!(lost(&view, &[1, 2, 3]), SLOTS as u64);
-        // What only the first node held has not moved on from the older epoch yet.
+        // The blobs that only the first node held have not been handed off yet.
         let alone = epoch_of(&first, &[1]);
         let second = epoch_of(&alone, &[1, 2, 3]);
         let view = View::from_state(node(1), &second, None);
@@ -211,7 +211,7 @@ mod slow {
         // Each case computes two tables.
         #![proptest_config(ProptestConfig::with_cases(12))]
 
-        /// The owners that are shown are those that there will be.
+        /// The preview shows the same owners as the real change produces.
         #[test]
         fn a_drain_does_what_was_shown(count in 2_usize..7, drained in 0_usize..7) {
             let zones = ["a", "b", "c", "a", "b", "c", "d"];
@@ -233,8 +233,8 @@ mod slow {
 mod long {
     use super::*;
 
-    /// In clusters of up to ten nodes with zones of like size. Where one zone of
-    /// many large ones grows, as much as 1.33 of what must move was seen.
+    /// This holds in clusters of up to ten nodes with zones of similar size. When one of many large
+    /// zones grows, up to 1.33 times the minimum has been seen to move.
     #[test]
     fn a_join_moves_little_more_than_it_must() {
         for (zones, in_each) in [(3, 1), (3, 2), (3, 3), (4, 1), (4, 2), (5, 1), (5, 2)] {

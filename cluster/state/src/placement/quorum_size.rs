@@ -1,6 +1,7 @@
 //! Write quorum of one blob: the number of copies and of zones that make it durable.
 //!
-//! Pure. `weir_replication::gateway::quorum` counts acknowledgements against it.
+//! This module only computes the requirement. `weir_replication::gateway::quorum` counts
+//! acknowledgements against it.
 
 /// Acknowledgements that a write needs, and the distinct zones they must come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -10,8 +11,9 @@ pub struct QuorumSize {
 }
 
 impl QuorumSize {
-    /// W acks, or as many as there are owners (at least one), from min(W, zones
-    /// of the owners) zones.
+    /// Computes the quorum for a blob whose owners are in `owner_zones`. It requires W
+    /// acknowledgements (or one per owner if there are fewer, but at least one), from as many
+    /// distinct zones as the owners allow.
     pub fn new(write_quorum: usize, owner_zones: impl Iterator<Item = Option<usize>>) -> Self {
         let (mut owners, mut zones) = (0, ZoneSet::default());
         for zone in owner_zones {
@@ -25,28 +27,28 @@ impl QuorumSize {
         }
     }
 
-    /// Acks needed.
+    /// Returns the number of acknowledgements required.
     #[must_use]
     pub fn acks(self) -> usize {
         self.acks
     }
 
-    /// Zones they must come from.
+    /// Returns the number of distinct zones that the acknowledgements must come from.
     #[must_use]
     pub fn zones(self) -> usize {
         self.zones
     }
 }
 
-/// Zones as bits. Zones from the 64th on share the last bit: two of them count
-/// as one, on both sides of the comparison, which may ask for less spread in a
-/// cluster of more than 64 zones but never counts an ack as more than it is.
+/// A set of zone numbers, stored as a bitmap. Zones from the 64th on share the last bit and count
+/// as one, both in the requirement and in the acknowledgements. A cluster with more than 64 zones
+/// may therefore require less spread, but an acknowledgement is never overcounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[doc(hidden)]
 pub struct ZoneSet(u64);
 
 impl ZoneSet {
-    /// This set and one zone more; a node without a zone adds nothing.
+    /// Returns this set with `zone` added. `None` adds nothing.
     pub fn with(self, zone: Option<usize>) -> Self {
         match zone {
             Some(zone) => Self(self.0 | 1 << zone.min(63)),

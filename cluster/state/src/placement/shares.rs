@@ -1,9 +1,9 @@
 //! Fair shares of the slot table, computed by water-filling.
 //!
-//! Integers only, so that every machine gets the same.
+//! Only integer arithmetic is used, so that every machine gets the same result.
 
-/// Participant that takes a part of a total in proportion to its weight, but no
-/// less than `least` and no more than `most`.
+/// A participant that receives a share of a total in proportion to its weight, bounded by `min` and
+/// `max`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Taker {
     pub weight: u64,
@@ -11,12 +11,12 @@ pub(super) struct Taker {
     pub most: u64,
 }
 
-/// Water-fills: raises one level until the takers hold `total` together (or all
-/// their `most`, if that is less). Parts are rounded up, so their sum may be
-/// larger than the total by up to one for each taker.
+/// Divides `total` by water-filling: raises a common level until the shares add up to `total` or
+/// all have reached their `max`. Shares are rounded up, so their sum may exceed the total by up to
+/// one per participant.
 pub(super) fn water_fill(total: u64, takers: &[Taker]) -> Vec<u64> {
     let held = |level: u128| -> u64 { takers.iter().map(|taker| part(level, *taker)).sum() };
-    // At this level even the lightest taker holds its most.
+    // At this level even the participant with the lowest weight reaches its maximum.
     let full = takers.iter().map(|taker| u128::from(taker.most)).max();
     let (mut low, mut high) = (0, full.unwrap_or(0) << LEVEL_BITS);
     while low < high {
@@ -30,7 +30,7 @@ pub(super) fn water_fill(total: u64, takers: &[Taker]) -> Vec<u64> {
     takers.iter().map(|taker| part(low, *taker)).collect()
 }
 
-/// Bits after the binary point of a level, which is in parts per weight.
+/// Number of fractional bits in a level, which is a share per unit of weight.
 const LEVEL_BITS: u32 = 32;
 
 fn part(level: u128, taker: Taker) -> u64 {
@@ -66,7 +66,7 @@ mod tests {
                 vec![(1, 0, 1000), (2, 0, 1000), (3, 0, 1000)],
                 vec![50, 100, 150],
             ),
-            // What one may not take, the others share.
+            // The excess above one participant's maximum goes to the others.
             (
                 300,
                 vec![(1, 0, 100), (1, 0, 100), (4, 0, 100)],
@@ -77,10 +77,10 @@ mod tests {
                 vec![(1, 0, 100), (1, 0, 100), (4, 0, 100)],
                 vec![50, 50, 100],
             ),
-            // What one must take, the others lack.
+            // One participant's minimum reduces the shares of the others.
             (300, vec![(1, 100, 100), (3, 100, 300)], vec![100, 200]),
             (90, vec![(1, 40, 100), (8, 0, 100)], vec![40, 50]),
-            // More than there is room for: all are full.
+            // If the total exceeds the sum of the maximums, all get their maximum.
             (999, vec![(1, 0, 10), (1, 0, 20)], vec![10, 20]),
             (5, vec![], vec![]),
         ] {

@@ -5,7 +5,7 @@ use weir_core::types::digest::hex;
 
 use super::*;
 
-/// Nodes as (id, zone, host, weight).
+/// Builds a plan from nodes given as (ID, zone, host, weight).
 fn plan(replicas: u32, nodes: &[(u64, &str, &str, u32)]) -> EpochPlan {
     EpochPlan {
         epoch: Epoch(1),
@@ -25,7 +25,8 @@ fn plan(replicas: u32, nodes: &[(u64, &str, &str, u32)]) -> EpochPlan {
     }
 }
 
-/// Equal nodes, as many in each zone as `zones` says, with scattered ids.
+/// Builds a plan of equally weighted nodes with scattered IDs. `zones` gives the number of nodes in
+/// each zone.
 fn even(replicas: u32, zones: &[usize]) -> EpochPlan {
     let mut nodes = BTreeMap::new();
     for (zone, count) in zones.iter().enumerate() {
@@ -61,7 +62,7 @@ fn moved(from: &Placement, to: &Placement) -> usize {
         .sum()
 }
 
-/// Fewest moves, by fair shares alone.
+/// Returns the minimum number of moves, based only on fair shares.
 fn ideal(from: &Placement, to: &Placement) -> f64 {
     let fair = |placement: &Placement, node| match placement.number_of(node) {
         Some(number) => placement.caps()[number] as f64 / 1.03,

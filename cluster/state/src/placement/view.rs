@@ -1,12 +1,12 @@
 //! Cluster view: members and placements at one moment, as one immutable value.
 //!
-//! Requests and repair read the view they began with; no request asks Raft who
-//! owns a blob. Invariants:
+//! A request or repair step uses the view that it started with, and never queries Raft for a blob's
+//! owners. Invariants:
 //!
-//! - placements are newest first; the first is the one that writes go to;
-//! - a placement is computed once for each epoch and shared by later views;
-//! - every number that a verb needs (copies, write quorum, lease) comes from
-//!   here, already cut down to what the nodes allow.
+//! - Placements are ordered newest first, and writes go to the first.
+//! - A placement is computed once per epoch and shared by later views.
+//! - All parameters of blob operations (copies, write quorum, lease) come from the view, already
+//!   limited to what the available nodes allow.
 
 use std::sync::Arc;
 
@@ -25,28 +25,30 @@ pub struct View {
     placements: Vec<Arc<Placement>>,
 }
 
-/// Nodes that may hold a blob, in the order that depends on agreement alone.
+/// The nodes that may hold a blob, in an order that depends only on the agreed state.
 /// `weir_replication::gateway::read_order` sorts them by distance.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Holders {
     /// Owners in the current epoch.
     pub owners: Vec<NodeId>,
-    /// Owners in older epochs only, newer epochs first: they hold the blob until
-    /// the handoff is done.
+    /// Nodes that own the blob only in older epochs, newest epoch first. They hold it until the
+    /// handoff is complete.
     pub former: Vec<NodeId>,
-    /// Fallback replicas, which take the copies of unavailable owners, and last the members that
-    /// own nothing in this view: a newer epoch, not seen here yet, may have made them owners.
+    /// Fallback replicas, which store copies for unavailable owners. They are followed by members
+    /// that own nothing in this view, since a newer epoch that this node has not seen may have made
+    /// them owners.
     pub fallbacks: Vec<NodeId>,
-    /// `true` if an owner, current or former, has left for good: with it went a
-    /// copy that the write quorum of some blobs counted on.
+    /// `true` if a current or former owner has left the cluster, taking with it a copy that counted
+    /// towards the write quorum of some blobs.
     pub owner_left: bool,
 }
 
 impl View {
-    /// Builds the view of node `me`. Takes over the placements that `previous` has.
+    /// Builds the view of node `me`, reusing the placements of `previous` where possible.
     #[must_use]
     pub fn from_state(me: NodeId, state: &Arc<ClusterState>, previous: Option<&Self>) -> Self {
-        // Not by the epoch alone: a state that is reloaded from the leader may have another plan in it.
+        // Compare whole plans, because a state reloaded from the leader may have a different plan
+        // for the same epoch.
         let known = |plan: &EpochPlan| {
             let previous = previous?;
             let is_same = |old: &EpochPlan| {
@@ -89,7 +91,8 @@ impl View {
         self.state.members.get(&node)
     }
 
-    /// The zone of a member; of a node that left, the zone it had.
+    /// Returns the zone of a member. For a node that has left, returns its zone in a live
+    /// placement.
     #[must_use]
     pub fn zone(&self, node: NodeId) -> Option<&str> {
         if let Some(member) = self.member(node) {
@@ -100,33 +103,34 @@ impl View {
             .find_map(|placement| Some(&*placement.zones()[placement.zone(node)?]))
     }
 
-    /// Placements of the live epochs, newest first.
+    /// Returns the placements of the live epochs, newest first.
     #[must_use]
     pub fn placements(&self) -> &[Arc<Placement>] {
         &self.placements
     }
 
-    /// The placement that writes go to; none before the cluster has begun.
+    /// Returns the placement that writes go to, or `None` before the first epoch.
     #[must_use]
     pub fn current(&self) -> Option<&Placement> {
         self.placements.first().map(|placement| &**placement)
     }
 
-    /// The current epoch; zero before the cluster has begun.
+    /// Returns the current epoch, which is 0 before the first placement exists.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.current().map_or(Epoch(0), Placement::epoch)
     }
 
-    /// `true` if this node alone holds every blob, so that no peer is to be asked.
+    /// Returns `true` if this node is the only owner of every blob, so that no peer needs to be
+    /// contacted.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         matches!(&*self.placements, [only] if only.nodes().eq([self.me]))
     }
 
-    /// Owners of a blob in the current epoch, in ring order.
+    /// Returns the owners of a blob in the current epoch, in ring order.
     pub fn owners(&self, digest: Digest) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
-        // `None` and an empty placement look alike: no owners.
+        // Both a missing and an empty placement yield no owners.
         let owners = self.current().map(|current| current.owners(digest.slot()));
         let count = owners.as_ref().map_or(0, ExactSizeIterator::len);
         Counted {
@@ -140,7 +144,7 @@ impl View {
         self.owners(digest).any(|owner| owner == node)
     }
 
-    /// Nodes that take a blob's writes when owners are down, first to last.
+    /// Returns the nodes that accept a blob's writes while owners are down, in order of preference.
     #[must_use]
     pub fn fallbacks(&self, digest: Digest) -> Vec<NodeId> {
         let current = self.current().into_iter();
@@ -154,16 +158,16 @@ impl View {
         self.fallbacks(digest)
     }
 
-    /// Owners of a blob that are members still. A node that was replaced stays an
-    /// owner of the current epoch in name, until its successor begins the next.
+    /// Returns the owners of a blob that are still members. A replaced node nominally remains an
+    /// owner of the current epoch until its successor starts the next one.
     pub fn live_owners(&self, digest: Digest) -> impl Iterator<Item = NodeId> + Clone + '_ {
         self.owners(digest)
             .filter(|owner| self.member(*owner).is_some())
     }
 
-    /// All members that may hold a blob: for reads that the owners could not serve.
-    /// Nodes that left for good are not among them: waiting for their answer would
-    /// make every miss indeterminate.
+    /// Returns all members that may hold a blob, for reads that the owners could not serve. Nodes
+    /// that have left are excluded, because waiting for their response would make every miss
+    /// indeterminate.
     #[must_use]
     pub fn holders(&self, digest: Digest) -> Holders {
         let slot = digest.slot();
@@ -200,9 +204,9 @@ impl View {
         }
     }
 
-    /// `true` if a member may hold what nobody else has. One that joins and is in
-    /// no live epoch does not: the owners of the epochs that have ended took from
-    /// it what it held before. It may never be started, and nobody waits for it.
+    /// Returns `true` if `node` may hold blobs that no other node has. This is false for a joining
+    /// member that is in no live epoch, because anything that it held earlier has been handed off.
+    /// Such a member may never be started, so nothing waits for it.
     #[must_use]
     pub fn may_hold(&self, node: NodeId) -> bool {
         let joins = |member: &Member| member.status == MemberStatus::Joining;
@@ -210,15 +214,15 @@ impl View {
         is_placed || !self.member(node).is_some_and(joins)
     }
 
-    /// A node's zone as a number, for counting zones of the current epoch.
+    /// Returns the index of a node's zone in the current epoch, for counting distinct zones.
     #[must_use]
     pub fn zone_number(&self, node: NodeId) -> Option<usize> {
         self.current()?.zone(node)
     }
 
-    /// Acknowledgements that make a write of this blob durable: W, or as many as
-    /// there are owners, from min(W, zones of the owners) zones. Owners that left
-    /// count: a loss makes no promise smaller by itself.
+    /// Returns the acknowledgements that make a write of this blob durable: W (or one per owner if
+    /// there are fewer), from as many distinct zones as the owners allow. Owners that have left
+    /// still count, so that losing a node never silently weakens the guarantee.
     #[must_use]
     pub fn quorum_size(&self, digest: Digest) -> QuorumSize {
         QuorumSize::new(
@@ -227,26 +231,27 @@ impl View {
         )
     }
 
-    /// Copies of each blob (R), cut down to the nodes there are.
+    /// Returns the number of copies of each blob (R), limited to the number of nodes.
     #[must_use]
     pub fn replicas(&self) -> usize {
         self.current().map_or(0, Placement::width)
     }
 
-    /// Durable copies before a write is answered (W), cut down to R.
+    /// Returns the number of durable copies required before a write is acknowledged (W), limited to
+    /// R.
     #[must_use]
     pub fn write_quorum(&self) -> usize {
         (self.state.settings.write_quorum as usize).clamp(1, self.replicas().max(1))
     }
 
-    /// Lease that finding, uploading and reading a blob renew.
+    /// Returns the lease that is granted when a blob is looked up, uploaded or read.
     #[must_use]
     pub fn lease(&self) -> Lease {
         Lease::of(self.state.settings.lease_seconds)
     }
 }
 
-/// A flattened iterator whose length is known.
+/// An iterator adapter that adds a known length.
 #[derive(Clone)]
 struct Counted<I> {
     inner: I,

@@ -28,7 +28,7 @@ fn check_weaker(zones: &[&str], replicas: u32, write_quorum: u32, expected: &[&s
 #[test]
 fn what_is_weaker_than_configured_is_named() {
     check_weaker(&["a", "b", "c"], 3, 2, &[]);
-    // A single node is what it is, until there was another.
+    // A single-node cluster is not reported as degraded unless it once had another node.
     check_weaker(&["a"], 3, 2, &[]);
     let state = state_of(&["a", "b"], 3, 2);
     let mut left = ClusterState::clone(&epoch_of(&state, &[1]));

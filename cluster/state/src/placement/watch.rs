@@ -8,8 +8,8 @@ use weir_core::{Epoch, NodeId, blocking, task::spawn};
 use super::view::View;
 use crate::ClusterState;
 
-/// Keeps a view up to date with the agreed state. The task behind it ends when
-/// the state's sender or the last receiver of the view is gone.
+/// Spawns a task that keeps a view up to date with the agreed state. The task ends when the state's
+/// sender or the view's last receiver is dropped.
 #[must_use]
 pub fn watch(
     me: NodeId,
@@ -25,8 +25,8 @@ pub fn watch(
             }
             let state = states.borrow_and_update().clone();
             let previous = sender.borrow().clone();
-            // Computing a table takes milliseconds of CPU: not on a thread that
-            // serves requests.
+            // Computing a placement takes milliseconds of CPU time, so keep it off the threads that
+            // serve requests.
             let computed = blocking::run(move || View::from_state(me, &state, Some(&previous)));
             match computed.await {
                 Ok(view) => {
@@ -41,7 +41,7 @@ pub fn watch(
     receiver
 }
 
-/// Waits for a view of at least this epoch; `false` if none came in time.
+/// Waits until the view has reached `epoch`. Returns `false` on timeout.
 pub async fn at_least(
     views: &mut watch::Receiver<Arc<View>>,
     epoch: Epoch,

@@ -13,8 +13,9 @@ use crate::{
 
 static NO_ROWS: BTreeMap<RefKey, Ref> = BTreeMap::new();
 
-/// Builds records in memory by the same rules as commands do. Release numbers and counts are
-/// derived from the refs, because a backup does not read all of its rows at one instant.
+/// Builds the records of a restored cluster in memory, using the same rules as commands. Release
+/// numbers and counts are derived from the refs, because a backup is not a point-in-time snapshot
+/// of all rows.
 pub struct Founding(
     Transaction<'static>,
     /// The number of each release, by its position in the backup.
@@ -28,8 +29,8 @@ impl Default for Founding {
 }
 
 impl Founding {
-    /// Puts a ref into the releases at some positions of the backup's table. Call it once for each
-    /// ref, always with the same table, and store the ref as it is afterwards.
+    /// Adds a ref to the releases at `positions` in the backup's release table. Call this once per
+    /// ref, always with the same table, and store the modified ref afterwards.
     pub fn add_ref(
         &mut self,
         found: &mut Ref,
@@ -46,12 +47,13 @@ impl Founding {
         Ok(())
     }
 
-    /// Appends an entry, which keeps its id. The entries of a lane have to come oldest first.
+    /// Appends a history entry, preserving its ID. The entries of a lane must be added oldest
+    /// first.
     pub fn add_entry(&mut self, lane: Lane, entry: Entry) -> Result<(), Error> {
         self.0.append(lane, |_| entry)
     }
 
-    /// Records that a lane had already discarded entries up to this Unix second.
+    /// Records that a lane had already discarded its entries up to the Unix time `at`.
     pub fn set_discarded_until(&mut self, lane: Lane, at: u64) -> Result<(), Error> {
         let mut index = self.0.history_index()?;
         index.lanes.entry(lane).or_default().discarded_until = Some(at);

@@ -19,11 +19,12 @@ pub(crate) struct Transaction<'a> {
     pub(crate) revision: u64,
     /// `true` if the cluster version stores named pins as releases.
     pub(crate) has_releases: bool,
-    /// Who proposed the command, and at which Unix second. Without it, no history is written.
+    /// The author of the command, and its Unix time. If `None`, no history is written.
     pub(crate) author: Option<(Author, u64)>,
     /// The number of refs that each release has gained or lost.
     pub(crate) release_growth: BTreeMap<u64, i64>,
-    /// The ends of the releases that were read, since many refs share the same thousands.
+    /// Cache of the expiry times of releases, since many refs belong to the same thousands of
+    /// releases.
     pub(crate) release_ends: BTreeMap<u64, u64>,
     refs: BTreeMap<RefKey, Option<Ref>>,
     records: BTreeMap<RecordKey, Option<Record>>,

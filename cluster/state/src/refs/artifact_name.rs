@@ -1,22 +1,23 @@
-//! Names of BuildStream artifacts in refs, and the names of their elements as `bst` prints
-//! them.
+//! Names of BuildStream artifacts in refs, and their relation to the element names that `bst`
+//! prints.
 //!
-//! A name is `PROJECT/ELEMENT/KEY`, and a ref has it in one of the [`FORMATS`]. In it an element
-//! has another form than in a project: see [`normal_element`].
+//! An artifact name has the form `PROJECT/ELEMENT/KEY`, and appears in a ref in one of the
+//! [`FORMATS`]. The element is spelled differently than in the project: see [`normal_element`].
 
 use super::{RefKey, RefKind};
 
-/// Hex digits of a full key, and of the shortest abbreviation: that of `bst show`.
+/// Number of hex digits in a full cache key, and in the shortest accepted abbreviation, which is
+/// the one that `bst show` prints.
 #[doc(hidden)]
 pub const KEY_DIGITS: usize = 64;
 #[doc(hidden)]
 pub const SHORT_KEY_DIGITS: usize = 8;
 
-/// What precedes the name in the URI of a BuildStream 2 artifact.
+/// The prefix of the artifact name in a BuildStream 2 URI.
 pub const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
 
-/// The kinds of refs that name artifacts, and what precedes the name in their URIs: those of
-/// BuildStream 2, of 1.6, and of older versions, which use ReferenceStorage.
+/// The ref kind and URI prefix of artifacts from BuildStream 2, from BuildStream 1.6, and from
+/// older versions, which use ReferenceStorage.
 pub const FORMATS: [(RefKind, &str); 3] = [
     (RefKind::Blob, PREFIX),
     (RefKind::Directory, "urn:fdc:buildstream.build:2020:v1:"),
@@ -28,12 +29,12 @@ pub const FORMATS: [(RefKind, &str); 3] = [
 pub struct ArtifactName<'a> {
     pub project: &'a str,
     pub element: &'a str,
-    /// The cache key.
+    /// The artifact's BuildStream cache key.
     pub key: &'a str,
 }
 
 impl<'a> ArtifactName<'a> {
-    /// The name in the key of a ref; none if that is no artifact.
+    /// Extracts the artifact name from a ref key. Returns `None` if the ref is not an artifact.
     #[must_use]
     pub fn of(key: &'a RefKey) -> Option<Self> {
         Self::split(match key.kind {
@@ -42,13 +43,14 @@ impl<'a> ArtifactName<'a> {
         })
     }
 
-    /// Reads a name as `bst` prints it, or the URI of an artifact.
+    /// Parses an artifact name as `bst` prints it, or an artifact URI.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         Self::split(strip_urn(text).unwrap_or(text))
     }
 
-    /// The name in the URI of a ref whose kind is not known. ReferenceStorage uses no scheme.
+    /// Extracts the artifact name from the URI of a ref of unknown kind. ReferenceStorage URIs have
+    /// no scheme.
     #[must_use]
     pub fn of_uri(uri: &'a str) -> Option<Self> {
         Self::parse(uri).filter(|_| strip_urn(uri).is_some() || !uri.contains(':'))
@@ -72,15 +74,15 @@ impl std::fmt::Display for ArtifactName<'_> {
     }
 }
 
-/// The name behind the URN of either major version.
+/// Strips the URN prefix of either major BuildStream version from `uri`.
 fn strip_urn(uri: &str) -> Option<&str> {
     let mut urns = FORMATS.iter().filter(|(_, prefix)| !prefix.is_empty());
     urns.find_map(|(_, prefix)| uri.strip_prefix(prefix))
 }
 
-/// The form that an element's name has in refs: `components/my app.bst`, or a pattern such as
-/// `components/*`, becomes `components-my_app`. What is before the last colon names a junction,
-/// whose project the artifact belongs to.
+/// Converts an element name or pattern to the form used in refs: `components/my app.bst` becomes
+/// `components-my_app`. Anything before the last colon names a junction and is dropped, since the
+/// artifact belongs to the junction's project.
 #[must_use]
 pub fn normal_element(name: &str) -> String {
     let name = name.rsplit_once(':').map_or(name, |(_, name)| name);

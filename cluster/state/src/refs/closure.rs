@@ -1,7 +1,7 @@
-//! The closure of a ref or an action result, from the bytes of its manifest.
+//! Derives the closure of a ref or an action result from the bytes of its manifest.
 //!
-//! Callers read those themselves, since a client's read renews leases and that of retention must
-//! not. What the bytes mean is decided here.
+//! Callers read the manifest themselves, because a read for a client renews leases and a read for
+//! retention must not. This module only interprets the bytes.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -12,10 +12,10 @@ use super::{
     manifest::{self, ArtifactParts},
 };
 
-/// Blobs, each with the parts that it is in.
+/// The blobs of a closure, each with the artifact parts that it belongs to.
 pub type Closure = Vec<(Digest, ArtifactParts)>;
 
-/// A manifest that gives no closure. For a client, either case is a miss.
+/// Error for a manifest that is missing or corrupt. Clients see either case as a miss.
 #[derive(Clone, Debug)]
 pub enum Unreadable {
     Missing(Digest),
@@ -31,7 +31,8 @@ impl From<Unreadable> for Error {
     }
 }
 
-/// The blobs of these parts that a manifest lists, ascending. `bytes` is none if it is absent.
+/// Returns the blobs that a manifest lists for `parts`, in ascending order. `bytes` is the
+/// manifest's content, or `None` if it is missing.
 pub fn listed(
     manifest: Digest,
     bytes: Option<&[u8]>,
@@ -44,8 +45,8 @@ pub fn listed(
     })
 }
 
-/// The blobs that a ref needs for these parts: those listed, its target and its manifest, whose
-/// `bytes` these are. The empty blob is left out.
+/// Returns the blobs that a ref needs for `parts`: the listed blobs, its target and its manifest,
+/// excluding the empty blob. `bytes` is the manifest's content.
 pub fn of_ref(
     found: &Ref,
     bytes: Option<&[u8]>,
@@ -65,7 +66,7 @@ pub fn of_ref(
     Ok(closure)
 }
 
-/// The blobs of a closure, without their parts.
+/// Returns the digests of a closure, without their artifact parts.
 #[must_use]
 pub fn digests(closure: Closure) -> Vec<Digest> {
     closure.into_iter().map(|(blob, _)| blob).collect()

@@ -12,14 +12,14 @@ use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 use weir_core::{Digest, Error, Keyspace, types::digest};
 
-/// 2: with keyspace and parts.
+/// Format version of manifests. Version 2 added the keyspace and the artifact parts.
 const VERSION: u8 = 2;
 const HEADER: usize = 7;
 const ENTRY: usize = digest::NAME_BYTES + 1;
 
 bitflags! {
-    /// Parts of an artifact. Its build tree may be worth less than its files, so that one is
-    /// kept for longer than the other. A blob may be in several.
+    /// A set of artifact parts. Parts can be retained for different periods, for example files for
+    /// longer than the build tree. A blob may belong to several parts.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
     pub struct ArtifactParts: u8 {
         const FILES = 1;
@@ -27,26 +27,26 @@ bitflags! {
         const LOGS = 4;
         const SOURCES = 8;
         const BUILD_ROOT = 16;
-        /// Everything else, and the whole closure of a ref that is no artifact.
+        /// Everything else, including the whole closure of a ref that is not an artifact.
         const OTHER = 32;
     }
 }
 
 impl ArtifactParts {
-    /// The names of these parts, for people.
+    /// Returns the human-readable names of these parts.
     pub fn names(self) -> impl Iterator<Item = String> {
         let names = self.iter_names();
         names.map(|(name, _)| name.to_lowercase().replace('_', " "))
     }
 
-    /// The part with this name.
+    /// Returns the part with this human-readable name.
     #[must_use]
     pub fn of_name(name: &str) -> Option<Self> {
         Self::from_name(&name.to_uppercase().replace(' ', "_"))
     }
 }
 
-/// Encodes a closure as a manifest. All its blobs are in one keyspace.
+/// Encodes a closure as a manifest. All its blobs must be in the keyspace `space`.
 #[must_use]
 pub fn encode(space: Keyspace, mut closure: Vec<(Digest, ArtifactParts)>) -> Vec<u8> {
     closure.sort_unstable_by_key(|(digest, _)| *digest);
@@ -67,13 +67,14 @@ pub fn encode(space: Keyspace, mut closure: Vec<(Digest, ArtifactParts)>) -> Vec
     out
 }
 
-/// Decodes the digests that are in any of these parts, ascending.
+/// Decodes a manifest, and returns the digests that belong to any of the `wanted` parts in
+/// ascending order.
 pub fn decode(bytes: &[u8], wanted: ArtifactParts) -> Result<Vec<Digest>, Error> {
     let closure = decode_parts(bytes, wanted)?;
     Ok(closure.into_iter().map(|(digest, _)| digest).collect())
 }
 
-/// As [`decode`], with the parts that each digest is in.
+/// Like [`decode`], but also returns the parts that each digest belongs to.
 pub fn decode_parts(
     bytes: &[u8],
     wanted: ArtifactParts,
@@ -111,8 +112,8 @@ pub fn decode_parts(
     Ok(digests)
 }
 
-/// Version 1 has only hashes and sizes. Refs from data directories of format 1 name such manifests
-/// by their digest, so no migration can rewrite them.
+/// Decodes a version 1 manifest, which has only hashes and sizes. Refs from format 1 data
+/// directories refer to such manifests by digest, so no migration can rewrite them.
 fn decode_version_1(entries: &[u8], wanted: ArtifactParts) -> Option<Vec<(Digest, ArtifactParts)>> {
     let (entries, rest) = entries.as_chunks::<{ digest::NAME_BYTES }>();
     let parts = ArtifactParts::OTHER;

@@ -10,9 +10,9 @@ use crate::{
     refs::{FirstPush, RefFlags, manifest::ArtifactParts},
 };
 
-/// The row of a ref. It names only inline pins, so expand the releases of the ref first.
+/// Converts a ref to a row. Only inline pins are included, so expand the ref's releases first.
 pub fn row(key: RefKey, found: Ref) -> RefRow {
-    // Older programs read `pin` alone, and must not see less protection than there is.
+    // Older programs read only `pin`, so it must reflect the longest protection.
     let pin = found.pinned_until().map(|end| {
         let longest = found.longest_pin().filter(|pin| pin.end() == end);
         proto::Pin {
@@ -69,7 +69,7 @@ pub fn named_pin(id: &PinId, pin: &Pin) -> NamedPin {
     }
 }
 
-/// All pins of a row, whichever version wrote it.
+/// Returns all pins of a row, whether it was written by a version with or without named pins.
 pub fn pins_of_row(row: &RefRow) -> Vec<NamedPin> {
     match &row.pin {
         Some(pin) if row.pins.is_empty() => vec![NamedPin {
@@ -81,7 +81,7 @@ pub fn pins_of_row(row: &RefRow) -> Vec<NamedPin> {
     }
 }
 
-/// The key of a row; an error says what is wrong with it.
+/// Parses the ref key of a row. The error describes what is invalid.
 fn key_of_row(row: &RefRow) -> Result<RefKey, String> {
     let kind = match &*row.kind {
         "blob" => RefKind::Blob,
@@ -101,7 +101,7 @@ fn key_of_row(row: &RefRow) -> Result<RefKey, String> {
     Ok(RefKey::new(kind, &row.instance, &row.uri, qualifiers?))
 }
 
-/// The ref of a row, with this revision; an error says what is wrong with it.
+/// Converts a row to a ref with the given revision. The error describes what is invalid.
 pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
     let (key, pins) = (key_of_row(&row)?, pins_of_row(&row));
     let manifest = (!row.manifest.is_empty()).then(|| digest(&row.manifest));

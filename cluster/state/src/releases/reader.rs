@@ -1,4 +1,4 @@
-//! Looks up the names, owners, notes and ends of the releases that refs belong to.
+//! Looks up the names, owners, notes and expiry times of the releases that refs belong to.
 
 use std::{collections::BTreeMap, mem, ops::Deref};
 
@@ -19,25 +19,26 @@ type Condition = Box<dyn Fn(&PinId, &Pin) -> bool + Send + Sync>;
 pub struct ReleaseReader<C> {
     consensus: C,
     condition: Condition,
-    /// A blocking mutex, which is held while the releases of one ref are read.
+    /// Cache of the releases read so far. The blocking mutex is held while the releases of one ref
+    /// are read.
     cache: Mutex<Cache>,
 }
 
 #[derive(Default)]
 struct Cache {
     read: ReleaseSet,
-    /// The releases that meet the condition, as a set and with their contents.
+    /// The numbers of the releases that meet the condition. `pins` has their contents.
     matching: ReleaseSet,
     pins: BTreeMap<u64, (PinId, Pin)>,
 }
 
 impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
-    /// A reader of all pins.
+    /// Creates a reader that sees all pins.
     pub fn new(consensus: C) -> Self {
         Self::matching(consensus, |_, _| true)
     }
 
-    /// A reader that sees only the pins that meet a condition.
+    /// Creates a reader that sees only the pins that meet `condition`.
     pub fn matching(
         consensus: C,
         condition: impl Fn(&PinId, &Pin) -> bool + Send + Sync + 'static,
@@ -55,13 +56,13 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         Ok(is_inline || !self.numbers(key, found)?.is_empty())
     }
 
-    /// Replaces the memberships of a ref by inline pins, and drops the pins that do not meet the
-    /// condition. The result can take megabytes, so do not keep many expanded refs at once.
+    /// Replaces a ref's release memberships with inline pins, and drops the pins that do not meet
+    /// the condition. The result can take megabytes, so do not hold many expanded refs in memory.
     pub fn expand(&self, key: &RefKey, found: &mut Ref) -> Result<(), Error> {
         self.expand_newest(key, found, usize::MAX)
     }
 
-    /// The same for at most `most` releases, those that were created last.
+    /// Like `expand`, but includes only the `limit` most recently created releases.
     pub fn expand_newest(&self, key: &RefKey, found: &mut Ref, most: usize) -> Result<(), Error> {
         let numbers = self.numbers(key, found)?;
         found.retain_pins(&self.condition);
@@ -76,7 +77,7 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         Ok(())
     }
 
-    /// The numbers of the releases of a ref that meet the condition.
+    /// Returns the numbers of the ref's releases that meet the condition.
     pub fn numbers(&self, key: &RefKey, found: &Ref) -> Result<ReleaseSet, Error> {
         if found.releases.is_empty() {
             return Ok(ReleaseSet::default());
@@ -96,12 +97,13 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
         Ok(numbers.intersection(&cache.matching))
     }
 
-    /// The pin behind a number that [`Self::numbers`] has returned.
+    /// Returns the pin of a release number that [`Self::numbers`] has returned.
     pub fn get(&self, number: u64) -> Option<(PinId, Pin)> {
         self.cache.lock().pins.get(&number).cloned()
     }
 
-    /// One pin of a ref, whatever the condition. It does not read the ref's other releases.
+    /// Returns the ref's pin with this ID, ignoring the reader's condition. The ref's other
+    /// releases are not read.
     pub fn pin_by_id(&self, found: &Ref, id: &PinId) -> Result<Option<Pin>, Error> {
         if !found.releases.is_empty()
             && let Some(Record::ReleaseName(named)) = self

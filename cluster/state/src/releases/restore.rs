@@ -9,11 +9,12 @@ use weir_core::Error;
 use super::ReleaseSet;
 use crate::{NewPin, Pin, PinId, RefKey, history::Description, records::transaction::Transaction};
 
-/// The most pins and refs in a batch. Every node waits while their product is applied.
+/// Maximum numbers of pins and refs in one batch. Every node blocks while applying a batch, for a
+/// time proportional to their product.
 pub const MAX_BATCH_PINS: usize = 256;
 pub const MAX_BATCH_REFS: usize = 128;
 
-/// Named or owned pins, and the refs that get them.
+/// A batch of named or owned pins, and the refs to add them to.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinBatch {
@@ -42,7 +43,7 @@ impl PinBatch {
         self.new_pins().try_for_each(|new| new.check())
     }
 
-    /// The pins, as `weir ref pin` would add them without `--force`.
+    /// Returns the pins as `weir ref pin` would add them without `--force`.
     pub fn new_pins(&self) -> impl Iterator<Item = NewPin> {
         let (pins, force) = (self.pins.iter().cloned(), false);
         pins.map(move |(id, pin)| NewPin { id, pin, force })
@@ -56,7 +57,8 @@ impl PinBatch {
         pins.chain(refs).sum()
     }
 
-    /// The history gets a summary, since an entry for each pin would displace all older ones.
+    /// Summarizes the batch for the history. An entry for each pin would displace all older
+    /// entries.
     pub(crate) fn description(&self) -> Description {
         Description {
             subject: "pins restored from a backup".into(),
@@ -67,8 +69,8 @@ impl PinBatch {
 }
 
 impl Transaction<'_> {
-    /// Applies a batch that has passed its check. No pin is shortened, and those that have ended at
-    /// the Unix second `now` are left out.
+    /// Applies a validated batch. Existing pins are never shortened, and pins that have expired at
+    /// the Unix time `now` are skipped.
     pub(crate) fn restore_pins(&mut self, batch: PinBatch, now: u64) -> Result<(), Error> {
         let mut numbers = Vec::new();
         for (id, pin) in &batch.pins {

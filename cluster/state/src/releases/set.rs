@@ -1,8 +1,8 @@
 //! A set of release numbers, stored as a bitmap in which equal neighbouring words are merged.
 //!
-//! An artifact that never changes is in every release, which takes three runs at most. Plain ranges
-//! would do as well there, but would grow with each release once two branches release in turns. A
-//! bitmap takes at most two bits per release then.
+//! An artifact that never changes is in every release, which takes at most three runs. Plain ranges
+//! would handle that case equally well, but would grow with every release when two branches release
+//! alternately. The bitmap then takes at most two bits per release.
 
 use std::iter;
 
@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// The runs of a bitmap. Neighbouring runs have different bits, and the last one is not all zeros.
+/// A set of release numbers, stored as a run-length encoded bitmap. Adjacent runs have different
+/// bits, and the last run is not all zeros.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReleaseSet(Vec<Run>);
 
-/// The index of the first word after the run, and the bits of each of its words.
+/// A run of identical bitmap words: the index of the first word after the run, and the value of
+/// each word.
 type Run = (u64, u64);
 
 impl ReleaseSet {
@@ -24,7 +26,7 @@ impl ReleaseSet {
         self.0.is_empty()
     }
 
-    /// The numbers in ascending order.
+    /// Returns the numbers in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = u64> {
         let runs = self
             .0
@@ -42,7 +44,8 @@ impl ReleaseSet {
         *self = self.combine(&Self::single(number), |own, other| own | other);
     }
 
-    /// Inserts many numbers. Neighbours in one word cost as much as a single number.
+    /// Inserts many numbers. Consecutive numbers in the same bitmap word cost no more than a single
+    /// number.
     pub fn insert_all(&mut self, numbers: &[u64]) {
         for numbers in numbers.chunk_by(|one, next| one / WORD_BITS == next / WORD_BITS) {
             let mut word = Self::single(numbers[0]);
@@ -80,7 +83,7 @@ impl ReleaseSet {
         )
     }
 
-    /// Applies a bitwise operation that maps two zeros to zero.
+    /// Combines two sets with a bitwise operation, which must map two zeros to zero.
     fn combine(&self, other: &Self, operation: impl Fn(u64, u64) -> u64) -> Self {
         let [mut own, mut other] = [self, other].map(|set| {
             set.0

@@ -14,8 +14,8 @@ use crate::{
     records::{Record, RecordKey, transaction::Transaction},
 };
 
-/// How many of the newest releases of one name are searched for an equal note and end. Missing an
-/// older one only costs a second record.
+/// Number of most recent releases of one name that are searched for one with the same note and
+/// expiry. Missing an older match only costs a duplicate record.
 const SEARCHED_RELEASES: usize = 64;
 
 impl Transaction<'_> {
@@ -30,7 +30,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Makes the pin with this id the only named pin that is inline.
+    /// Makes the pin `id` the ref's only named inline pin, taking it out of its release.
     pub(crate) fn inline_pin(&mut self, row: &mut Ref, id: &PinId) -> Result<(), Error> {
         self.move_pins_to_releases(row)?;
         if row.releases.is_empty() {
@@ -51,7 +51,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Takes a ref out of the releases that have ended at the Unix second `now`.
+    /// Removes a ref from the releases that have expired at the Unix time `now`.
     pub(crate) fn leave_ended_releases(&mut self, row: &mut Ref, now: u64) -> Result<(), Error> {
         match row.releases.first_end <= now {
             true => self.retain_releases(row, |end| now < end),
@@ -59,7 +59,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Notes which releases a ref joins and leaves.
+    /// Records which releases a ref joins and leaves, for updating their ref counts later.
     pub(crate) fn count_memberships(&mut self, old: Option<&Ref>, new: Option<&Ref>) {
         let none = ReleaseSet::default();
         let [old, new] = [old, new].map(|row| row.map_or(&none, |row| &row.releases.numbers));
@@ -73,7 +73,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Writes the noted counts, and deletes the releases that have no refs left.
+    /// Writes the pending changes to the releases' ref counts, and deletes releases that have no
+    /// refs left.
     pub(crate) fn update_release_counts(&mut self) -> Result<(), Error> {
         for (number, growth) in mem::take(&mut self.release_growth) {
             let Some(mut release) = self.release(number)? else {
@@ -100,7 +101,8 @@ impl Transaction<'_> {
         })
     }
 
-    /// Keeps the memberships whose end passes a test, and computes the first and last end again.
+    /// Retains the memberships whose expiry time satisfies `keep`, and recomputes the earliest and
+    /// latest expiry.
     fn retain_releases(&mut self, row: &mut Ref, keep: impl Fn(u64) -> bool) -> Result<(), Error> {
         let (mut numbers, mut ends) = (row.releases.numbers.clone(), Vec::new());
         for number in row.releases.numbers.iter() {

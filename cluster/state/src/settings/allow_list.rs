@@ -3,29 +3,31 @@
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Longest entry. The list is part of the cluster state, which travels whole.
+/// Maximum length of an entry. The list is part of the cluster state, which is always transferred
+/// whole.
 const ENTRY_BYTES: usize = 256;
 
-/// An entry of the allow-list.
+/// An entry of the download allow-list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AllowEntry {
-    /// `https://github.com`, `https://*.example.org:8443/releases`
+    /// An allowed origin, such as `https://github.com` or `https://*.example.org:8443/releases`.
     Origin(Origin),
-    /// `10.0.0.0/8`: non-public addresses that the names of origins may resolve to.
+    /// A range of non-public addresses that origin names may resolve to, such as `10.0.0.0/8`.
     Range(AddressRange),
 }
 
-/// URLs that may be downloaded.
+/// A pattern for URLs that may be downloaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Origin {
     pub is_tls: bool,
     pub host: HostPattern,
     pub port: u16,
-    /// Whole segments, without a trailing slash. Empty for every path.
+    /// A path prefix of whole segments, without a trailing slash. An empty prefix matches every
+    /// path.
     pub path: String,
 }
 
-/// Names are in lower case.
+/// A pattern for the host of an origin. Names are in lower case.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HostPattern {
     Name(String),
@@ -34,7 +36,7 @@ pub enum HostPattern {
     Address(IpAddr),
 }
 
-/// The addresses that share their first bits with one address.
+/// An IP address range in CIDR form.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AddressRange {
     network: IpAddr,
@@ -72,7 +74,7 @@ impl AddressRange {
 }
 
 impl FromStr for AllowEntry {
-    /// What was expected.
+    /// A description of the expected syntax.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -156,7 +158,8 @@ fn is_plain_segment(segment: &str) -> bool {
     is_made_of(segment, "-._~+") && !matches!(segment, "." | "..")
 }
 
-/// `true` for one or more ASCII letters, digits and `punctuation`.
+/// Returns `true` if `text` is non-empty and consists only of ASCII letters, digits and characters
+/// from `punctuation`.
 fn is_made_of(text: &str, punctuation: &str) -> bool {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     !text.is_empty() && text.chars().all(is_valid)

@@ -6,32 +6,35 @@ use serde::{Deserialize, Serialize};
 
 use super::{SettingError, allow_list::AllowEntry};
 
-/// Most entries in [`Downloads::allow`]: each download and redirect goes through them.
+/// Maximum number of entries in [`Downloads::allow`]. Every download and redirect checks all of
+/// them.
 pub const MAX_ALLOW_ENTRIES: usize = 128;
 
-/// Values of [`Downloads::max_bytes`]. A file must fit into a node's temporary space.
+/// Valid range of [`Downloads::max_bytes`]. A downloaded file must fit into a node's temporary
+/// space.
 pub(super) const MAX_BYTES: RangeInclusive<u64> = 1..=8 << 30;
 
-/// Values of [`Downloads::timeout_seconds`].
+/// Valid range of [`Downloads::timeout_seconds`].
 pub(super) const TIMEOUT_SECONDS: RangeInclusive<u32> = 1..=6 * 3_600;
 
 /// The origins that nodes may download from, and the limits of a download.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Downloads {
-    /// Each is an [`AllowEntry`], as the operator wrote it. Empty turns downloads off.
+    /// The allow-list, with each [`AllowEntry`] as the operator wrote it. An empty list disables
+    /// downloads.
     pub allow: Vec<String>,
     pub max_bytes: u64,
     pub timeout_seconds: u32,
 }
 
 impl Downloads {
-    /// The entries of [`Self::allow`].
+    /// Returns the parsed entries of [`Self::allow`].
     pub fn entries(&self) -> impl Iterator<Item = AllowEntry> {
         self.allow.iter().filter_map(|entry| entry.parse().ok())
     }
 
-    /// Parses `off`, or entries separated by commas or blanks.
+    /// Sets the allow-list from `off`, or from entries separated by commas or whitespace.
     pub(super) fn set_allow(&mut self, text: &str) -> Result<(), SettingError> {
         if text == "off" {
             self.allow.clear();

@@ -11,13 +11,13 @@ use super::{
 };
 use crate::ClusterVersion;
 
-/// What `1y` is read as.
+/// Number of seconds that `1y` is parsed as.
 const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
 
-/// Longest prefix of an instance name: as long as such a name may be.
+/// Maximum length of an instance name prefix, equal to the maximum length of an instance name.
 const INSTANCE_BYTES: usize = 256;
 
-/// A rejected setting, with what was expected.
+/// Error for an invalid setting, with a description of what was expected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     #[error("no such setting; expected one of {}", Settings::NAMES.join(", "))]
@@ -27,7 +27,8 @@ pub enum SettingError {
         value: String,
         expected: &'static str,
     },
-    /// Of `downloads.allow`. It quotes no entry that could hold a secret.
+    /// An invalid `downloads.allow` value. The message never quotes an entry that could contain a
+    /// secret.
     #[error("{0}")]
     AllowList(String),
     #[error(transparent)]
@@ -35,7 +36,7 @@ pub enum SettingError {
 }
 
 impl Settings {
-    /// Names that [`Self::set`] accepts.
+    /// The setting names that [`Self::set`] accepts.
     pub const NAMES: [&str; 14] = [
         "replicas",
         "write_quorum",
@@ -134,8 +135,8 @@ impl Settings {
         Ok(())
     }
 
-    /// The settings that a cluster of this version has. The previous release could not restore a
-    /// backup that names a newer one.
+    /// Lists only the settings that exist at the given cluster version. The previous release could
+    /// not restore a backup that contains a newer setting.
     #[must_use]
     pub fn list_at(&self, version: ClusterVersion) -> Vec<(&'static str, String)> {
         let mut list = self.list();
@@ -148,7 +149,7 @@ impl Settings {
         list
     }
 
-    /// Every setting with its value, as [`Self::set`] accepts it.
+    /// Lists every setting with its value, in the form that [`Self::set`] accepts.
     #[must_use]
     pub fn list(&self) -> Vec<(&'static str, String)> {
         let off = |text: String, is_off: bool| if is_off { "off".into() } else { text };
@@ -196,7 +197,7 @@ impl Settings {
     }
 }
 
-/// Parses instance names with commas between them.
+/// Parses a comma-separated list of instance name prefixes.
 fn prefixes(text: &str) -> Option<Vec<String>> {
     let is_name = |name: &str| {
         let printable = name.bytes().all(|byte| byte.is_ascii_graphic());

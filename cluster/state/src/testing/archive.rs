@@ -1,11 +1,11 @@
-//! The configuration of an archive whose bucket nothing connects to.
+//! An archive configuration for tests that never connect to the bucket.
 
 use crate::{
     Command,
     archive::{ArchiveConfig, ArchiveId, ArchiveStep, BucketConfig, CredentialSource},
 };
 
-/// An archive with a grace period of an hour.
+/// Returns an archive configuration with a grace period of one hour.
 #[must_use]
 pub fn archive_config(id: u32) -> ArchiveConfig {
     ArchiveConfig {
@@ -23,7 +23,7 @@ pub fn archive_config(id: u32) -> ArchiveConfig {
     }
 }
 
-/// The command that gives a cluster this archive.
+/// Returns the command that configures this archive.
 #[must_use]
 pub fn set_archive(config: ArchiveConfig) -> Command {
     let config = Box::new(config);

@@ -1,6 +1,7 @@
-//! [`Consensus`] of one node in memory, for tests: the same rules, no disk, no network.
+//! A single-node, in-memory [`Consensus`] for tests. It applies the real rules, without a disk or
+//! network.
 //!
-//! The quorum can be taken away and given back, to test how a service behaves in a
+//! Tests can simulate the loss and return of the quorum, to check how a service behaves in a
 //! minority.
 
 use std::{
@@ -31,7 +32,7 @@ pub struct MemoryConsensus {
     applied: Mutex<Applied>,
     state: watch::Sender<Arc<ClusterState>>,
     quorum: AtomicBool,
-    /// `true` if all members are shown as voters, and not this node alone.
+    /// `true` if all members are reported as voters, rather than only this node.
     all_vote: AtomicBool,
     barriers: AtomicU64,
     now: Mutex<Option<u64>>,
@@ -44,7 +45,7 @@ struct Applied {
     revision: u64,
 }
 
-/// The command that begins a cluster of the newest version, without access rules.
+/// Returns the command that creates a cluster at the newest version, without access rules.
 #[must_use]
 pub fn init_cluster(cluster: ClusterId, settings: Settings) -> Command {
     Command::InitCluster {
@@ -55,7 +56,7 @@ pub fn init_cluster(cluster: ClusterId, settings: Settings) -> Command {
     }
 }
 
-/// A member in a zone of its own.
+/// Returns an active member in its own zone.
 #[must_use]
 pub fn member(number: u64) -> Member {
     Member {
@@ -72,7 +73,7 @@ pub fn member(number: u64) -> Member {
 }
 
 impl MemoryConsensus {
-    /// A node of no cluster yet.
+    /// Creates a node that does not belong to a cluster yet.
     #[must_use]
     pub fn empty(node: NodeId) -> Self {
         Self {
@@ -86,7 +87,8 @@ impl MemoryConsensus {
         }
     }
 
-    /// A cluster whose members are all active, in one epoch. The first is this node.
+    /// Creates a cluster with one epoch in which all members are active. The first member is this
+    /// node.
     pub fn founded(settings: Settings, members: Vec<(NodeId, Member)>) -> Result<Self, Error> {
         let Some((node, _)) = members.first() else {
             return Err(Error::Invalid("a cluster has at least one member".into()));
@@ -102,23 +104,24 @@ impl MemoryConsensus {
         Ok(this)
     }
 
-    /// Takes the quorum away or gives it back. Without one, proposals and
-    /// barriers answer [`Error::NoQuorum`] at once; applied state stays readable.
+    /// Simulates the loss or return of the quorum. Without a quorum, proposals and barriers fail
+    /// immediately with [`Error::NoQuorum`], and the applied state stays readable.
     pub fn set_quorum(&self, there: bool) {
         self.quorum.store(there, Ordering::SeqCst);
     }
 
-    /// Stops cluster time at a Unix second. Until then, it is this machine's time.
+    /// Freezes the cluster time at the Unix time `now`. Until this is called, the machine's clock
+    /// is used.
     pub fn set_now(&self, now: u64) {
         *self.now.lock() = Some(now);
     }
 
-    /// Shows all members as voters from now on.
+    /// Reports all members as voters from now on.
     pub fn promote_all(&self) {
         self.all_vote.store(true, Ordering::SeqCst);
     }
 
-    /// Number of read barriers passed, to see which calls use them.
+    /// Returns the number of completed read barriers, so that tests can see which calls use them.
     #[must_use]
     pub fn barriers(&self) -> u64 {
         self.barriers.load(Ordering::SeqCst)

@@ -13,7 +13,7 @@ pub fn node(id: u64) -> NodeId {
     NodeId(id)
 }
 
-/// Nodes 1, 2, … in these zones, in one epoch.
+/// Returns a state with one epoch, in which nodes 1, 2, … are in the given zones.
 pub fn state_of(zones: &[&str], replicas: u32, write_quorum: u32) -> Arc<ClusterState> {
     let mut state = ClusterState {
         cluster: Some(ClusterId(1)),
@@ -55,7 +55,7 @@ pub fn state_of(zones: &[&str], replicas: u32, write_quorum: u32) -> Arc<Cluster
     Arc::new(state)
 }
 
-/// A further epoch with these members.
+/// Returns `state` with an additional epoch that contains the given members.
 pub fn epoch_of(state: &ClusterState, ids: &[u64]) -> Arc<ClusterState> {
     let mut state = state.clone();
     let shares = ids.iter().map(|id| {
@@ -78,7 +78,7 @@ pub fn epoch_of(state: &ClusterState, ids: &[u64]) -> Arc<ClusterState> {
     Arc::new(state)
 }
 
-/// A member as `weir join` would enter it.
+/// Returns a member as `weir join` would add it.
 pub fn joining_member(name: &str, zone: &str) -> Member {
     Member {
         name: name.into(),

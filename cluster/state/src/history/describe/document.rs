@@ -14,7 +14,8 @@ const HIDDEN: &str = "(hidden)";
 
 /// One option, or one entry of a rule document.
 pub(super) struct Line {
-    /// This includes the secrets, so that a replaced token counts as a change.
+    /// The text used for comparison. It includes secrets, so that a replaced token counts as a
+    /// change.
     compared: String,
     shown: String,
 }
