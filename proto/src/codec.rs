@@ -9,8 +9,8 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// Buffers that begin small, since most messages are. By default each request would take two of
-/// 8 KiB, which are rarely in the CPU's cache.
+/// Returns codec buffer settings with a small initial size, since most messages are small. By
+/// default each request would allocate two 8 KiB buffers, which are rarely in the CPU's cache.
 #[must_use]
 pub fn small_buffers() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
@@ -19,8 +19,8 @@ pub fn small_buffers() -> BufferSettings {
 /// The codec of `tonic_prost` with [`small_buffers`] and a [`ReservingEncoder`].
 pub struct ReservingCodec<T, U>(PhantomData<fn(T) -> U>);
 
-/// Encoder that takes the memory for a message at once. A buffer that grows by doubling would copy
-/// each byte of a batch of blobs about twice more.
+/// An encoder that allocates the memory for a message in one step. A buffer that grows by doubling
+/// would copy each byte of a batch of blobs about two more times.
 pub struct ReservingEncoder<T>(PhantomData<fn(T)>);
 
 impl<T, U> Default for ReservingCodec<T, U> {

@@ -1,7 +1,7 @@
-//! Protobuf messages field by field, without allocation.
+//! Reads Protobuf messages field by field, without allocating.
 //!
-//! Decoded at once, a list of empty entries takes some sixty times its size in memory, and a
-//! message that is encoded again loses the fields of newer clients.
+//! Fully decoding a message has two drawbacks: a list of empty entries takes about sixty times its
+//! encoded size in memory, and re-encoding loses fields that only newer clients know.
 
 use prost::{
     DecodeError,
@@ -12,13 +12,13 @@ use prost::{
 #[derive(Clone, Copy, Debug)]
 pub struct Field<'a> {
     pub number: u32,
-    /// The field as it is encoded, with its key.
+    /// The field's encoded bytes, including its key.
     pub encoded: &'a [u8],
-    /// The content of a string, bytes or a message; none for other types.
+    /// The content of a string, bytes or message field, or `None` for other types.
     pub content: Option<&'a [u8]>,
 }
 
-/// The fields of a message. An error is the last item.
+/// Iterates over the top-level fields of an encoded message. The iteration ends after an error.
 #[inline]
 pub fn fields(mut message: &[u8]) -> impl Iterator<Item = Result<Field<'_>, DecodeError>> {
     std::iter::from_fn(move || {
@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn fields_of_every_type_are_split_until_the_first_error() {
-        // A number, a group, two bytes, and five bytes of which one is there.
+        // A varint, a group, a two-byte field, and a five-byte field that is truncated after one
+        // byte.
         let message = [0x08, 7, 0x7b, 0x7c, 0x12, 2, 8, 9, 0x1a, 5, 0];
         let split =
             fields(&message).map(|it| it.ok().map(|it| (it.number, it.encoded.len(), it.content)));
