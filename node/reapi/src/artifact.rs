@@ -1,7 +1,7 @@
-//! The blobs and trees that BuildStream's messages name.
+//! Finds the blobs and trees that BuildStream's messages refer to.
 //!
-//! A push lists them, but not which part of an artifact each is, and a fetch lists nothing. So they
-//! are derived from the message that a ref resolves to.
+//! A push lists these digests but not the artifact part that each belongs to, and a fetch lists
+//! nothing. They are therefore derived from the message that a ref resolves to.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ use weir_state::{
 
 use crate::digest;
 
-/// The beginning of the URIs of sources.
+/// The URI prefix of BuildStream source refs.
 pub const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
 
 /// The parts of an artifact that BuildStream pulls only on request. It pushes refs without them.
@@ -23,21 +23,22 @@ pub const OPTIONAL: ArtifactParts = ArtifactParts::BUILD_TREE
     .union(ArtifactParts::SOURCES)
     .union(ArtifactParts::BUILD_ROOT);
 
-/// BuildStream's messages that name other blobs.
+/// The types of BuildStream messages that refer to other blobs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     Artifact,
     Source,
 }
 
-/// The field of BuildStream's Source message that names blobs.
+/// BuildStream's `Source` message, reduced to the field that refers to blobs.
 #[derive(Message)]
 pub struct Source {
     #[prost(message, optional, tag = "2")]
     pub files: Option<reapi::Digest>,
 }
 
-/// What a message names, apart from empty blobs and malformed digests. The files come first.
+/// The blobs and trees that a message refers to, excluding empty blobs and malformed digests. The
+/// tree of the artifact's files comes first.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct References {
     pub blobs: Vec<(Digest, ArtifactParts)>,
@@ -45,7 +46,8 @@ pub struct References {
 }
 
 impl Format {
-    /// The format of the target of a ref; `None` if it is opaque or a directory.
+    /// Returns the message format of a ref's target, or `None` if the target is opaque or a
+    /// directory.
     pub fn of(kind: RefKind, uri: &str) -> Option<Self> {
         match kind {
             RefKind::Blob if uri.starts_with(artifact_name::PREFIX) => Some(Self::Artifact),
@@ -54,8 +56,8 @@ impl Format {
         }
     }
 
-    /// The references in a message. Any blob can be pushed under any URI, so one that is no such
-    /// message names nothing.
+    /// Extracts the references from a message. Any blob can be pushed under any URI, so a blob that
+    /// does not decode yields no references.
     pub fn references(self, bytes: &[u8], space: Keyspace) -> References {
         let mut references = References::default();
         let add = |list: &mut Vec<_>, part, field: Option<&reapi::Digest>| {
@@ -99,7 +101,7 @@ impl Format {
 }
 
 impl References {
-    /// All parts that each digest is in.
+    /// Returns, for each digest, all artifact parts that it belongs to.
     pub fn parts(&self) -> HashMap<Digest, ArtifactParts> {
         let mut parts: HashMap<_, ArtifactParts> = HashMap::new();
         for (digest, part) in self.blobs.iter().chain(&self.trees) {
@@ -109,7 +111,7 @@ impl References {
     }
 }
 
-/// The digests of a list in [`References`] that are in any of these parts.
+/// Returns the digests in a [`References`] list that belong to any of `parts`.
 pub fn in_parts(list: &[(Digest, ArtifactParts)], parts: ArtifactParts) -> Vec<Digest> {
     let wanted = list.iter().filter(|(_, part)| parts.contains(*part));
     wanted.map(|(digest, _)| *digest).collect()
@@ -121,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    /// An import element has the same tree as files and as sources.
+    /// An import element uses the same tree for its files and its sources.
     #[test]
     fn each_tree_and_log_is_in_its_parts() {
         let digest = |number: u8| Digest::of(&[number]);

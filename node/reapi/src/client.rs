@@ -1,8 +1,8 @@
-//! The client of other caches, and of Weir itself in commands.
+//! A Remote Execution API client, used for other caches and by CLI commands for Weir itself.
 //!
-//! Every call can be repeated, and is when it was interrupted. Responses are limited in size, and
-//! checked against their requests: one that does not match fails with DATA_LOSS. Hashes are for the
-//! caller to verify.
+//! All calls are idempotent, and are retried after transient failures. Responses are limited in
+//! size and checked against their requests; a mismatch fails with DATA_LOSS. The caller must verify
+//! the hashes of blobs.
 
 #![expect(clippy::disallowed_methods, reason = "this is the one implementation")]
 
@@ -34,33 +34,33 @@ use weir_proto::{
 
 use crate::digest::to_wire;
 
-/// Most digests in one call.
+/// Maximum number of digests in one call.
 pub const MAX_CALL_DIGESTS: usize = 4_096;
 
-/// Largest message with blobs. It exceeds gRPC's usual 4 MiB by the framing of some servers, and
-/// by an error message for each blob of a batch.
+/// Maximum size of a message that carries blobs. It exceeds gRPC's usual 4 MiB to allow for the
+/// framing of some servers and an error message for each blob of a batch.
 const MAX_BLOB_MESSAGE_BYTES: usize = 5 << 20;
 
-/// Largest action result: the most that a node stores by default.
+/// Maximum size of an action result, equal to the largest that a node stores by default.
 const MAX_RESULT_BYTES: usize = 16 << 20;
 
-/// Largest response for a ref. It repeats the URI and the qualifiers.
+/// Maximum size of the response to a ref lookup, which repeats the URI and the qualifiers.
 const MAX_REF_BYTES: usize = 256 << 10;
 
-/// A connection with its credentials.
+/// A gRPC connection that adds the caller's credentials to each request.
 pub type Transport = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>;
 
-/// Calls to one instance of a server. Cheap to clone.
+/// A client for one instance of a server. Cheap to clone.
 #[derive(Clone)]
 pub struct Client {
     transport: Transport,
     pub instance: String,
-    /// None for the default of the instance.
+    /// The digest function to request, or `None` for the instance's default.
     pub function: Option<DigestFunction>,
     pub retries: Retries,
 }
 
-/// A blob of a batch, as the server has sent it.
+/// One blob from a batch read, as the server sent it: possibly compressed, and not verified.
 pub struct ReadBlob {
     pub data: Bytes,
     pub compressor: i32,
@@ -74,10 +74,11 @@ pub struct Fetched {
     pub function: i32,
 }
 
-/// `true` if the connection or the server has failed, so that another attempt may succeed.
+/// Returns `true` for status codes that indicate a connection or server failure, after which a
+/// retry may succeed.
 #[must_use]
 pub fn is_interruption(code: Code) -> bool {
-    // A reset stream or a broken connection has one of the last two.
+    // A reset stream or a broken connection yields `Unknown` or `Internal`.
     use Code::{Aborted, Cancelled, Internal, Unavailable, Unknown};
     matches!(code, Unavailable | Cancelled | Aborted | Unknown | Internal)
 }
@@ -113,7 +114,7 @@ impl Client {
         }
     }
 
-    /// Makes any call, with retries.
+    /// Runs an arbitrary call on the transport, with retries.
     pub async fn call<T, F>(&self, send: impl Fn(Transport) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -122,7 +123,7 @@ impl Client {
         self.retries.clone().run(attempt, is_interrupted).await
     }
 
-    /// The digest function as a field of a request.
+    /// Returns the value of the `digest_function` field for requests.
     #[must_use]
     pub fn digest_function(&self) -> i32 {
         self.function.map_or(0, |function| function as i32)
@@ -138,7 +139,7 @@ impl Client {
         .await
     }
 
-    /// The missing ones of at most [`MAX_CALL_DIGESTS`] blobs.
+    /// Returns those of `blobs` that the server is missing. Pass at most [`MAX_CALL_DIGESTS`].
     pub async fn find_missing(&self, blobs: &[Digest]) -> Result<HashSet<Digest>, Status> {
         let response = self.call(|transport| async move {
             let request = FindMissingBlobsRequest {
@@ -153,7 +154,7 @@ impl Client {
         Ok(missing.into_keys().collect())
     }
 
-    /// Reads distinct blobs in one message. The result has each of them.
+    /// Reads distinct blobs in one call. The result has an entry for each requested blob.
     pub async fn read_batch(
         &self,
         blobs: &[Digest],
@@ -185,7 +186,7 @@ impl Client {
         for_each(blobs, entries)
     }
 
-    /// Uploads distinct blobs in one message. The result has each of them.
+    /// Uploads distinct blobs in one call. The result has an entry for each blob.
     pub async fn write_batch(
         &self,
         blobs: &[(Digest, Bytes)],
@@ -195,7 +196,7 @@ impl Client {
             .await
     }
 
-    /// As [`Self::write_batch`], for blobs of which some are compressed.
+    /// Like [`Self::write_batch`], but each blob may be compressed.
     pub async fn write_encoded(
         &self,
         blobs: &[(Digest, Bytes, Compressor)],
@@ -227,12 +228,12 @@ impl Client {
         self.retries.clone().run(attempt, is_any_interrupted).await
     }
 
-    /// Starts to read a blob at an offset.
+    /// Starts streaming a blob from `offset`.
     pub async fn read(&self, blob: Digest, offset: u64) -> Result<Streaming<ReadResponse>, Status> {
         self.read_encoded(blob, offset, Compressor::Identity).await
     }
 
-    /// The same with compression. The offset counts uncompressed bytes.
+    /// Like `read`, with the given compression. The offset counts uncompressed bytes.
     pub async fn read_encoded(
         &self,
         blob: Digest,
@@ -252,20 +253,21 @@ impl Client {
         Ok(response.await?.into_inner())
     }
 
-    /// The resource name for a new upload.
+    /// Returns a unique ByteStream resource name for uploading `blob`.
     #[must_use]
     pub fn upload_name(&self, blob: Digest) -> String {
         self.encoded_upload_name(blob, Compressor::Identity)
     }
 
-    /// The same with compression.
+    /// Like `upload_name`, for an upload with the given compression.
     #[must_use]
     pub fn encoded_upload_name(&self, blob: Digest, compressor: Compressor) -> String {
         let (id, collection) = (rand::random::<u64>(), collection(compressor));
         self.resource_name(&format!("uploads/{id:x}/{collection}"), blob)
     }
 
-    /// The chunks of a blob, in its keyspace. They add up to its size.
+    /// Returns the digests of a blob's chunks, in the blob's keyspace. Fails unless their sizes add
+    /// up to the blob's size.
     pub async fn split(&self, blob: Digest) -> Result<Vec<Digest>, Status> {
         let response = self.call(|transport| async move {
             let request = SplitBlobRequest {
@@ -284,7 +286,8 @@ impl Client {
         chunks.ok_or_else(|| Status::data_loss("malformed response: chunks of another blob"))
     }
 
-    /// Uploads a blob as a stream. Only the caller can repeat that.
+    /// Uploads a blob as a stream. This is not retried, because only the caller can replay the
+    /// stream.
     pub async fn write(
         &self,
         messages: impl Stream<Item = WriteRequest> + Send + 'static,
@@ -353,7 +356,7 @@ impl Client {
 
     fn resource_name(&self, kind: &str, blob: Digest) -> String {
         let function = match self.function {
-            // The protocol forbids naming this one.
+            // The protocol forbids naming SHA-256 in a resource name.
             None | Some(DigestFunction::Sha256) => String::new(),
             Some(function) => format!("{}/", function.name()),
         };
@@ -363,12 +366,12 @@ impl Client {
     }
 }
 
-/// `true` if the result is a failure that another attempt may not have.
+/// Returns `true` if `result` is a transient failure, after which a retry may succeed.
 pub fn is_interrupted<T>(result: &Result<T, Status>) -> bool {
     result.as_ref().is_err_and(|it| is_interruption(it.code()))
 }
 
-/// The part of a resource name before the digest.
+/// Returns the part of a resource name that precedes the digest.
 fn collection(compressor: Compressor) -> String {
     match compressor {
         Compressor::Identity => "blobs".into(),
@@ -383,7 +386,8 @@ fn outcome(status: Option<rpc::Status>) -> Result<(), Status> {
     }
 }
 
-/// The entries of a response, by the requested blobs that they name.
+/// Indexes the entries of a response by requested digest. Fails if an entry is for a blob that was
+/// not requested.
 fn by_request<T>(
     blobs: &[Digest],
     entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,
@@ -397,7 +401,7 @@ fn by_request<T>(
     entries.ok_or_else(|| Status::data_loss("malformed response: a blob that was not requested"))
 }
 
-/// The same for a response that must name every blob.
+/// Like `by_request`, but also fails if a requested blob has no entry.
 fn for_each<T>(
     blobs: &[Digest],
     entries: impl Iterator<Item = (Option<reapi::Digest>, T)>,

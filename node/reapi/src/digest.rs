@@ -4,15 +4,15 @@
 use weir_core::{Digest, DigestFunction, Keyspace};
 use weir_proto::reapi;
 
-/// A digest from a client that cannot name a blob.
+/// Error for a client-supplied digest that cannot identify a blob.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidDigest(String);
 
 /// Parses a digest from a client.
 ///
-/// A size of zero needs the hash of no bytes: stores take every digest of size zero
-/// for the empty blob, and would send bytes that do not hash to it.
+/// A digest of size zero must have the hash of the empty input. Stores treat every such digest as
+/// the empty blob, and would otherwise return content that does not match it.
 pub fn parse(wire: &reapi::Digest) -> Result<Digest, InvalidDigest> {
     let digest = Digest::parse(&wire.hash, wire.size_bytes)
         .map_err(|error| InvalidDigest(format!("digest is malformed: {error}")))?;
@@ -30,7 +30,7 @@ pub fn check_empty(digest: Digest) -> Result<Digest, InvalidDigest> {
     Ok(digest)
 }
 
-/// Parses a digest field that the message must have.
+/// Parses a required digest field. `field` is its name for the error message.
 pub fn required(wire: Option<&reapi::Digest>, field: &str) -> Result<Digest, InvalidDigest> {
     match wire {
         Some(wire) => parse(wire),
@@ -38,7 +38,8 @@ pub fn required(wire: Option<&reapi::Digest>, field: &str) -> Result<Digest, Inv
     }
 }
 
-/// The blob that a field of a stored message names; none if it is unset or malformed.
+/// Parses a digest field of a stored message into the keyspace `space`. Returns `None` if it is
+/// unset or malformed.
 pub fn within(field: Option<&reapi::Digest>, space: Keyspace) -> Option<Digest> {
     Some(parse(field?).ok()?.within(space))
 }

@@ -1,5 +1,6 @@
-//! The messages that clients store: [`digest`]s, directory [`tree`]s and BuildStream's [`artifact`]s.
-//! All of it is untrusted input. [`client`] calls servers. Internal to Weir.
+//! Parsers for the messages that clients store: [`digest`]s, directory [`tree`]s and BuildStream's
+//! [`artifact`]s. All of these are untrusted input. [`client`] calls other servers. This crate is
+//! internal to Weir.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

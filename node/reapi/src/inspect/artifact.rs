@@ -1,4 +1,4 @@
-//! What a BuildStream artifact records, in either major version.
+//! Reads the metadata of BuildStream 1 and BuildStream 2 artifacts.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,20 +9,21 @@ use weir_state::refs::artifact_name::{ArtifactName, normal_element};
 use super::{Error, Node, Source, read_one, resolve, yaml};
 use crate::digest;
 
-/// Limits of an Artifact message. Nearly all of it lists dependencies.
+/// Limits on the size and field count of an `Artifact` message. Nearly all of a large message is
+/// its list of dependencies.
 const MAX_BYTES: u64 = 4 << 20;
 const MAX_FIELDS: usize = 30_000;
 
-/// What the ref of an artifact resolves to.
+/// The blob that an artifact's ref resolves to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// Of BuildStream 2.
+    /// A BuildStream 2 `Artifact` message.
     Message(Digest),
-    /// Of BuildStream 1, with `files`, `logs` and `meta` in it.
+    /// A BuildStream 1 directory, which contains `files`, `logs` and `meta`.
     Directory(Digest),
 }
 
-/// The trees of an artifact.
+/// Selects one of the directory trees of an artifact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
@@ -36,20 +37,20 @@ pub enum Part {
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Artifact {
     pub succeeded: bool,
-    /// Why the build failed, and then the details.
+    /// The summary and the details of the build error.
     pub error: (String, String),
     pub strong_key: String,
     pub weak_key: String,
-    /// `true` if it was built from a developer's workspace.
+    /// `true` if the artifact was built from a developer's workspace.
     pub is_workspaced: bool,
-    /// All that was staged for the build, including indirect dependencies.
+    /// All elements that were staged for the build, including indirect dependencies.
     pub dependencies: Vec<Dependency>,
     pub files: Option<Digest>,
     pub(crate) buildtree: Option<Digest>,
     pub(crate) sources: Option<Digest>,
     pub(crate) buildroot: Option<Digest>,
     pub log: Option<Digest>,
-    /// YAML files: the environment and sandbox, and the variables.
+    /// Digests of two YAML files: one with the environment and sandbox, and one with the variables.
     pub(super) metadata: [Option<Digest>; 2],
     pub(super) public_data: Option<Digest>,
 }
@@ -58,14 +59,15 @@ pub struct Artifact {
 pub struct Dependency {
     #[prost(string, tag = "1")]
     pub(crate) project: String,
-    /// As in its project: `base/gcc.bst`.
+    /// The element's name as written in its project, such as `base/gcc.bst`.
     #[prost(string, tag = "2")]
     pub element: String,
     #[prost(string, tag = "3")]
     pub key: String,
 }
 
-/// The Artifact message. Pushes decode only its digests, with the type of `weir_proto`.
+/// BuildStream 2's `Artifact` message. Pushes use the type in `weir_proto` instead, which decodes
+/// only the digests.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ArtifactMessage {
     #[prost(bool, tag = "2")]
@@ -167,7 +169,8 @@ impl Artifact {
         })
     }
 
-    /// BuildStream 1 does not record the project of a dependency, so it is taken to be the same.
+    /// Reads a BuildStream 1 artifact. That version does not record the project of a dependency, so
+    /// all dependencies are assumed to be in `project`.
     async fn of_buildstream1(
         source: &dyn Source,
         project: &str,
@@ -203,7 +206,7 @@ impl Artifact {
         })
     }
 
-    /// The root of one of its trees.
+    /// Returns the root directory of one of the artifact's trees.
     pub fn tree(&self, part: Part) -> Result<Digest, Error> {
         let root = match part {
             Part::Files => self.files,

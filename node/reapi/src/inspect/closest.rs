@@ -1,9 +1,10 @@
-//! The earlier artifact with which a rebuild is compared.
+//! Selects the earlier artifact to compare a rebuild with.
 //!
-//! A project that builds several variants, such as architectures, pushes them in turns, so the last
-//! artifact is often of another one. No artifact names its variant. But what defines it is older
-//! than what has just changed: of two artifacts that differ from the new one, the closer is the one
-//! that lacks only the more recent of its values.
+//! A project that builds several variants, such as architectures, pushes them alternately, so the
+//! previous artifact is often of another variant. Artifacts do not record their variant, but the
+//! inputs that define a variant are older than the inputs that have just changed. Of two earlier
+//! artifacts, the closer one is therefore the one that differs from the new artifact only in more
+//! recently introduced inputs.
 
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -11,17 +12,17 @@ use super::{
     Artifact, Error, Source, Target, artifact::optional_yaml, comparison::ignore_jobs, yaml::Values,
 };
 
-/// Most earlier artifacts that are considered.
+/// Maximum number of earlier artifacts that are considered.
 pub const MAX_CANDIDATES: usize = 24;
 
 const MAX_CONCURRENT_READS: usize = 8;
 
-/// What an artifact records of its inputs, the more telling first: its settings, and the keys of its
+/// The recorded inputs of an artifact, most significant first: its settings, then the keys of its
 /// dependencies.
 type Inputs = [Values; 2];
 
-/// The index of the closest of `earlier`, which are newest first. Of equally close ones it is the
-/// newest; those that cannot be read come last.
+/// Returns the index of the artifact in `earlier` (newest first) that is closest to `new`. Ties go
+/// to the newest, and unreadable artifacts rank last.
 pub async fn closest(
     source: &dyn Source,
     new: &Artifact,
@@ -48,7 +49,8 @@ pub async fn closest(
     Ok(closest.map_or(0, |(index, _)| *index))
 }
 
-/// For each of the new artifact's inputs, `true` if an earlier one differs in it.
+/// Returns, for each input of the new artifact, whether the given earlier artifact differs in it.
+/// Returns `None` if that artifact is unreadable.
 async fn differences(
     source: &dyn Source,
     name: &str,
@@ -85,8 +87,8 @@ mod tests {
     use super::*;
     use crate::inspect::testing::Memory;
 
-    /// Each artifact is the key of its dependency and its variables, oldest first. Returns the
-    /// position of the one that is closest to the last.
+    /// Returns the position of the artifact that is closest to the last one. `history` gives each
+    /// artifact's dependency key and variables, oldest first.
     async fn chosen(history: &[(&str, &str)]) -> usize {
         let (mut source, mut all) = (Memory::default(), Vec::new());
         for (key, (dependency, variables)) in history.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Why an element was built again: what differs between two of its artifacts, and between those of
-//! their changed dependencies, down to the elements where the change began.
+//! Explains why an element was rebuilt, by comparing two of its artifacts and then, recursively,
+//! the artifacts of their changed dependencies.
 //!
 //! A cache key covers more than an artifact records. Commands and plugin options are never
 //! recorded, and sources only together with a build tree. An artifact also records more than its
@@ -15,11 +15,12 @@ use super::{
     Artifact, Error, Source, artifact::optional_yaml, file_changes::FileChanges, yaml::Values,
 };
 
-/// Most changed dependencies that are followed, and how many are read at once.
+/// Maximum number of changed dependencies that are followed. `MAX_CONCURRENT_READS` of them are
+/// read at a time.
 const MAX_FOLLOWED: usize = 300;
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// Limits of the differences that are kept of one element, and of each value in them.
+/// Limits on the number of differences recorded for one element, and on the length of each value.
 const MAX_DIFFERENCES: usize = 50;
 const MAX_VALUE_CHARACTERS: usize = 500;
 
@@ -31,33 +32,35 @@ pub struct Comparison {
     pub is_partial: bool,
 }
 
-/// Two artifacts of one element.
+/// The comparison of an old and a new artifact of one element.
 #[derive(Clone, Debug, Serialize)]
 pub struct Changed {
-    /// The dependencies that lead here from the compared element, including this one.
+    /// The chain of dependencies from the top-level element to this one, inclusive.
     pub path: Vec<String>,
-    /// Names of the artifacts.
+    /// `old` and `new` are the names of the two artifacts.
     pub old: String,
     pub new: String,
     pub differences: Vec<Difference>,
     pub more_differences: usize,
     pub changed_dependencies: Vec<ChangedDependency>,
     pub files_differ: bool,
-    /// Why the artifacts could not be compared.
+    /// The reason why the artifacts could not be compared, if any.
     pub(crate) error: Option<String>,
 }
 
 /// A recorded input that was changed, added or removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Difference {
-    /// `variable`, `environment`, `sandbox`, `public data`, `source`, `dependency` or `workspace`.
+    /// The kind of input: `variable`, `environment`, `sandbox`, `public data`, `source`,
+    /// `dependency` or `workspace`.
     pub kind: &'static str,
     pub name: String,
     pub old: Option<String>,
     pub new: Option<String>,
 }
 
-/// A dependency of both artifacts, with the names of its own.
+/// A dependency whose key differs between two artifacts, with the names of its old and new
+/// artifact.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ChangedDependency {
     pub element: String,
@@ -66,7 +69,7 @@ pub struct ChangedDependency {
 }
 
 impl Comparison {
-    /// Compares two artifacts, each with its name.
+    /// Compares two artifacts, each given with its name.
     pub async fn of(
         source: &dyn Source,
         old: (&str, &Artifact),
@@ -96,13 +99,14 @@ impl Comparison {
         })
     }
 
-    /// The elements where the change began: none of their dependencies changed, as far as is known.
+    /// Returns the elements in which the change originated: those with no known changed
+    /// dependencies.
     pub fn first_causes(&self) -> impl Iterator<Item = &Changed> {
         let elements = self.elements.iter();
         elements.filter(|it| it.changed_dependencies.is_empty())
     }
 
-    /// The other elements with differences of their own.
+    /// Returns the elements that have both changed dependencies and differences of their own.
     pub fn further_causes(&self) -> impl Iterator<Item = &Changed> {
         let elements = self.elements.iter();
         elements.filter(|it| !it.changed_dependencies.is_empty() && !it.differences.is_empty())
@@ -123,13 +127,14 @@ impl Changed {
         }
     }
 
-    /// The element as its dependents name it, or else as its artifact does.
+    /// Returns the element's name as its dependents refer to it, or else as it appears in the
+    /// artifact name.
     pub fn element(&self) -> &str {
         let in_name = || self.new.split('/').nth(1).unwrap_or(&self.new);
         self.path.last().map_or_else(in_name, String::as_str)
     }
 
-    /// What to say if there are no differences to list.
+    /// Returns a sentence to display if the comparison failed or found no differences.
     pub fn verdict(&self) -> Option<String> {
         match &self.error {
             Some(error) => Some(format!("It cannot be compared: {error}")),
@@ -143,14 +148,16 @@ impl Changed {
         }
     }
 
-    /// A reservation about the differences, if they need one.
+    /// Returns a note to display with the differences if some of them may not have affected the
+    /// key.
     pub fn caveat(&self) -> Option<&'static str> {
         let has_variable = self.differences.iter().any(|it| it.kind == "variable");
         (has_variable && self.old != self.new)
             .then_some("A variable counts only if the element's commands or settings use it")
     }
 
-    /// An artifact that is gone ends the search on this path, and not the comparison.
+    /// Reads and compares the two artifacts of a dependency. If one is missing, the error is
+    /// recorded and only this branch of the comparison ends.
     async fn follow(mut self, source: &dyn Source) -> Result<Self, Error> {
         let compared = async {
             let old = Artifact::find(source, &self.old).await?;
@@ -172,7 +179,7 @@ impl Changed {
     ) -> Result<(), Error> {
         self.files_differ = old.files != new.files;
         self.compare_dependencies(old, new);
-        // The weak key covers all of the strong one, except for the keys of dependencies.
+        // The weak key covers everything that the strong key does, except the keys of dependencies.
         let has_same_inputs = !new.weak_key.is_empty() && old.weak_key == new.weak_key;
         if has_same_inputs && !self.changed_dependencies.is_empty() {
             return Ok(());
@@ -190,7 +197,7 @@ impl Changed {
         if old.sources.is_some() && new.sources.is_some() {
             let mut changes = FileChanges::new(old.sources, new.sources, "");
             let changes = match changes.take(source, MAX_DIFFERENCES + 1).await {
-                // Retention rules may keep an artifact without them.
+                // Retention rules may have trimmed the sources from an artifact.
                 Err(Error::Missing(_) | Error::NotFound(_)) => Vec::new(),
                 changes => changes?,
             };
@@ -256,7 +263,7 @@ impl Changed {
     }
 }
 
-/// The old and the new values of those pairs of YAML files that differ.
+/// Reads the pairs of YAML files whose digests differ, and returns all their old and new values.
 async fn read_differing(
     source: &dyn Source,
     pairs: Vec<[Option<Digest>; 2]>,
@@ -270,8 +277,8 @@ async fn read_differing(
     Ok(sides)
 }
 
-/// Drops `max-jobs`, and what differs only by its value, such as `MAKEFLAGS`. It follows from the
-/// machine, so BuildStream keeps it out of cache keys.
+/// Ignores differences in `max-jobs`, and in values that differ only through it, such as
+/// `MAKEFLAGS`. It depends on the machine, so BuildStream excludes it from cache keys.
 pub(super) fn ignore_jobs([old, new]: &mut [Values; 2]) {
     let jobs = |values: &Values| values.get("variables.max-jobs").cloned();
     let Some((before, after)) = jobs(old).zip(jobs(new)) else {

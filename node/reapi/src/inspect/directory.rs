@@ -1,4 +1,5 @@
-//! Directories, decoded and checked: every name is one harmless segment of a path, and occurs once.
+//! Decoding and validation of directories. Every entry name must be a single safe path segment, and
+//! unique in its directory.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,14 +12,15 @@ use crate::{
     tree::{self, EntryKind, MAX_DECODED_BYTES},
 };
 
-/// Limits of one directory, beside [`MAX_DECODED_BYTES`].
+/// Limits on the number and size of a directory's entries, in addition to [`MAX_DECODED_BYTES`].
 const MAX_ENTRIES: usize = 500_000;
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
-/// More bytes are decoded on a thread of their own, so that requests and Raft do not wait.
+/// Maximum number of bytes that are decoded on the calling thread. Larger inputs use a blocking
+/// thread, so that they do not delay requests or Raft.
 const INLINE_BYTES: u64 = 128 << 10;
 
-/// Longest path, as on Linux. It also limits the depth of a tree.
+/// Maximum length of a path, as on Linux. This also limits the depth of a tree.
 pub(super) const MAX_PATH_BYTES: usize = 4_096;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,18 +32,19 @@ pub enum Node {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// From a walk, the whole path.
+    /// The entry's name, or its whole path if the entry comes from a walk.
     pub name: String,
     pub node: Node,
 }
 
-/// The entries of a directory, sorted by name.
+/// Reads a directory, and returns its entries sorted by name.
 pub async fn read_directory(source: &dyn Source, blob: Digest) -> Result<Vec<Entry>, Error> {
     let bytes = read_one(source, blob, "directory", MAX_DECODED_BYTES).await?;
     compute(blob.size, move || decode(blob, bytes)).await
 }
 
-/// Runs work on so many bytes of directories.
+/// Runs `work`, which decodes `bytes` bytes of directories, on a blocking thread if the input is
+/// large.
 pub(super) async fn compute<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
@@ -52,7 +55,7 @@ pub(super) async fn compute<T: Send + 'static>(
     }
 }
 
-/// The node at a path below a directory. Symlinks are not followed.
+/// Returns the node at `path` below the directory `root`. Symlinks are not followed.
 pub async fn resolve(source: &dyn Source, root: Digest, path: &str) -> Result<Node, Error> {
     check_path(path)?;
     let missing = || Error::NotFound(format!("there is no file or directory {path:?}"));

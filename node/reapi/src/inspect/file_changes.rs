@@ -1,5 +1,5 @@
-//! The differences between two trees, in the order of their paths. Directories that are the same
-//! in both are not read.
+//! Lists the differences between two trees in path order. Directories that are identical in both
+//! are not read.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,11 @@ use super::{
     read_directory,
 };
 
-/// Memory for the changes in the directories that are open: some 700,000.
+/// Memory limit for changes that have been found but not yet returned. It fits about 700,000.
 const MAX_UNVISITED_BYTES: usize = 128 << 20;
 
-/// A path that differs. A directory that only one tree has stands for all of its contents.
+/// A path that differs between two trees. A directory that exists in only one tree is a single
+/// change, without its contents.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileChange {
     pub path: String,
@@ -23,7 +24,7 @@ pub struct FileChange {
 }
 
 pub struct FileChanges {
-    /// The next is last.
+    /// A stack of pending changes, with the next one on top.
     unvisited: Vec<FileChange>,
     after: String,
 }
@@ -37,7 +38,7 @@ impl FileChange {
         }
     }
 
-    /// What was there, and what is: `1.0 KiB → 1.2 KiB, executable`.
+    /// Describes the old and new node, for example `1.0 KiB → 1.2 KiB, executable`.
     pub fn summary(&self) -> String {
         let describe = |node: &Node| match node {
             Node::File { digest, executable } => {
@@ -53,8 +54,8 @@ impl FileChange {
 }
 
 impl FileChanges {
-    /// Starts behind the path `after`, or at the beginning if that is empty. An absent tree counts
-    /// as an empty one.
+    /// Creates an iterator that starts after the path `after`, or at the beginning if that is
+    /// empty. A missing tree counts as empty.
     pub fn new(old: Option<Digest>, new: Option<Digest>, after: &str) -> Self {
         let root = |tree: Option<Digest>| Some(Node::Directory(tree.unwrap_or(Digest::EMPTY)));
         let roots = FileChange {
@@ -87,7 +88,7 @@ impl FileChanges {
         Ok(None)
     }
 
-    /// Up to `most` further changes.
+    /// Returns up to `limit` further changes.
     pub async fn take(
         &mut self,
         source: &dyn Source,

@@ -1,11 +1,11 @@
-//! Finds out whether a ref is a failed build, and whether its key is a weak one.
+//! Determines whether a ref is a failed build, and whether its key is a weak key.
 
 use weir_core::Digest;
 use weir_state::{RefFlags, RefKey, RefKind, refs::artifact_name::ArtifactName};
 
 use super::{Artifact, Error, Source, Target};
 
-/// What the target of an artifact's ref says about its build.
+/// The build outcome and weak key recorded in an artifact.
 #[derive(Clone, Default, Debug)]
 pub struct Build {
     has_failed: bool,
@@ -14,8 +14,8 @@ pub struct Build {
 }
 
 impl Build {
-    /// Reads the target of a ref. Anything can be pushed under the name of an artifact, and what is
-    /// no artifact counts as a success under a strong key.
+    /// Reads the target of a ref. Any blob can be pushed under an artifact name; one that is not an
+    /// artifact counts as a successful build under a strong key.
     pub async fn read(source: &dyn Source, kind: RefKind, target: Digest) -> Result<Self, Error> {
         let target = match kind {
             RefKind::Blob => Target::Message(target),
@@ -28,7 +28,8 @@ impl Build {
         }
     }
 
-    /// The flags of a ref with this key. A key that names no artifact has none.
+    /// Returns the flags for a ref to this build under `key`. They are empty if the key is not an
+    /// artifact name.
     pub fn flags(&self, key: &RefKey) -> RefFlags {
         let Some(name) = ArtifactName::of(key) else {
             return RefFlags::empty();

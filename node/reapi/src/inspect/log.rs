@@ -5,17 +5,17 @@ use weir_core::{Digest, types::printable::printable_lines};
 
 use super::{Error, Source};
 
-/// Length of an excerpt.
+/// Maximum length of a log excerpt, in bytes.
 const EXCERPT_BYTES: usize = 128 << 10;
 
-/// The end of a longer log is not worth reading all that precedes it.
+/// Maximum size of a log that is read to its end. For a longer log, the start is shown instead.
 const SCANNED_BYTES: u64 = 32 << 20;
 
-/// As much of a log as a page shows.
+/// The part of a build log that a web page shows.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Excerpt {
     Whole(String),
-    /// Usually it says why a build failed.
+    /// The end of the log, which usually says why a build failed.
     End(String),
     Start(String),
 }
@@ -38,11 +38,11 @@ pub async fn excerpt(source: &dyn Source, log: Digest) -> Result<Excerpt, Error>
     Ok(Excerpt::End(plain_text(&kept[start..])))
 }
 
-/// Removes colours and other terminal sequences, and what a carriage return overwrites. Other
-/// control characters are escaped.
+/// Converts a log to plain text. Removes colours and other terminal sequences, and text that a
+/// carriage return overwrites. Other control characters are escaped.
 pub fn plain_text(log: &[u8]) -> String {
     let mut text = String::with_capacity(log.len());
-    // Line by line, so that a sequence without an end hides no more than one.
+    // Process each line separately, so that an unterminated sequence hides at most one line.
     for line in String::from_utf8_lossy(log).split_inclusive('\n') {
         let visible = line.trim_end_matches(['\r', '\n']).rsplit('\r').next();
         let stripped = anstream::adapter::strip_str(visible.unwrap_or_default()).to_string();

@@ -1,8 +1,8 @@
-//! Reads what artifacts and action results contain, for the web pages and for `weir ref`.
+//! Reads the contents of artifacts and action results, for the web pages and for `weir ref`.
 //!
-//! Everything works on a [`Source`], which is the cluster on a node and a connection in a command.
-//! Clients wrote all of it, so sizes and depths are limited, and names are checked before they can
-//! become paths.
+//! All functions read from a [`Source`]: the cluster on a node, or a connection in a CLI command.
+//! The data comes from clients, so sizes and depths are limited, and names are validated before
+//! they are used as paths.
 
 mod artifact;
 pub mod closest;
@@ -34,16 +34,18 @@ pub use self::{
     walk::Walk,
 };
 
-/// Limits of one call of [`Source::read`], except that a larger blob may be read alone.
+/// Limits on the total size and number of blobs in one call of [`Source::read`]. A larger blob may
+/// be read alone.
 pub const BATCH_BYTES: u64 = 2 << 20;
 pub const BATCH_BLOBS: usize = 1_000;
 
 pub type Content = BoxStream<'static, Result<Bytes, Error>>;
 
-/// The refs and blobs of one instance.
+/// Read access to the refs and blobs of one instance.
 #[async_trait]
 pub trait Source: Send + Sync {
-    /// Finds the artifact with this name, `PROJECT/ELEMENT/KEY`. By default a source has only blobs.
+    /// Finds the artifact named `PROJECT/ELEMENT/KEY`. The default implementation finds none, for
+    /// sources that have only blobs.
     async fn find(&self, _name: &str) -> Result<Option<Target>, Error> {
         Ok(None)
     }
@@ -58,13 +60,13 @@ pub trait Source: Send + Sync {
 pub enum Error {
     #[error("blob {0} is not in the cache: it was evicted, purged or never uploaded")]
     Missing(Digest),
-    /// No such artifact, part or path.
+    /// The artifact, part or path does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Malformed, or over a limit.
+    /// The data is malformed or exceeds a limit.
     #[error("{0}")]
     Unreadable(String),
-    /// Another attempt may succeed.
+    /// A transient failure, after which a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -78,7 +80,7 @@ impl From<weir_core::Error> for Error {
     }
 }
 
-/// Reads one blob of at most `limit` bytes. `what` names it in an error.
+/// Reads one blob of at most `limit` bytes. `what` describes the blob in error messages.
 async fn read_one(
     source: &dyn Source,
     blob: Digest,

@@ -20,18 +20,20 @@ use crate::{
     tree::{EntryKind, entries},
 };
 
-/// Limits of the Tree messages of one result, and of the directories that it holds in memory.
+/// Limits on the total size of one result's `Tree` messages, and on the number of its directories
+/// held in memory.
 const MAX_TREE_BYTES: u64 = 64 << 20;
 const MAX_DIRECTORIES: usize = 200_000;
 
-/// A [`Source`] that also has the blobs which exist only inside a result or its Tree messages.
+/// The outputs of an action result, as a [`Source`] that also serves the blobs inlined in the
+/// result or its `Tree` messages.
 pub struct Outputs {
     below: Arc<dyn Source>,
     space: Keyspace,
     inline: HashMap<Digest, Bytes>,
-    /// Sorted by their paths.
+    /// The output files, directories and symlinks, sorted by path.
     pub entries: Vec<Entry>,
-    /// Standard output and standard error, unless they are empty.
+    /// Digests of standard output and standard error, or `None` if empty.
     pub streams: [Option<Digest>; 2],
 }
 
@@ -82,10 +84,10 @@ impl Outputs {
         Ok(this)
     }
 
-    /// Builds the directories that lead to the outputs, and returns their root. Their names are
-    /// checked when they are read, like all others.
+    /// Builds the parent directories of all outputs, and returns the digest of the root. Their
+    /// entry names are validated when they are read, as for any directory.
     pub fn root(&mut self) -> Result<Digest, Error> {
-        // The whole working directory, as BuildStream and recc may ask for it.
+        // The only output is the whole working directory, which BuildStream and recc may request.
         if let [Entry { name, node }] = &self.entries[..]
             && let ("" | ".", Node::Directory(root)) = (&**name, node)
         {
@@ -96,7 +98,7 @@ impl Outputs {
             check_path(path)?;
             insert(&mut unbuilt, path, node)?;
         }
-        // A directory sorts before all that are in it.
+        // A directory sorts before its contents, so this builds children first.
         while let Some((path, directory)) = unbuilt.pop_last() {
             let blob = self.keep(directory.encode_to_vec().into());
             if path.is_empty() {

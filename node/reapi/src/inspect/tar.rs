@@ -1,7 +1,8 @@
-//! A tree as a stream in the tar format.
+//! Streams a directory tree in the tar format.
 //!
-//! Its paths are relative, and none leads through a symlink: [`Walk`] returns only checked names.
-//! Symlinks keep their targets, which in an operating system are often absolute.
+//! All paths are relative and none passes through a symlink, because [`Walk`] returns only
+//! validated names. Symlink targets are preserved, and are often absolute in operating system
+//! images.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -12,19 +13,20 @@ use weir_core::Digest;
 
 use super::{BATCH_BLOBS, BATCH_BYTES, Content, Entry, Error, Node, Source, Walk, totals::Totals};
 
-/// Most files, directories and symlinks of one archive.
+/// Maximum number of files, directories and symlinks in one tar archive.
 const MAX_ENTRIES: u64 = 10_000_000;
 const MAX_WALK_BYTES: u64 = 64 << 20;
 
-/// Larger files are streamed, and smaller ones read in batches.
+/// Maximum size of a file that is read as part of a batch. Larger files are streamed.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
 
 const BLOCK_BYTES: u64 = 512;
 
-/// The time that BuildStream gives to all files.
+/// The modification time that BuildStream gives to all files, in Unix seconds.
 const MODIFIED_AT: u64 = 1_321_009_871;
 
-/// Checks that a tree may be archived, and returns the most memory that this takes.
+/// Checks that a tree is within the limits for a tar archive, and returns the maximum memory that
+/// streaming it takes.
 pub fn check(totals: Totals) -> Result<u64, Error> {
     if totals.entries > MAX_ENTRIES || totals.walk_bytes > MAX_WALK_BYTES {
         return Err(Error::Unreadable(format!(
@@ -35,7 +37,8 @@ pub fn check(totals: Totals) -> Result<u64, Error> {
     Ok(3 * BATCH_BYTES + 3 * totals.walk_bytes)
 }
 
-/// The archive of a directory that has passed [`check`]. After an error it is incomplete.
+/// Streams the tar archive of a directory that has passed [`check`]. After an error the archive is
+/// incomplete.
 pub fn stream(source: Arc<dyn Source>, root: Digest) -> Content {
     let writer = Writer {
         source,
@@ -78,7 +81,8 @@ impl Writer {
         }
     }
 
-    /// Prepares the entries up to a large file, or as many as fit into a batch.
+    /// Queues the next entries of the archive: as many as fit into one batch, ending early at a
+    /// large file.
     async fn write_batch(&mut self) -> Result<(), Error> {
         let (mut entries, mut small, mut large, mut bytes) = (Vec::new(), Vec::new(), None, 0);
         while large.is_none()
@@ -107,7 +111,7 @@ impl Writer {
         let mut archive = Builder::new(Vec::new());
         for entry in &entries {
             let is_file = matches!(entry.node, Node::File { .. });
-            // The large file is the last, and gets only its header here.
+            // A large file is always the last entry, and only its header is written here.
             let content = is_file.then(|| contents.next()).flatten();
             append(&mut archive, entry, &content.unwrap_or_default()).map_err(|error| {
                 Error::Unreadable(format!("cannot archive {:?}: {error}", entry.name))
@@ -144,7 +148,7 @@ fn append(archive: &mut Builder<Vec<u8>>, entry: &Entry, content: &[u8]) -> io::
     header.set_uid(0);
     header.set_gid(0);
     match &entry.node {
-        // Only this way stores a short target without normalizing it.
+        // Only `set_link_name_literal` stores a short target without normalizing it.
         Node::Symlink(target) if header.set_link_name_literal(target).is_err() => {
             archive.append_link(&mut header, &entry.name, target)
         }

@@ -1,5 +1,5 @@
-//! Protects: what is shown and downloaded is what clients pushed, and no tree, log or metadata can
-//! escape a directory, steer a terminal or exhaust a node.
+//! Tests that listings and downloads match what clients pushed, and that no tree, log or metadata
+//! can escape a directory, control a terminal or exhaust a node.
 
 use std::{io::Read, sync::Arc};
 
@@ -14,7 +14,8 @@ use weir_proto::reapi::{
 use super::{comparison::Comparison, file_changes::FileChanges, log::Excerpt, testing::Memory, *};
 use crate::digest::to_wire;
 
-/// The files and symlinks of an archive, in the notation of [`Memory::tree`].
+/// Returns the files and symlinks in the tar archive of `root`, in the notation of
+/// [`Memory::tree`].
 async fn unpacked(source: Arc<dyn Source>, root: Digest) -> Result<Vec<(String, String)>, Error> {
     let pieces: Vec<_> = tar::stream(source, root).try_collect().await?;
     let bytes = pieces.concat();

@@ -1,5 +1,5 @@
-//! Sizes of whole trees. Each distinct directory is read once, however often it occurs: a few
-//! kilobytes can describe a tree that no walk would ever finish.
+//! Computes the total sizes of trees. Each distinct directory is read only once, because a few
+//! kilobytes of repeated directories can describe a tree too large to walk.
 
 use std::collections::HashMap;
 
@@ -13,18 +13,19 @@ const BATCH: BatchLimits = BatchLimits {
     blobs: BATCH_BLOBS,
 };
 
-/// What is in a directory and below it.
+/// Totals for a directory and everything below it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Totals {
     pub files: u64,
     pub bytes: u64,
-    /// Files, directories and symlinks.
+    /// Number of files, directories and symlinks.
     pub(crate) entries: u64,
-    /// Most bytes of directories that a [`Walk`](super::Walk) holds at once.
+    /// Maximum total size of the directories that a [`Walk`](super::Walk) holds in memory at any
+    /// time.
     pub(crate) walk_bytes: u64,
 }
 
-/// The totals of the roots and of all directories below them.
+/// Returns the totals of each root and of every directory below it.
 pub async fn count(
     source: &dyn Source,
     roots: &[Digest],
@@ -56,7 +57,7 @@ pub async fn count(
     Ok(add_up(roots.to_vec(), &read))
 }
 
-/// The totals of a directory without those of its subdirectories, and these.
+/// Returns the totals of a directory's own entries, and the digests of its subdirectories.
 fn summarize(blob: Digest, entries: Vec<directory::Entry>) -> (Totals, Vec<Digest>) {
     let mut own = Totals {
         entries: entries.len() as u64,
@@ -77,7 +78,8 @@ fn summarize(blob: Digest, entries: Vec<directory::Entry>) -> (Totals, Vec<Diges
     (own, children)
 }
 
-/// Without recursion, since a tree may be as deep as it has directories.
+/// Adds the totals of subdirectories to their parents. This avoids recursion, since a tree may be
+/// as deep as it has directories.
 fn add_up(
     mut stack: Vec<Digest>,
     read: &HashMap<Digest, (Totals, Vec<Digest>)>,

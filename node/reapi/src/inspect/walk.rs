@@ -1,4 +1,5 @@
-//! All entries of a tree, depth first. It holds only the directories on the way to the current one.
+//! A depth-first walk over all entries of a tree. It holds only the ancestors of the current entry
+//! in memory.
 
 use std::vec;
 
@@ -11,7 +12,7 @@ use super::{
 };
 
 pub struct Walk {
-    /// The directory that was returned last, and its path.
+    /// The path and digest of the directory that was just returned and has not been read yet.
     unread: Option<(String, Digest)>,
     open: Vec<(String, vec::IntoIter<Entry>)>,
 }
@@ -24,7 +25,7 @@ impl Walk {
         }
     }
 
-    /// The next entry, named by its path below the root. A directory precedes its contents.
+    /// Returns the next entry, named by its path below the root. A directory precedes its contents.
     pub async fn next(&mut self, source: &dyn Source) -> Result<Option<Entry>, Error> {
         if let Some((path, directory)) = self.unread.take() {
             let entries = read_directory(source, directory).await?;

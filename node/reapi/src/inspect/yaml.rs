@@ -1,4 +1,5 @@
-//! The YAML files in which BuildStream records how an artifact was built, as flat lists.
+//! Flattens the YAML files in which BuildStream records how an artifact was built into maps from
+//! path to value.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +10,16 @@ use super::{Error, Source, read_one};
 
 const MAX_BYTES: u64 = 1 << 20;
 const MAX_DEPTH: usize = 32;
-/// Of all names and values. Each name repeats those of its parents.
+/// Maximum total size of all paths and values after flattening. Each path repeats the names of its
+/// parents.
 const MAX_FLAT_BYTES: usize = 4 << 20;
 
 /// Values by their path, such as `environment.PATH` or `split-rules.devel.0`.
 pub(crate) type Values = BTreeMap<String, String>;
 
-/// An open collection, with the name of the value that comes next.
+/// A YAML collection that is being parsed, with the key or index of its next value.
 enum Level {
-    /// None while a key comes next.
+    /// A mapping with the key of its next value, or `None` if a key comes next.
     Mapping(Option<String>),
     Sequence(usize),
 }
@@ -28,7 +30,8 @@ pub(super) async fn read(source: &dyn Source, blob: Digest) -> Result<Values, Er
         .map_err(|why| Error::Unreadable(format!("metadata {blob} cannot be read: {why}")))
 }
 
-/// Aliases are not expanded: that could take any amount of memory.
+/// Flattens a YAML document into values by path. Aliases are not expanded, because that could take
+/// unbounded memory.
 pub fn flatten(text: &str) -> Result<Values, String> {
     let (mut values, mut levels, mut bytes) = (Values::new(), Vec::new(), 0);
     for event in Parser::new_from_str(text) {

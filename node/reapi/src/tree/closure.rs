@@ -1,13 +1,14 @@
-//! Closure of a ref: the walk from its digests through all directories. No IO.
+//! Computes the closure of a ref by walking all directories reachable from its digests. This module
+//! does no I/O.
 //!
-//! The walk goes level by level. [`ClosureWalk::level`] returns the Directory messages
-//! to read next, [`ClosureWalk::take`] takes the bytes of each that is present, and
-//! [`ClosureWalk::finish`] returns all digests. Each digest is visited once, so the walk
-//! ends even if directories repeat, or if forged bytes form a cycle. A digest is in every
-//! part of the artifact from which a directory leads to it.
+//! The walk proceeds level by level. [`ClosureWalk::level`] returns the Directory messages to read
+//! next, [`ClosureWalk::take`] accepts the bytes of each one that is present, and
+//! [`ClosureWalk::finish`] returns all digests. Each digest is visited once, so the walk ends even
+//! if directories repeat or forged bytes form a cycle. A digest belongs to every artifact part from
+//! which it is reachable.
 //!
-//! A digest that came as a directory may be that of a Directory or of a Tree:
-//! clients use both in the same field. See [`parse`] for how they are told apart.
+//! A directory digest may refer to a Directory or a Tree, because clients put both in the same
+//! field. See [`parse`] for how they are distinguished.
 
 use std::collections::HashMap;
 
@@ -17,7 +18,7 @@ use weir_state::refs::manifest::ArtifactParts;
 
 use super::parse;
 
-/// Limits of one walk; see `ApiConfig`.
+/// The limits of one closure walk; see `ApiConfig`.
 #[derive(Clone, Copy, Debug)]
 pub struct ClosureLimits {
     pub digests: usize,
@@ -25,13 +26,13 @@ pub struct ClosureLimits {
     pub depth: usize,
 }
 
-/// The state of one walk.
+/// The state of a walk that collects the closure of a ref.
 pub struct ClosureWalk {
     limits: ClosureLimits,
-    /// The digests, each with the parts that it was added for.
+    /// All digests found so far, each with the artifact parts that it was added for.
     closure: IndexMap<Digest, ArtifactParts>,
-    /// Those that were referenced as directories, with the places in `closure` of the
-    /// digests in them.
+    /// The digests that were referenced as directories, each with the indices in `closure` of its
+    /// children.
     directories: HashMap<Digest, Vec<u32>>,
     next: Vec<Digest>,
     directory_bytes: u64,
@@ -41,9 +42,9 @@ pub struct ClosureWalk {
 /// The type of a blob that was referenced as a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taken {
-    /// A Directory or Tree; its digests were added.
+    /// The blob is a Directory or Tree, and its digests were added to the walk.
     Walked,
-    /// Something else; it is a leaf.
+    /// The blob is neither a Directory nor a Tree, and is treated as a leaf.
     Opaque,
 }
 
@@ -59,7 +60,7 @@ impl ClosureWalk {
         }
     }
 
-    /// Adds a leaf. Returns its place in the closure; none for the empty blob.
+    /// Adds a leaf blob. Returns its index in the closure, or `None` for the empty blob.
     pub fn add_blob(&mut self, digest: Digest, parts: ArtifactParts) -> Result<Option<u32>, Error> {
         if digest.is_empty_blob() {
             return Ok(None);
@@ -76,7 +77,7 @@ impl ClosureWalk {
         Ok(Some(place))
     }
 
-    /// Adds a digest to walk into, as [`Self::add_blob`].
+    /// Like [`Self::add_blob`], but also queues the digest to be read as a directory.
     pub fn add_directory(
         &mut self,
         digest: Digest,
@@ -98,8 +99,8 @@ impl ClosureWalk {
         Ok(place)
     }
 
-    /// The directories to read next; none when the walk is over. Hand the bytes of each
-    /// to [`Self::take`], unless it is absent.
+    /// Returns the directories to read next, or an empty list when the walk is complete. Pass the
+    /// bytes of each one that is present to [`Self::take`].
     pub fn level(&mut self) -> Result<Vec<Digest>, Error> {
         let level = std::mem::take(&mut self.next);
         if !level.is_empty() {
@@ -114,7 +115,7 @@ impl ClosureWalk {
         Ok(level)
     }
 
-    /// Adds the digests in a directory of the current level.
+    /// Parses a directory of the current level, and adds the digests that it contains.
     pub fn take(&mut self, directory: Digest, bytes: &[u8]) -> Result<Taken, Error> {
         let Some(named) = parse(bytes) else {
             return Ok(Taken::Opaque);
@@ -131,11 +132,11 @@ impl ClosureWalk {
         Ok(Taken::Walked)
     }
 
-    /// All digests of the closure with their parts, roots and absent blobs included,
-    /// without the empty blob. In no order.
+    /// Returns all digests of the closure with their parts, in no particular order. This includes
+    /// the roots and missing blobs, but not the empty blob.
     pub fn finish(mut self) -> Vec<(Digest, ArtifactParts)> {
         let mut open: Vec<Digest> = self.directories.keys().copied().collect();
-        // A directory is open again when it turns out to be in another part.
+        // A directory is processed again whenever it gains another part.
         while let Some(directory) = open.pop() {
             let parts = self.closure.get(&directory).copied().unwrap_or_default();
             for place in &self.directories[&directory] {

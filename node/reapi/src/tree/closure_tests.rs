@@ -42,7 +42,7 @@ fn directory(files: &[Digest], directories: &[Digest]) -> Directory {
     }
 }
 
-/// Walks over given contents. What it visits, and in how many levels.
+/// Walks the given contents, and returns the visited digests and the number of levels.
 fn walk(
     limits: ClosureLimits,
     roots: &[Digest],
@@ -107,7 +107,7 @@ fn a_tree_is_walked_to_its_leaves() {
 
 #[test]
 fn circles_and_trees_that_repeat_themselves_end() {
-    // No real bytes form a circle; a store that lies might.
+    // Correctly hashed directories cannot form a cycle, but a faulty store might return one.
     let (a, b) = (blob(1), blob(2));
     let circle = BTreeMap::from([
         (a, directory(&[], &[b, a]).encode_to_vec()),

@@ -19,14 +19,14 @@ use weir_proto::{fields::fields, reapi::DirectoryNode};
 
 use crate::digest;
 
-/// Most directories in a walk that remembers them all.
+/// Maximum number of directories in a walk that holds all of them in memory.
 pub const MAX_DIRECTORIES: usize = 200_000;
 
-/// Largest directory whose names are decoded: some 300,000 files.
+/// Maximum size of a directory whose entry names are decoded. It fits about 300,000 files.
 pub const MAX_DECODED_BYTES: u64 = 32 << 20;
 
-/// The lists of a Directory. A Tree has its root in the first, and its other directories in the
-/// second.
+/// The list that an entry of a Directory message belongs to. In a Tree message, `File` denotes the
+/// root and `Directory` the other directories.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EntryKind {
     File,
@@ -34,7 +34,8 @@ pub enum EntryKind {
     Symlink,
 }
 
-/// The encoded entries of a Directory or Tree. `None` means that the message is malformed.
+/// Iterates over the encoded entries of a Directory or Tree. An item of `None` means that the
+/// message is malformed.
 pub fn entries(message: &[u8]) -> impl Iterator<Item = Option<(EntryKind, &[u8])>> {
     fields(message).filter_map(|field| {
         let Ok(field) = field else { return Some(None) };
@@ -48,7 +49,7 @@ pub fn entries(message: &[u8]) -> impl Iterator<Item = Option<(EntryKind, &[u8])
     })
 }
 
-/// The digests in a Directory or Tree message.
+/// The file and directory digests that a Directory or Tree message refers to.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Named {
     pub blobs: Vec<Digest>,
@@ -57,14 +58,14 @@ pub struct Named {
 
 /// Parses the digests in a Directory or Tree; `None` if the message is neither.
 ///
-/// A Tree's bytes may decode as a Directory by chance (field 1 is a message in
-/// both). But then they hold a file without a digest, which no Directory does.
-/// So the strict reading as a Directory goes first, then that as a Tree.
+/// A Tree may happen to decode as a Directory, since field 1 is a message in both. It then appears
+/// to contain a file without a digest, which a valid Directory never does. The bytes are therefore
+/// parsed strictly as a Directory first, and as a Tree if that fails.
 pub fn parse(bytes: &[u8]) -> Option<Named> {
     parse_directory(bytes).or_else(|| parse_tree(bytes))
 }
 
-/// The digests in a Directory; `None` if it is malformed.
+/// Returns the digests in a Directory message, or `None` if it is malformed.
 pub fn parse_directory(directory: &[u8]) -> Option<Named> {
     let mut named = Named::default();
     for entry in entries(directory) {
@@ -78,7 +79,8 @@ pub fn parse_directory(directory: &[u8]) -> Option<Named> {
     Some(named)
 }
 
-/// The subdirectories of a Directory, whatever its files are; `None` if it is malformed.
+/// Returns the subdirectories of a Directory message without validating its file digests, or `None`
+/// if it is malformed.
 pub fn subdirectories(directory: &[u8]) -> Option<Vec<Digest>> {
     let child = |entry| match entry {
         Some((EntryKind::Directory, node)) => Some(digest_of(node)),
@@ -89,7 +91,8 @@ pub fn subdirectories(directory: &[u8]) -> Option<Vec<Digest>> {
     entries(directory).filter_map(child).collect()
 }
 
-/// The directories of a Tree are inside the message, and need not be blobs.
+/// Returns the file digests in a Tree message. Its directories are inlined, so they need not exist
+/// as blobs.
 fn parse_tree(tree: &[u8]) -> Option<Named> {
     let (mut named, mut has_root) = (Named::default(), false);
     for entry in entries(tree) {
@@ -102,12 +105,13 @@ fn parse_tree(tree: &[u8]) -> Option<Named> {
     has_root.then_some(named)
 }
 
-/// A FileNode has its name and digest in the same fields as a DirectoryNode.
+/// Returns the digest of a FileNode or DirectoryNode. Both have the name and digest in the same
+/// fields.
 fn digest_of(node: &[u8]) -> Option<Digest> {
     digest::parse(DirectoryNode::decode(node).ok()?.digest.as_ref()?).ok()
 }
 
-/// Limits of one read of several blobs. A larger blob is read alone.
+/// Limits on the total size and number of blobs in one batch read. A larger blob is read alone.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchLimits {
     pub bytes: u64,
@@ -115,13 +119,14 @@ pub struct BatchLimits {
 }
 
 impl BatchLimits {
-    /// For reads from the cluster's own store.
+    /// The limits for reads from the cluster's own store.
     pub const STORE: Self = Self {
         bytes: 4 << 20,
         blobs: 2_000,
     };
 
-    /// The first blobs that fit into one read, at least one if there are any.
+    /// Returns the leading blobs that fit into one read. That is at least one unless `blobs` is
+    /// empty.
     #[must_use]
     pub fn first(self, blobs: &[Digest]) -> &[Digest] {
         &blobs[..self.len(blobs)]
@@ -153,13 +158,13 @@ impl Frontier {
         self.unread.extend(new);
     }
 
-    /// The directories to read next; none when the walk is over.
+    /// Returns the directories to read next, or `None` when the walk is complete.
     pub fn next_batch(&mut self, limits: BatchLimits) -> Option<Vec<Digest>> {
         let len = limits.len(&self.unread);
         (len > 0).then(|| self.unread.drain(..len).collect())
     }
 
-    /// The number of directories so far, read or not.
+    /// Returns the number of distinct directories found so far, whether or not they have been read.
     #[must_use]
     pub fn seen(&self) -> usize {
         self.seen.len()
