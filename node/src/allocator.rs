@@ -6,17 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Free memory is returned at least so often, so that resident memory shows what is in use.
+/// Maximum interval between two returns of free memory to the operating system, so that resident
+/// memory reflects actual use.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
-/// More than resident memory grows in a second.
+/// Upper bound on how much resident memory can grow in one second.
 const GROWTH_BYTES: f64 = (1 << 30) as f64;
 
-/// Below this limit, freed pages are returned at once: sparsely used ones would take too much of it.
+/// Memory limit below which freed pages are returned immediately, because sparsely used pages would
+/// take up too much of the limit.
 const LOW_LIMIT: u64 = 512 << 20;
 
-/// `mi_option_purge_delay`, in milliseconds.
+/// The option number of `mi_option_purge_delay`, whose value is in milliseconds.
 const PURGE_DELAY: c_int = 15;
 
 // SAFETY: these are their signatures in `mimalloc.h`. They take no pointers and check their arguments.
@@ -28,7 +30,8 @@ unsafe extern "C" {
     safe fn mi_option_get(option: c_int) -> c_long;
 }
 
-/// Does so for as long as the process runs. Call it before other threads are started.
+/// Starts a thread that makes the allocator return free memory periodically and whenever the
+/// process nears `limit`. Must be called before other threads are started.
 pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
     if limit < LOW_LIMIT {
         mi_option_set(PURGE_DELAY, 0);
@@ -51,7 +54,8 @@ pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
         .map(drop)
 }
 
-/// None without `/proc`, or without a free file descriptor.
+/// Returns the process's resident memory, or `None` if `/proc` is unavailable or no file descriptor
+/// is free.
 fn resident_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"))?;

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Raft starts in the background ([`RaftLifecycle`]), since the time to open the refs grows with
-//! their number. Until then `DeferredConsensus` takes its place, and blobs are served according to
+//! their number. Until then `DeferredConsensus` stands in for it, and blobs are served according to
 //! the last known cluster state.
 
 pub(crate) mod browsing;
@@ -62,8 +62,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the files on disk, apart from the refs, and connects the components. Serves
-    /// nothing yet, and waits for no other node.
+    /// Opens the node's files, except the refs, and connects the components. Does not serve
+    /// requests yet or wait for other nodes.
     pub async fn start(
         config: &Config,
         data: &DataDir,
@@ -80,29 +80,29 @@ impl Node {
         spawn(raft.run())
     }
 
-    /// The counters of requests and connections, for the listeners.
+    /// Returns the request and connection metrics, which the listeners update.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.services.metrics
     }
 
-    /// The part of the client ports that serves operators.
+    /// Returns the service that handles operators' requests on the client ports.
     pub(crate) fn public_admin(&self) -> Arc<PublicAdmin> {
         Arc::clone(&self.services.public_admin)
     }
 
-    /// TLS of the peer port.
+    /// Returns the TLS state of the peer port.
     pub(crate) fn peer_tls(&self) -> Arc<NodeTls> {
         Arc::clone(&self.cluster.peer_tls)
     }
 
-    /// Memory for wide flow control windows, for the listeners.
+    /// Returns the memory budget for enlarged flow control windows, which the listeners share.
     #[must_use]
     pub fn window_budget(&self) -> &WindowBudget {
         &self.cluster.window_budget
     }
 
-    /// The access rules, for the listeners.
+    /// Returns the source of the access rules that the listeners enforce.
     #[must_use]
     pub fn access(&self) -> AccessSource {
         self.services.access.clone()

@@ -32,8 +32,8 @@ use weir_state::{
 
 use crate::store::LocalStore;
 
-/// Most offered blobs whose slots wait for the next round of repair; later rounds find
-/// the others.
+/// Capacity of the queue of offered blobs that wait for the next repair round. Later rounds find
+/// any blobs that did not fit.
 const OFFERS_WAITING: usize = 64 << 10;
 
 /// Pause before a retention pass is requested again.
@@ -42,7 +42,7 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Interval at which the volume is checked for the end of a stall.
 const STALL_CHECK: Duration = Duration::from_secs(1);
 
-/// Handles that the background tasks work with.
+/// The dependencies of the background tasks.
 pub(crate) struct BackgroundParts {
     pub(crate) me: NodeId,
     pub(crate) store: Arc<LocalStore>,
@@ -50,12 +50,12 @@ pub(crate) struct BackgroundParts {
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// Keeps the list of purged chunks through restarts.
+    /// Directory in which the lists of purged chunks are stored across restarts.
     pub(crate) purges_directory: Arc<dyn Disk>,
 }
 
-/// Starts the background tasks; they end with the runtime. Returns repair, and the
-/// channel for blobs that other nodes offer to this one.
+/// Starts the background tasks, which run until the runtime shuts down. Returns the repair handle,
+/// and the channel for blobs that other nodes offer to this one.
 pub(crate) fn start(
     parts: BackgroundParts,
     replicated: &Replicated,
@@ -80,7 +80,8 @@ pub(crate) fn start(
         parts.chunked,
         search,
     );
-    // Taken once, here; a second call for the same gateway would receive nothing.
+    // The receiver can be taken only once. A second call for the same gateway gets an empty
+    // channel.
     let lacking = replicated
         .take_lacking()
         .unwrap_or_else(|| mpsc::channel(1).1);
@@ -110,8 +111,9 @@ pub(crate) fn start(
     (repair, offered)
 }
 
-/// Wakes repair when a replica was found damaged, so that it is fetched again at
-/// once. It may have been the last copy of a pinned blob, which a retention pass finds out.
+/// Wakes repair when a replica is found damaged, so that it is fetched again immediately. Also
+/// requests a retention pass if refs are pinned, to detect whether the last copy of a pinned blob
+/// was lost.
 async fn refetch_damaged(
     store: Arc<LocalStore>,
     repair: Arc<Repair>,
@@ -137,8 +139,8 @@ async fn refetch_damaged(
     }
 }
 
-/// Wakes repair when a stalled volume responds again. Uploads went around it meanwhile, and until
-/// the next round the node would report that it lacks nothing.
+/// Wakes repair when a stalled volume responds again. Uploads bypassed it in the meantime, and
+/// until the next round the node would report that it is missing nothing.
 async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task: Task) {
     let mut was_stalled = false;
     loop {
@@ -152,9 +154,9 @@ async fn catch_up_after_stalls(store: Arc<LocalStore>, repair: Arc<Repair>, task
     }
 }
 
-/// Requests retention passes while the store rejects uploads. What a push has marked as kept
-/// stays for two passes, also if its ref is replaced at once: left to the daily ones, such blobs
-/// could keep a node full for two days.
+/// Requests retention passes while the store rejects uploads. Blobs marked by a push stay protected
+/// for two passes, even if their ref is replaced immediately. With only the daily passes, such
+/// blobs could keep a node full for two days.
 async fn request_passes_while_full(
     store: Arc<LocalStore>,
     consensus: Arc<dyn Consensus>,
@@ -171,8 +173,8 @@ async fn request_passes_while_full(
     }
 }
 
-/// Applies the cluster's settings for leases and scrubbing to the store, and tells it what
-/// retention passes keep and when it may compress.
+/// Applies changes of the cluster state to the store: the lease and scrub settings, instance
+/// shares, the current retention pass, and whether compression is allowed.
 async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn Consensus>) {
     let mut states = consensus.state();
     let mut access = None;
@@ -181,7 +183,7 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         let settings = &state.settings;
         if access.as_ref() != Some(&state.access) {
             access = Some(state.access.clone());
-            // One that this version cannot read is reported where it decides.
+            // Rules that this version cannot parse are reported by access control, not here.
             let rules = Access::parse(&state.access.text).unwrap_or_default();
             store.set_shares(rules.shares());
         }

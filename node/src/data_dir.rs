@@ -1,13 +1,13 @@
-//! Data directory of a node: its identity, its lock, its directories. A node *is* its
-//! volume.
+//! The data directory of a node: its identity, lock and subdirectories. The directory defines the
+//! node, so moving it moves the node.
 //!
 //! ```text
 //! DATA/
 //!   LOCK        held while a process uses the directory
-//!   node.json   who this node is (see Identity)
-//!   ca.pem      CA between nodes, with its key: whoever has it can be a node
+//!   node.json   the identity of this node (see Identity)
+//!   ca.pem      the cluster CA and its key; anyone who has it can act as a node
 //!   acme.json   the certificate from an ACME CA, with its key and that of the account
-//!   boot.json   the starts of the node (see Boots)
+//!   boot.json   the boot log (see Boots)
 //!   raft/       journal of votes and entries, snapshots
 //!   state/      applied state; can be rebuilt from raft/
 //!   blobs/      segments, files, index
@@ -18,9 +18,8 @@
 //!   migration/  only while the directory is migrated from format 1
 //! ```
 //!
-//! Invariants: a directory belongs to one node forever; an identity is written over only by a
-//! recovery, which keeps the old one; a directory of an unknown format version is
-//! not touched.
+//! Invariants: a directory belongs to one node forever. Only a recovery overwrites the identity,
+//! and it preserves the old one. A directory with an unknown format version is never modified.
 
 mod boots;
 mod diverged;
@@ -57,13 +56,13 @@ use self::{
     identity::read_identity,
 };
 
-/// Version of the layout described above and of all formats in it. It is raised where an
-/// older version would not see by itself that it does not know a file.
-/// 2: keys of blobs name their keyspace.
+/// Version of the directory layout and of all formats in it. It is raised whenever an older release
+/// could not otherwise detect that it does not understand a file. Version 2 added the keyspace to
+/// blob keys.
 const FORMAT: u32 = 2;
 
-/// Longest wait for a lock that another process holds. A process that was killed
-/// holds it until the last of its threads has ended, a moment after it looks gone.
+/// Maximum time to wait for a lock that another process holds. A killed process holds the lock
+/// until its last thread has ended, which is shortly after it appears to be gone.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -74,16 +73,16 @@ pub(crate) const RAFT: &str = "raft";
 pub(crate) const STATE: &str = "state";
 /// Directory of the log of removed refs.
 pub const REMOVED: &str = "removed";
-/// Directory of the traffic history and the log of builds.
+/// Directory of the traffic history and the build log.
 pub const HISTORY: &str = "history";
 /// Directory of the latest list of purged chunks.
 pub(crate) const PURGES: &str = "purges";
-/// Directory of the keys that were fetched from issuers of tokens.
+/// Directory of the keys that were fetched from token issuers.
 pub(crate) const ISSUER_KEYS: &str = "jwks";
 pub(crate) const ACME_FILE: &str = "acme.json";
-/// File with the push token of a new cluster, on the node that created both.
+/// File that contains the initial push token, on the node that created the cluster.
 pub(crate) const INITIAL_TOKEN_FILE: &str = "push.token";
-/// Directory with what a node knew of clusters that it has left.
+/// Directory that preserves the state of clusters that the node has left.
 const LEFT: &str = "left";
 
 const IDENTITY_FILE: &str = "node.json";
@@ -112,7 +111,7 @@ impl DataDir {
         })
     }
 
-    /// `true` if the directory holds a node.
+    /// Returns `true` if the directory contains a node.
     pub fn holds_node(path: &Path) -> Result<bool, DataDirError> {
         replacement::finish(path)?;
         match read_identity(path) {
@@ -121,8 +120,8 @@ impl DataDir {
         }
     }
 
-    /// Checks that a node may be created here: the directory is missing or empty, and can be
-    /// written to. Creates the directory.
+    /// Creates the directory if needed, and checks that a node may be created in it: it must be
+    /// empty and writable.
     pub fn prepare(path: &Path) -> Result<(), DataDirError> {
         fs::create_dir_all(path).map_err(|source| failed(path, source))?;
         replacement::finish(path)?;
@@ -138,11 +137,11 @@ impl DataDir {
         lock(path).map(drop)
     }
 
-    /// Checks that a directory without a node has nobody's files.
+    /// Checks that a directory without a node contains no unrelated files.
     pub(crate) fn check_empty(path: &Path) -> Result<(), DataDirError> {
         let mut entries = fs::read_dir(path).map_err(|source| failed(path, source))?;
-        // What is left where the creation of a node was interrupted, and the blobs of one that
-        // has left its cluster.
+        // These may remain from an interrupted creation of a node, or from a node that has left its
+        // cluster and kept its blobs.
         let ours = [
             "LOCK",
             "acme.new",
@@ -169,10 +168,10 @@ impl DataDir {
         Ok(())
     }
 
-    /// Takes a node out of its cluster, which is lost, so that it can begin anew with its
-    /// blobs. What it knew of the cluster is put aside in `left/`. Returns the node's id: with
-    /// it, and the same labels, it owns the same blobs again. The same id if it has left
-    /// already: no other cluster has taken it in yet.
+    /// Detaches a node from its lost cluster, so that it can start over with its blobs. The old
+    /// cluster state is moved to `left/`. Returns the node's ID, with which it owns the same blobs
+    /// again if its labels are unchanged. Calling this again before the node joins another cluster
+    /// returns the same ID.
     pub fn leave_cluster(path: &Path) -> Result<NodeId, DataDirError> {
         replacement::finish(path)?;
         let Some(Identity { cluster, node, .. }) = read_identity(path)? else {
@@ -184,7 +183,7 @@ impl DataDir {
         let _lock = lock(path)?;
         let aside = path.join(LEFT).join(cluster.to_string());
         fs::create_dir_all(&aside).map_err(|source| failed(&aside, source))?;
-        // The identity last: until then this can be done again.
+        // Move the identity last, so that an interrupted run can be repeated.
         let boots = boots::BOOTS_FILE;
         for name in [RAFT, STATE, REMOVED, HISTORY, boots, CA_FILE, IDENTITY_FILE] {
             let file = path.join(name);
@@ -196,7 +195,7 @@ impl DataDir {
         Ok(node)
     }
 
-    /// Creates a node. Only in a directory that [`Self::prepare`] accepts.
+    /// Creates a node in a directory that [`Self::prepare`] accepts.
     pub fn create(
         path: &Path,
         cluster: ClusterId,
@@ -208,7 +207,7 @@ impl DataDir {
         Self::create_as(path, &Identity::new(cluster, node, name, origin), ca)
     }
 
-    /// The same with any identity.
+    /// Like `create`, with a complete identity.
     pub fn create_as(path: &Path, identity: &Identity, ca: &ClusterCa) -> Result<(), DataDirError> {
         Self::prepare(path)?;
         let _lock = lock(path)?;
@@ -227,25 +226,25 @@ impl DataDir {
         &self.identity
     }
 
-    /// The CA between the nodes of the cluster.
+    /// Reads the cluster CA, which authenticates the nodes to each other.
     pub fn ca(&self) -> Result<ClusterCa, DataDirError> {
         let file = self.path.join(CA_FILE);
         ClusterCa::read(&file).map_err(|error| ca_error(&file, &error))
     }
 
-    /// `false` if Raft has never run here, or its applied state is gone.
+    /// Returns `false` if Raft has never run in this directory, or its applied state is gone.
     pub(crate) fn has_applied_state(&self) -> bool {
         fs::read_dir(self.path.join(STATE)).is_ok_and(|mut it| it.next().is_some())
     }
 
-    /// Path of a subfolder, created if it is missing, and durable before anything
-    /// is written into it.
+    /// Returns the path of a subdirectory, creating it durably if it is missing.
     pub fn subfolder(&self, name: &str) -> Result<PathBuf, DataDirError> {
         create_subfolder(&self.path, name)
     }
 }
 
-/// `true` for what file systems, file servers and provisioning tools put into a new volume.
+/// Returns `true` for the names that file systems, file servers and provisioning tools create in a
+/// new volume.
 fn is_part_of_empty_volume(name: &str) -> bool {
     const NAMES: [&str; 11] = [
         "lost+found",
@@ -292,7 +291,7 @@ fn lock(path: &Path) -> Result<fs::File, DataDirError> {
     hold(file, path)
 }
 
-/// Locks the lock file of a directory.
+/// Takes an exclusive lock on `file`, waiting briefly if another process holds it.
 fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
     let since = Instant::now();
     loop {
@@ -310,7 +309,7 @@ fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
     }
 }
 
-/// Id of the node that has left its cluster last; none if none has.
+/// Returns the ID that the node had in the cluster that it left most recently, if any.
 fn last_left(path: &Path) -> Result<Option<NodeId>, DataDirError> {
     let left = path.join(LEFT);
     let entries = match fs::read_dir(&left) {
@@ -322,7 +321,8 @@ fn last_left(path: &Path) -> Result<Option<NodeId>, DataDirError> {
     for entry in entries {
         let aside = entry.map_err(|source| failed(&left, source))?.path();
         if let Some(identity) = read_identity(&aside)? {
-            // Of the beginning of that cluster: files keep their time when they are moved.
+            // This is the time at which the node entered that cluster, since moving a file
+            // preserves its modification time.
             let file = aside.join(IDENTITY_FILE);
             let begun = fs::metadata(&file).and_then(|file| file.modified());
             let begun = begun.map_err(|source| failed(&file, source))?;
@@ -364,7 +364,7 @@ mod tests {
         create(dir.path()).unwrap();
         fs::create_dir(dir.path().join("raft")).unwrap();
         fs::create_dir(dir.path().join(BLOBS)).unwrap();
-        // Again, as after a cluster that has rejected it.
+        // Leaving can be repeated, for example after a new cluster has rejected the node.
         assert_eq!([leave().unwrap(), leave().unwrap()], [NODE; 2]);
         assert!(dir.path().join(BLOBS).exists() && !dir.path().join("raft").exists());
         create(dir.path()).unwrap();

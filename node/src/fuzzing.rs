@@ -55,7 +55,7 @@ use crate::{
     store::{Capacity, LocalStore, OpenError, StoreConfig, fsck},
 };
 
-/// The targets of this crate.
+/// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[
     ("access", access),
     ("artifact", artifact),
@@ -71,7 +71,7 @@ pub const TARGETS: &[Target] = &[
     ("store", store),
 ];
 
-/// Rules with a signing service, a token and an isolated instance.
+/// Access rules with a signing service, a token and an isolated instance.
 const RULES: &str = include_str!("../../chaos-tests/fuzz/kept/access/every-part.toml");
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -83,7 +83,7 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         .expect("threads can be started")
 });
 
-/// Access rules, in TOML.
+/// Fuzzes the parser of access rules.
 fn access(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input)
         && let Ok(access) = Access::parse(text)
@@ -95,7 +95,8 @@ fn access(input: &[u8]) {
     }
 }
 
-/// Any blob of an artifact. No name of it can leave a directory, and no log steer a terminal.
+/// Fuzzes the decoders of artifact blobs. Checks that no entry name can escape a directory, and
+/// that no log can control a terminal.
 fn artifact(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     drop(Artifact::decode(Digest::EMPTY, bytes.clone()));
@@ -111,8 +112,8 @@ fn artifact(input: &[u8]) {
     assert!(!log::plain_text(input).contains(is_control));
 }
 
-/// The headers of a request with credentials: the value of `authorization`, a line, and the
-/// URI.
+/// Fuzzes the identification of callers. The input is the value of the `authorization` header, a
+/// newline, and the URI.
 fn credentials(input: &[u8]) {
     static ACCESS: LazyLock<Access> =
         LazyLock::new(|| Access::parse(RULES).expect("the rules make sense"));
@@ -127,7 +128,7 @@ fn credentials(input: &[u8]) {
     assert!(!matches!(identity, Identity::Token(name) if &*name != "ci"));
 }
 
-/// `weir.toml`. What can be read is written as a file that says the same.
+/// Fuzzes the parser of `weir.toml`. Any valid configuration must round-trip.
 fn config(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input)
         && let Ok(config) = Config::parse("weir.toml", text, &[])
@@ -138,7 +139,7 @@ fn config(input: &[u8]) {
     }
 }
 
-/// The document of `weir apply`. The rules that are taken out of it say the same as its sections.
+/// Fuzzes the document of `weir apply`. The extracted rules must equal the corresponding sections.
 fn cluster_document(input: &[u8]) {
     if let Ok(text) = str::from_utf8(input)
         && let Ok(document) = ClusterDocument::parse(text, "".as_ref())
@@ -157,7 +158,7 @@ fn cluster_document(input: &[u8]) {
     }
 }
 
-/// The codec of our own reads what the generated one reads.
+/// Checks that the hand-written FindMissing decoder agrees with the generated one.
 fn find_missing(input: &[u8]) {
     let own = FindMissingRequest::decode(&Bytes::copy_from_slice(input));
     let generated = FindMissingBlobsRequest::decode(input);
@@ -170,8 +171,9 @@ fn find_missing(input: &[u8]) {
     }
 }
 
-/// The declared length of a frame (u32), and its zstd bytes. A frame that a store would keep as it
-/// is must be what the receiver has verified, also for a client's streaming decoder.
+/// Fuzzes compressed frames. The input is the declared length (u32) followed by zstd bytes. A frame
+/// that would be stored unchanged must decode to the verified bytes, including in a client's
+/// streaming decoder.
 fn frame(input: &[u8]) {
     let Some((len, bytes)) = input.split_first_chunk() else {
         return;
@@ -187,8 +189,8 @@ fn frame(input: &[u8]) {
     }
 }
 
-/// Names of blobs to read and of uploads. The usual form of what was understood means the
-/// same.
+/// Fuzzes ByteStream resource names for reads and uploads. The canonical form of a parsed name must
+/// parse to the same value.
 fn resource_name(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else {
         return;
@@ -218,8 +220,8 @@ fn resource_name(input: &[u8]) {
     }
 }
 
-/// The upload of a blob that comes compressed: its size (u16), and what is sent. No more is
-/// decompressed than that, and no less without an error.
+/// Fuzzes compressed uploads. The input is the blob's size (u16) followed by the compressed bytes.
+/// The decoder must produce exactly that size or fail, and never more.
 fn compressed_upload(input: &[u8]) {
     let Some((size, input)) = input.split_first_chunk() else {
         return;
@@ -242,8 +244,8 @@ fn compressed_upload(input: &[u8]) {
     }
 }
 
-/// A request to the port for clients: its path, a line, and one message. The answer never
-/// says that the node is to blame.
+/// Fuzzes gRPC calls to the client port. The input is the path, a newline, and one message. The
+/// response must never be an internal server error.
 fn call(input: &[u8]) {
     let (path, message) = split_line(input);
     let mut body = vec![0];
@@ -262,15 +264,15 @@ fn call(input: &[u8]) {
                 status.code(),
                 Code::Internal | Code::Unknown | Code::DataLoss
             );
-            // gRPC has INTERNAL for a message that is no Protobuf (statuscodes.md).
+            // gRPC specifies INTERNAL for a message that is not valid Protobuf (statuscodes.md).
             let is_unread = status.message().contains("decode Protobuf");
             assert!(!is_ours || is_unread, "{status}");
         }
     }
 }
 
-/// A plain HTTP request to the port for clients: its method, path and content type in a line, and
-/// its body. The answer never says that the node is to blame.
+/// Fuzzes plain HTTP requests to the client port. The input is a line with the method, path and
+/// content type, followed by the body. The response must never be an internal server error.
 fn http_request(input: &[u8]) {
     let (line, body) = split_line(input);
     let mut words = line.splitn(3, |byte| *byte == b' ');
@@ -285,14 +287,14 @@ fn http_request(input: &[u8]) {
     }
 }
 
-/// The first line of an input, and what follows.
+/// Splits the input into its first line and the remainder.
 fn split_line(input: &[u8]) -> (&[u8], &[u8]) {
     let at = input.iter().position(|byte| *byte == b'\n');
     let (line, rest) = input.split_at(at.unwrap_or(input.len()));
     (line, rest.get(1..).unwrap_or_default())
 }
 
-/// Head and trailers of the answer of a client port.
+/// Sends a request to an in-memory client port, and returns the head and trailers of the response.
 fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
     static ROUTES: LazyLock<Routes> = LazyLock::new(|| RUNTIME.block_on(client_port()));
     static ACCESS: LazyLock<AccessSource> =
@@ -314,7 +316,7 @@ fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
     RUNTIME.block_on(async {
         let response = routes.oneshot(request).await;
         let (head, body) = response.expect("services do not fail").into_parts();
-        // Some streams have no end.
+        // Some response streams never end.
         let body = timeout(Duration::from_millis(20), body.collect()).await;
         let trailers = body.ok().and_then(|body| body.ok()?.trailers().cloned());
         (head, trailers)
@@ -341,7 +343,8 @@ async fn client_port() -> Routes {
     port.expect("descriptors are whole").routes
 }
 
-/// The files of a blob store, damaged: it opens without them, or says what is wrong.
+/// Fuzzes damage to the files of a blob store. The store must either open without the damaged files
+/// or return an error.
 fn store(input: &[u8]) {
     static WRITTEN: LazyLock<Damage> = LazyLock::new(|| {
         let disk = SimDisk::new();

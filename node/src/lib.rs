@@ -1,7 +1,7 @@
 //! The `weir` program: its commands, its configuration, and the wiring of a node.
 //!
-//! [`assemble`] creates every part and connects them: begin to read there. The other modules that
-//! only export items give them their stable paths.
+//! Start reading at [`assemble`], which creates and connects all components. The modules that only
+//! re-export items exist to give them stable paths.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -28,7 +28,7 @@ pub mod access {
     pub use weir_auth::access::{Access, AccessSource, DocumentError, Permission};
 }
 
-/// The services of operators.
+/// The services of the admin port.
 pub mod admin {
     pub use weir_admin::{Admin, AdminParts};
 }

@@ -1,15 +1,15 @@
-//! The life of a running node: its ports, and its orderly shutdown.
+//! Runs a node: serves its ports, and shuts it down in order.
 //!
-//! Shutdown goes from the outside in:
+//! Shutdown proceeds from the outside in:
 //!
-//! 1. readiness checks fail and leadership is handed over, while the node keeps serving for
-//!    `shutdown.delay_seconds`, in which load balancers take it out;
-//! 2. the client ports close, clients are sent elsewhere (GOAWAY), and their calls get
-//!    `shutdown.grace_seconds` to finish;
+//! 1. Readiness checks fail and leadership is transferred. The node keeps serving for
+//!    `shutdown.delay_seconds`, so that load balancers can remove it.
+//! 2. The client ports close, clients are told to reconnect elsewhere (GOAWAY), and their calls get
+//!    `shutdown.grace_seconds` to finish.
 //! 3. Raft, the other listeners and the store stop.
 //!
-//! By default that takes less than the ten seconds after which Docker kills a process. A killed node
-//! takes longer to start, and loses nothing.
+//! By default this takes less than the ten seconds after which Docker kills a process. A killed
+//! node loses no data, but takes longer to start.
 
 use std::{iter, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -54,17 +54,19 @@ struct Listeners {
     admin: Listener,
 }
 
-/// Runs a node until SIGTERM, or SIGINT, which skips the shutdown delay. An error if the cluster bars it.
+/// Runs a node until it receives SIGTERM or SIGINT. SIGINT skips the shutdown delay. Returns an
+/// error if the cluster excludes the node.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    // It asks for TLS files to be read again. Where there are none, it would end the process.
+    // SIGHUP reloads the TLS files. Handle it even without TLS, or it would terminate the process.
     let _hangup = signal(SignalKind::hangup())?;
     open_files::raise_limit();
     memory::install(config.memory_limit());
     Outbound::of_node(&config.outbound)?.install();
     tokio::select! {
-        // First, so that a node with nothing to migrate starts and stops as usual.
+        // Poll the migration first, so that a node with nothing to migrate starts and stops as
+        // usual.
         biased;
         migrated = data_dir::migrate(&config) => migrated?,
         _ = interrupt.recv() => return Ok(()),
@@ -79,8 +81,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(tls) = tls {
         background::spawn("tls-reload", |task| tls.follow(task));
     }
-    // Peers first: this node may have to take part in an election before it
-    // can serve anybody.
+    // Serve peers first, because this node may have to take part in an election before it can serve
+    // clients.
     let counted = |callers| RequestLayer::new(node.metrics(), callers);
     let others = counted(Callers::Others);
     let everybody = AccessSource::fixed(Access::default());
@@ -92,7 +94,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         .with_window_budget(node.window_budget());
     let peer = peer.serve(others.layer(routes.peer), everybody);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
-    // Operators are counted apart, or scrapes and long commands would look like slow clients.
+    // Operators' requests are counted separately, or scrapes and long commands would look like slow
+    // clients.
     let (public_admin, builds) = (node.public_admin(), counted(Callers::Clients));
     let services = Arc::new((
         others.layer(public_admin.routes.clone()),
@@ -149,7 +152,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     barred.map_or(Ok(()), Err)
 }
 
-/// `listen.connections`, or less if clients could use up the memory or the open files of the process.
+/// Returns the connection limits of each client port: `listen.connections`, or fewer if that many
+/// could exhaust the process's memory or open files.
 fn connections_per_client_port(config: &Config) -> ConnectionLimits {
     let (files, wanted) = (OpenFiles::of_process(), config.listen.connections);
     let ports = 1 + config.listen.client_extra.len();

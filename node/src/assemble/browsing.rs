@@ -1,5 +1,4 @@
-//! Composition of what people use to look inside the cache: the web pages, and the service behind
-//! `weir ref files`.
+//! Adds the routes for browsing the cache: the web pages, and the service behind `weir ref files`.
 
 use std::sync::Arc;
 

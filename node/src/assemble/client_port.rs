@@ -1,4 +1,4 @@
-//! Composition of the client port: its services, and the protocols that ask for them.
+//! Composition of the client port: its services, and the protocol handlers that call them.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -35,9 +35,9 @@ pub struct ClientPortParts {
     pub action_cache: ActionCache,
     /// Receives refs that have lost a blob, to be withdrawn.
     pub suspects: mpsc::Sender<Suspect>,
-    /// Says how much the store of this node holds.
+    /// Reports the usage of this node's store.
     pub usage: UsageSource,
-    /// Says whether a node of the cluster rejects uploads.
+    /// Reports whether any node of the cluster is rejecting uploads.
     pub refusals: RejectionSource,
     pub outside: OutsideParts,
     pub config: ApiConfig,
@@ -53,9 +53,9 @@ pub struct OutsideParts {
 /// The client port, ready to be served.
 pub struct ClientPort {
     pub routes: Routes,
-    /// Sets the answers of `grpc.health.v1`. No service begins as serving.
+    /// Sets the responses of `grpc.health.v1`. All services start as not serving.
     pub health: Health,
-    /// Number of pushes and values that were answered and not kept, since the start.
+    /// Number of pushes and values that were acknowledged but not stored since the node started.
     pub unkept: Arc<AtomicU64>,
     /// Counts the lookups of refs.
     pub lookups: Lookups,
@@ -68,7 +68,7 @@ pub struct ClientPort {
 }
 
 impl ClientPort {
-    /// Creates the services and their routes. Call it within a Tokio runtime.
+    /// Creates the services and their routes. Must be called within a Tokio runtime.
     pub async fn new(parts: ClientPortParts) -> Result<Self, Error> {
         let config = &parts.config;
         let limits = Limits::for_clients(config, parts.outside.spool.clone());
@@ -120,8 +120,8 @@ impl ClientPort {
     }
 }
 
-/// Answers what is for no gRPC service of ours. The paths of HTTP begin with any instance name,
-/// so the content type says which protocol a client speaks.
+/// Handles requests that match none of the gRPC services. HTTP cache paths can start with any
+/// instance name, so the content type determines the protocol.
 async fn by_protocol(http: Arc<HttpCache>, request: Request) -> Response<Body> {
     match is_grpc(request.headers()) {
         true => grpc::unknown_service(request.uri().path()),

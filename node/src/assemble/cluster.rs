@@ -42,7 +42,7 @@ use crate::{
 /// This node's handles to the cluster. The services are built from them.
 pub(super) struct Cluster {
     pub(super) me: NodeId,
-    /// The replicas on this node.
+    /// This node's local blob store.
     pub(super) store: Arc<LocalStore>,
     /// The blobs of the whole cluster.
     pub(super) blobs: Arc<dyn ClusterBlobs>,
@@ -51,7 +51,7 @@ pub(super) struct Cluster {
     /// The lowest layer of `blobs`.
     pub(super) replicated: Replicated,
     pub(super) consensus: Arc<DeferredConsensus>,
-    /// The states whose access rules apply.
+    /// The cluster state whose access rules this node enforces.
     pub(super) enforced: watch::Receiver<Arc<ClusterState>>,
     pub(super) raft_files: Arc<RaftFiles>,
     pub(super) removal_log: RemovalLog,
@@ -63,10 +63,10 @@ pub(super) struct Cluster {
     pub(super) ca: Arc<NodeCa>,
     pub(super) acme: Arc<Acme>,
     pub(super) repair: Arc<Repair>,
-    /// Queue to repair, for blobs that other nodes offer to this one.
+    /// Channel to the repair task for blobs that other nodes offer to this one.
     pub(super) offered: mpsc::Sender<Digest>,
     pub(super) retention: Arc<RetentionTask>,
-    /// Why this node cannot catch up with the retention marks; empty if it can.
+    /// The reason why this node cannot catch up with the retention marks, or empty if it can.
     pub(super) marks_trouble: watch::Receiver<String>,
 }
 
@@ -187,7 +187,8 @@ impl Cluster {
     }
 }
 
-/// TLS between nodes, and the copy of the cluster CA that a rotation replaces.
+/// Creates the TLS state for connections between nodes, and the handle to this node's copy of the
+/// cluster CA, which a rotation replaces.
 fn peer_tls(
     config: &Config,
     data: &DataDir,

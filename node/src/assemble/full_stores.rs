@@ -1,4 +1,4 @@
-//! Check whether any node of the cluster rejects uploads because its store is full.
+//! Checks whether any node of the cluster rejects uploads because its store is full.
 
 use std::{future::ready, sync::Arc, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Notices for the log and the status: start options that the cluster does not match, and a secret
-//! that is still on the volume.
+//! Warnings for the log and the status about start options that differ from the cluster's
+//! configuration, and about a secret that is still on the volume.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     data_dir::{DataDir, Founding, INITIAL_TOKEN_FILE, Origin},
 };
 
-/// The longest time until a notice reflects a file that was edited or deleted.
+/// Maximum delay before the notices reflect a file that was edited or deleted.
 const FILE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Keeps the notices of this node up to date, and logs each when it appears.
@@ -60,7 +60,8 @@ pub(super) fn watch(
 struct Checks {
     options: StartOptions,
     is_private: bool,
-    /// What this node created its cluster with. An option that matches it has had its effect.
+    /// The initial state with which this node created its cluster, if it did. An option that
+    /// matches it has already taken effect.
     founding: Option<Founding>,
     token_file: PathBuf,
 }

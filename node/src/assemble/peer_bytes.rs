@@ -34,7 +34,7 @@ impl PeerMeter {
         Arc::new(Self { bytes, me, state })
     }
 
-    /// Counts the calls that this node makes.
+    /// Wraps `dial` so that the bytes of outgoing calls are counted.
     pub(super) fn dial(self: &Arc<Self>, dial: Dial) -> Dial {
         let meter = Arc::clone(self);
         Arc::new(move |address| {
@@ -44,7 +44,7 @@ impl PeerMeter {
         })
     }
 
-    /// Counts the calls that this node serves.
+    /// Wraps `routes` so that the bytes of incoming calls are counted.
     pub(super) fn routes(self: &Arc<Self>, routes: Routes) -> Routes {
         let meter = Arc::clone(self);
         let count = move |request: Request, next: Next| {
@@ -58,7 +58,8 @@ impl PeerMeter {
         Routes::from(routes.into_axum_router().layer(middleware::from_fn(count))).prepare()
     }
 
-    /// A node whose zone is not known, such as one that joins, counts as in another zone.
+    /// Returns the counters for traffic with `node`. A node whose zone is unknown, such as a
+    /// joining one, counts as being in another zone.
     fn of(&self, node: Option<NodeId>) -> &ZoneBytes {
         let state = self.state.borrow();
         let zone = |node| state.members.get(&node).map(|member| &member.zone);

@@ -1,4 +1,4 @@
-//! Composition of the peer port: its services, and the check that nodes alone call them.
+//! Composition of the peer port: its services, and the check that only nodes call them.
 
 use axum::{
     extract::{Request, State},
@@ -12,20 +12,22 @@ use weir_core::NodeId;
 use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
 use weir_server::listen::caller::Connection;
 
-/// The one service for machines that are no nodes yet.
+/// Path prefix of the only service that machines may call before they are nodes.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
 
-/// A service whose responses contain private keys.
+/// Path prefix of the ACME service, whose responses contain private keys.
 const ACME: &str = "/weir.cluster.v1.Acme/";
 
-/// Lets only nodes call these services, and each in its own name.
+/// Restricts `services` to cluster nodes, and checks that each caller's stated ID matches its
+/// certificate.
 pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
     let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()
 }
 
-/// Tells members of the clusters from which this node has recovered its own, so that they stop.
+/// Rejects calls from members of the former clusters from which this one was recovered, with a
+/// notice that makes them stop.
 pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services: Routes) -> Routes {
     if own.former.is_empty() {
         return services;
@@ -46,7 +48,8 @@ pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services:
     Routes::from(router.layer(middleware::from_fn(notice))).prepare()
 }
 
-/// Records the calls of other clusters that arrive without TLS. The handshake records the others.
+/// Records the cluster IDs of calls that arrive without TLS, to detect callers from other clusters.
+/// For TLS calls the handshake records them.
 pub(super) fn with_claims(tls: &NodeTls, services: Routes) -> Routes {
     if !tls.accepts_plain() {
         return services;
@@ -85,7 +88,7 @@ fn authorize(request: &Request) -> Result<(), Status> {
                 "the call names another node than its certificate, which is of node {node}"
             )))
         }
-        // Plain text, where tls.peer allows it.
+        // Plain-text calls, which arrive only if `tls.peer` allows them.
         Some(Identity::Anonymous) if joins => {
             Err(Status::unauthenticated("a node can join only over TLS"))
         }
@@ -131,9 +134,9 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    /// Let in: no service is there that could answer.
+    /// The call was admitted. The test server has no services, so it responds with UNIMPLEMENTED.
     const LET_IN: Option<Code> = Some(Code::Unimplemented);
-    /// Rejected by the handshake.
+    /// The connection was rejected during the handshake.
     const NO_CONNECTION: Option<Code> = None;
 
     fn node(mode: PeerTlsMode, ca: &ClusterCa, id: u64) -> Arc<NodeTls> {
@@ -150,7 +153,7 @@ mod tests {
         (address, listener.serve(services, everybody))
     }
 
-    /// The answers to a call between nodes, in the name of a node, and to one that joins.
+    /// Returns the status codes of two calls: a peer call made as node `from`, and a join call.
     async fn ask(address: SocketAddr, dial: &Dial, from: u64) -> [Option<Code>; 2] {
         let Ok(channel) = dial(address.to_string()).await else {
             return [NO_CONNECTION; 2];
@@ -173,7 +176,8 @@ mod tests {
         [code(report.unwrap_err()), code(join.unwrap_err())]
     }
 
-    /// A client of the cluster's CA, with a certificate of another one or none.
+    /// Returns a client that trusts the cluster CA, and presents the certificate `own` if there is
+    /// one.
     fn client(ca: &ClusterCa, own: Option<Issued>) -> Dial {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(ca.pem().as_bytes());
@@ -232,7 +236,7 @@ mod tests {
                 assert_eq!(responses, *expected, "{who}, {mode:?}");
             }
             let expected = match mode {
-                // The answer says that this port speaks TLS.
+                // The response says that this port requires TLS.
                 Required => [denied; 2],
                 Preferred | Off => [LET_IN, unknown],
             };
@@ -246,7 +250,7 @@ mod tests {
         let [server, member, former] = [1, 2, 3].map(|id| node(PeerTlsMode::Required, &old, id));
         let (address, _server) = serve(Arc::clone(&server)).await;
         let [trusting, using, dropped] = phases(&old, &new);
-        // It accepts both CAs, so that it is the server that has to reject it.
+        // The client accepts both CAs, so any rejection comes from the server.
         former.install(trusting.clone()).unwrap();
         let connect = async |tls: &NodeTls| tls.dial()(address.to_string()).await.unwrap();
         let (of_member, of_former) = (connect(&member).await, connect(&former).await);

@@ -1,5 +1,5 @@
-//! Raft's files: opened at the start of a node, with advice where they are damaged, and replaced
-//! when they differ from the cluster's.
+//! Opens Raft's files when a node starts, with advice if they are damaged, and replaces them if
+//! they have diverged from the cluster's.
 
 use std::{
     io,
@@ -55,7 +55,7 @@ impl RaftFiles {
         self.disk.load_full()
     }
 
-    /// Sets log and applied state aside, and opens an empty log. Raft must have stopped.
+    /// Moves the log and the applied state aside, and opens an empty log. Raft must have stopped.
     pub(super) async fn replace(&self) -> anyhow::Result<LogStore> {
         let data = self.data.clone();
         let moving = move || data_dir::set_aside(&data);
@@ -67,7 +67,7 @@ impl RaftFiles {
         Ok(log)
     }
 
-    /// Number of times that the files were replaced.
+    /// Returns the number of times that the files have been replaced.
     pub(super) fn replaced(&self) -> u64 {
         self.replaced.load(Relaxed)
     }
@@ -77,7 +77,7 @@ impl RaftFiles {
         loop {
             tokio::time::sleep(REFILL_INTERVAL).await;
             let (_run, disk) = (task.begin(), self.disk());
-            // It blocks for one call to the file system.
+            // A refill blocks on a file system call.
             if spawn_blocking(move || disk.refill()).await.is_err() {
                 return;
             }
@@ -85,14 +85,15 @@ impl RaftFiles {
     }
 }
 
-/// Opens Raft's disk reserve, the cached cluster state, and the journal. Damage of that is an
-/// error with advice.
+/// Opens Raft's disk reserve, the cached cluster state, and the journal. If the journal is damaged,
+/// the error includes advice.
 async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCache, LogStore)> {
     let plain = RealDisk::new(dir);
     let opening = move || -> anyhow::Result<_> {
         let disk = ReservedDisk::open(Arc::new(plain), ReservedDisk::DEFAULT_BYTES)
             .context("cannot reserve disk space for Raft")?;
-        // First: the log of a newer cluster version may have what this program does not know.
+        // Check the cached cluster version first, because the log of a newer version may contain
+        // entries that this program does not know.
         let state_cache = StateCache::load(&disk)?;
         let log = LogStore::open(Arc::new(disk.clone()), Default::default())?;
         Ok((disk, state_cache, log))
@@ -108,7 +109,7 @@ async fn open(dir: &Path, name: &str) -> anyhow::Result<(ReservedDisk, StateCach
     })
 }
 
-/// Advice for a node whose Raft data are damaged: join again as a new node.
+/// Returns advice for a node whose Raft data is damaged: to rejoin as a new node.
 fn rejoin_advice(name: &str) -> String {
     format!(
         "To fix it, run `weir node remove --dead {name}` on another node of the cluster, choose \
@@ -118,12 +119,12 @@ fn rejoin_advice(name: &str) -> String {
     )
 }
 
-/// The error of a failed start of Raft. Settings and threads can be corrected in
-/// place; a damaged snapshot cannot, so the node has to join again.
+/// Converts a Raft startup error, adding advice where needed. Configuration and thread errors can
+/// be fixed in place, but a node with a damaged snapshot has to rejoin.
 pub(super) fn start_error(error: StartError, name: &str) -> anyhow::Error {
     match error {
         StartError::Config(_) | StartError::Threads(_) => error.into(),
-        // Another version wrote it.
+        // Another version wrote the files, so they are not damaged.
         StartError::State(ref source) | StartError::Log(ref source)
             if source.kind() == io::ErrorKind::Unsupported =>
         {

@@ -26,7 +26,8 @@ use crate::{
     data_dir::{Boots, DataDirError, Founding, Identity, Origin},
 };
 
-/// Pause before a start is announced again, as when the cluster has no leader.
+/// Pause before retrying the announcement of this start, for example while the cluster has no
+/// leader.
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(1);
 
 /// Inputs of a [`RaftLifecycle`].
@@ -46,7 +47,8 @@ pub struct RaftLifecycle {
     identity: Identity,
     member: Member,
     deferred: Arc<DeferredConsensus>,
-    /// A blocking mutex: held while its file is written, by threads that may block.
+    /// The boot log. The blocking mutex is held while its file is written, and only by threads that
+    /// may block.
     boots: Arc<Mutex<Boots>>,
     start: Start,
     files: Arc<RaftFiles>,
@@ -101,7 +103,8 @@ impl RaftLifecycle {
                     }
                 }
                 barred @ (Barred::Outdated { .. } | Barred::Superseded { .. }) => {
-                    // The next start may meet only nodes that do not know better.
+                    // Record the rejection, because the next start may only reach nodes that do not
+                    // know of it.
                     let rejection = |boots: &mut Boots| boots.set_catch_up(Some(CatchUp::Refused));
                     if let Err(error) = self.record(rejection).await {
                         error!(%error, "cannot record the rejection; do not start this node again");
@@ -165,7 +168,7 @@ impl RaftLifecycle {
         Ok(())
     }
 
-    /// Changes `boot.json`.
+    /// Applies a change to the boot log (`boot.json`) on a blocking thread.
     async fn record(
         &self,
         change: impl FnOnce(&mut Boots) -> Result<(), DataDirError> + Send + 'static,
@@ -175,8 +178,8 @@ impl RaftLifecycle {
     }
 }
 
-/// Founds the cluster, with the access rules and the join token with which it begins. Changes
-/// nothing if that was done at an earlier start.
+/// Creates the cluster with its initial access rules and join token. Has no effect if an earlier
+/// start already did so.
 async fn found_cluster(
     consensus: &RaftConsensus,
     founding: &Founding,
@@ -200,7 +203,7 @@ async fn found_cluster(
     Ok(())
 }
 
-/// This node's row of the node table.
+/// Builds this node's row of the node table from its configuration.
 pub(super) fn member(config: &Config) -> Member {
     let node = &config.node;
     let Addresses {
@@ -221,8 +224,8 @@ pub(super) fn member(config: &Config) -> Member {
     }
 }
 
-/// Announces this start and this node's addresses to the cluster. If that is rejected, the
-/// node may not take part.
+/// Announces this start and this node's addresses to the cluster. If the announcement is rejected,
+/// the node must not participate.
 async fn announce(
     consensus: &RaftConsensus,
     me: NodeId,
@@ -237,8 +240,8 @@ async fn announce(
         boot: start.boot,
         known_boots: start.known_boots.clone(),
     };
-    // Not after a barrier: where the leader does not know this node's address
-    // yet, nothing new is applied here before it has been told.
+    // Do not wait for a read barrier first. If the leader does not know this node's address yet, no
+    // new entries arrive here until the announcement is committed.
     let rejection = loop {
         match consensus.propose(command.clone()).await {
             Ok(Response::Done { .. }) => break None,

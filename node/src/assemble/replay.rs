@@ -1,7 +1,8 @@
-//! The cluster states that a node may enforce on clients.
+//! Hides outdated cluster states from access control while the log is replayed.
 //!
-//! A node that is new, or has lost its state, replays the log, and with it every state that the
-//! cluster has had: also those from before it was secured, or before a token was revoked.
+//! A node that is new or has lost its state replays the log, and so passes through every state that
+//! the cluster has had. That includes states from before the cluster was secured or a token was
+//! revoked, which must not be enforced.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use crate::data_dir::{Boots, DataDir, DataDirError};
 
 type States = watch::Receiver<Arc<ClusterState>>;
 
-/// Returns `states`. On such a node, the state stays empty until it records the start at which the
-/// replay began, or a later one.
+/// Returns a watch on the cluster state that hides a replay. On a node that is replaying the log,
+/// the state stays empty until it records the boot at which the replay began, or a later one.
 pub(super) fn without_replay(
     states: States,
     data: &DataDir,
@@ -93,7 +94,7 @@ mod tests {
             (&alone, false),
             (&joined, false),
             (&started, true),
-            // As after its removal.
+            // This is the state after the node's removal.
             (&alone, true),
         ] {
             states.send_replace(Arc::clone(state));
@@ -105,7 +106,8 @@ mod tests {
             assert_eq!(*enforced.borrow(), expected);
         }
 
-        // After a restart, a node serves blobs by its last state without waiting for a leader.
+        // After a restart, a node serves blobs according to its last known state, without waiting
+        // for a leader.
         let restart = |state: &Arc<ClusterState>| {
             let mut boots = data.begin_boot().unwrap();
             let states = watch::channel(Arc::clone(state)).1;

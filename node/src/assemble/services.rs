@@ -38,7 +38,7 @@ use crate::{
     data_dir::{DataDir, HISTORY, ISSUER_KEYS, Identity},
 };
 
-/// The services of each listener.
+/// The routes that the client, peer and admin ports serve.
 pub struct NodeRoutes {
     pub client: Routes,
     pub peer: Routes,
@@ -236,7 +236,7 @@ fn peer_routes(identity: &Identity, cluster: &Cluster, admin: &Arc<Admin>) -> Ro
     peer_port::with_notice_of_recovery(identity, peer_port::for_nodes(services))
 }
 
-/// Reports the usage of the local store, for the HTTP status page.
+/// Returns a callback that reports the local store's usage, for the HTTP status page.
 fn usage_source(cluster: &Cluster) -> UsageSource {
     let store = Arc::clone(&cluster.store);
     Arc::new(move || {
@@ -250,7 +250,7 @@ fn usage_source(cluster: &Cluster) -> UsageSource {
     })
 }
 
-/// Starts a scrub of the local replicas, and a round of repair.
+/// Returns a callback that starts a scrub of the local store and a round of repair.
 fn scrub_trigger(cluster: &Cluster) -> ScrubTrigger {
     let (store, repair) = (Arc::clone(&cluster.store), Arc::clone(&cluster.repair));
     Arc::new(move || {
@@ -259,7 +259,7 @@ fn scrub_trigger(cluster: &Cluster) -> ScrubTrigger {
     })
 }
 
-/// Responds to the check-in of another node that has just started.
+/// Returns a callback that responds to the check-in of another node that has just started.
 fn check_in_source(cluster: &Cluster) -> CheckInSource {
     let consensus = Arc::clone(&cluster.consensus);
     Arc::new(move |node, start| consensus.answer_check_in(node, start))

@@ -26,7 +26,7 @@ pub(super) struct Storage {
 
 impl Storage {
     pub(super) async fn open(config: &Config, data: &DataDir) -> anyhow::Result<Self> {
-        // First, since it frees space on a full disk.
+        // Open the Raft files first, since that frees space on a full disk.
         let (raft_files, state_cache, log) = RaftFiles::open(data).await?;
         let boots = begin_boot(data, &log)?;
         let store = open_store(config, data).await?;
@@ -40,7 +40,8 @@ impl Storage {
     }
 }
 
-/// Records a start of the node, and that it may not vote if it has lost its log.
+/// Records this boot in the boot log. If the node has lost its Raft log, also records that it must
+/// not vote.
 fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
     let mut boots = data.begin_boot()?;
     if log.is_unused() && boots.has_taken_part() {

@@ -5,8 +5,9 @@
 //!        ─► no eviction ─► read barrier ─► mark what was missed ─► eviction
 //! ```
 //!
-//! A node that follows a leader is taken to receive the marks of pushes, since reading each manifest
-//! again on each node would double their cost. Pins are rare, so every node marks them itself.
+//! A node that follows a leader is assumed to receive the marks of pushes, since having every node
+//! read each manifest again would double the cost of a push. Pins are rare, so every node marks
+//! their blobs itself.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -33,21 +34,22 @@ use weir_state::{
 
 use crate::store::LocalStore;
 
-/// The saved [`Position`]. It is among the Raft files, so that it is set aside with them.
+/// Name of the file that stores the [`Position`]. It is among the Raft files, so that it is moved
+/// aside with them.
 const FILE: &str = "marks.json";
 const MAX_FILE_BYTES: u64 = 4 << 10;
 
-/// Length of a permit, and the interval at which it is renewed.
+/// Duration of an eviction permit. It is renewed every `TICK`.
 const PERMIT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(500);
-/// Pause while there is no leader, and after a failure.
+/// Pause between checks while there is no leader. `RETRY` is the pause after a failure.
 const LEADER_CHECK: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
-/// Time after which the marks of an applied push have certainly arrived, or the node has noticed
-/// that it is cut off.
+/// Time after which the marks of an applied push have certainly arrived, or else the node has
+/// noticed that it is disconnected.
 const SETTLING: Duration = Duration::from_secs(30);
 
-/// Handles that the task works with.
+/// The dependencies of the task that catches up with retention marks.
 pub(crate) struct MarksParts {
     pub(crate) me: NodeId,
     pub(crate) store: Arc<LocalStore>,
@@ -57,22 +59,24 @@ pub(crate) struct MarksParts {
     pub(crate) directory: Arc<dyn Disk>,
 }
 
-/// The marks that this node has. The default is none.
+/// How far this node has caught up with the retention marks. The default means that it has none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Position {
     cluster: Option<ClusterId>,
-    /// Those of pushes up to this revision.
+    /// Revision up to which the node has the marks of all pushes.
     pushes: Option<u64>,
-    /// Those of pins up to this revision; none if the cluster version did not record it.
+    /// Revision up to which the node has the marks of all pins, or `None` if the cluster version
+    /// did not record it.
     pins: Option<u64>,
-    /// Those of retention passes up to this one.
+    /// The last retention pass whose marks the node has.
     pass: u32,
 }
 
-/// Pins whose marks a running round of repair may overtake: it copies blobs as they were listed.
+/// Pins that were marked while a repair round may have been running. Repair copies blobs with the
+/// marks that they had when listed, so these pins may need to be marked again.
 struct Overtakable {
-    /// The position before them.
+    /// The value of `Position::pins` before these pins were marked.
     pins: Option<u64>,
     marked_at: Instant,
     fetched_blobs: u64,
@@ -83,16 +87,18 @@ struct Follower {
     position: Position,
     /// `true` if the node has been out of contact since it last caught up.
     was_away: bool,
-    /// The applied index at a moment; it becomes `position.pushes` after [`SETTLING`].
+    /// A sample of the applied log index and its time. The index becomes `position.pushes` after
+    /// [`SETTLING`].
     sample: (u64, Instant),
-    /// The last pin that it has marked since its start.
+    /// Revision of the last pin that this node has marked since it started.
     latest_pin: Option<u64>,
     overtakable: Option<Overtakable>,
     saved: Position,
     saving: Option<JoinHandle<()>>,
 }
 
-/// Starts the task. The result has the reason why the node cannot catch up, if it cannot.
+/// Starts the task. The returned watch holds the reason why the node cannot catch up, or an empty
+/// string.
 pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
     let (trouble, receiver) = watch::channel(String::new());
     let position = load(&*parts.directory).unwrap_or_default();
@@ -125,7 +131,8 @@ impl Follower {
                 self.parts.consensus.roles(),
             );
             if roles.last_applied < self.sample.0 {
-                // The state is being loaded from the leader, and revisions may mean other refs.
+                // The state is being reloaded from the leader, so the saved revisions may refer to
+                // other refs.
                 (self.position, self.sample.0) = (Position::default(), 0);
             }
             // A process that was frozen has missed calls too.
@@ -167,7 +174,7 @@ impl Follower {
         }
     }
 
-    /// The refs whose marks this node may lack; none if it has all.
+    /// Returns the refs whose marks this node may be missing, or `None` if it has all marks.
     fn missed(&self, state: &ClusterState) -> Option<Missed> {
         let position = self.position;
         if position.cluster != state.cluster || self.has_missed_pass(state) {
@@ -213,7 +220,8 @@ impl Follower {
         if has_pins || (has_pushes && !state.retention.rules.text.is_empty()) {
             self.parts.catch_up.run(missed).await?;
         }
-        // Not when they are marked again, or a steady trickle of repair would never end that.
+        // Track only newly marked pins. Otherwise a steady trickle of repair would cause endless
+        // re-marking.
         if std::mem::replace(&mut self.latest_pin, pins) != pins && has_pins {
             let (pins, marked_at) = (self.position.pins, Instant::now());
             let oldest = Overtakable {
@@ -246,7 +254,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Only a pass that reaches this node releases its old marks, and can confirm damage.
+    /// Requests a retention pass if this node needs one. Only a pass that reaches the node releases
+    /// its old marks and can confirm damage.
     async fn request_pass(&self, state: &ClusterState) {
         let (consensus, retention) = (&*self.parts.consensus, &state.retention);
         let is_urgent = retention.damaged.is_unchecked && !retention.is_pass_pending();
@@ -260,7 +269,7 @@ impl Follower {
         }
     }
 
-    /// Marks pins again if the round of repair that ran beside them has copied anything.
+    /// Schedules pins to be marked again if a concurrent repair round has copied any blobs.
     fn recheck_after_repair(&mut self) {
         let repair = self.parts.repair.report();
         let round_age = Duration::from_millis(repair.look_age_ms);
@@ -273,7 +282,7 @@ impl Follower {
         }
     }
 
-    /// Moves on with the pushes that were applied long enough ago.
+    /// Advances the position past the pushes that were applied at least `SETTLING` ago.
     fn advance(&mut self, applied: u64) {
         let (index, at) = self.sample;
         if at.elapsed() >= SETTLING {
@@ -283,7 +292,7 @@ impl Follower {
         }
     }
 
-    /// Saves the position in the background. An older file only makes the next start slower.
+    /// Saves the position in the background. An outdated file only makes the next start slower.
     fn save(&mut self) {
         let mut position = self.position;
         if let Some(overtakable) = &self.overtakable {

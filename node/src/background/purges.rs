@@ -1,6 +1,7 @@
-//! Applies the cluster's purges to this node's store, and reports when their bytes are gone.
+//! Applies the cluster's purges to this node's store, and reports when their data has been erased.
 //!
-//! Separate tasks, so that a long erasure does not delay the next purge from taking effect.
+//! Applying and erasing are separate tasks, so that a long erasure does not delay the next purge
+//! from taking effect.
 
 mod chunk_lists;
 
@@ -33,14 +34,14 @@ const ERASE_RETRY: Duration = Duration::from_secs(30);
 /// Pause before a search for chunks that failed is tried again.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
-/// Interval at which the list of an unfinished erasure of chunks is renewed.
+/// Interval at which the leases of the lists of purged chunks are renewed.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time after which a search for chunks counts as abandoned, so that chunking resumes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// Applies the purges that this node knows from its disk before it returns, so that the node never
-/// serves their blobs, with or without a quorum.
+/// Starts the purge tasks. The purges in the cached cluster state are applied before this returns,
+/// so that the node never serves their blobs, even without a quorum.
 pub(super) fn start(
     me: NodeId,
     store: Arc<LocalStore>,
@@ -83,7 +84,7 @@ struct Follower {
     store: Arc<LocalStore>,
     chunked: Chunked,
     lists: ChunkLists,
-    /// What the store has been given.
+    /// The purges that were last passed to the store.
     purges: BlobPurges,
     chunks: Option<ErasedChunks>,
     /// `true` if there is something new to erase.
@@ -91,7 +92,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// Sends the latest number to `due` when the store knows all that it has to erase for it.
+    /// Follows changes of the purges. Sends the latest purge number to `due` once the store knows
+    /// everything that it must erase for that purge.
     async fn run(
         mut self,
         mut states: watch::Receiver<Arc<ClusterState>>,
@@ -144,7 +146,7 @@ impl Follower {
     }
 }
 
-/// Keeps the lists of chunks from eviction, and ends a search whose node has died.
+/// Protects the lists of purged chunks from eviction, and ends a chunk search whose node has died.
 async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
     let mut states = consensus.state();
     let (mut watched, mut all) = ((None, Instant::now()), None);
@@ -173,7 +175,8 @@ async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
     }
 }
 
-/// `search` is there if the store had blobs at the start.
+/// Erases purged blobs from the disk whenever a purge is due, and reports that to the cluster.
+/// `search` is given if the store already had blobs at startup.
 async fn erase(
     me: NodeId,
     store: Arc<LocalStore>,
@@ -200,7 +203,7 @@ async fn erase(
             }
             search = None;
             if matches!(repeated, Ok(true)) {
-                // It is reported when that purge is done.
+                // The erasure is reported when the repeated purge is complete.
                 continue;
             }
         }
@@ -219,7 +222,7 @@ async fn erase(
     }
 }
 
-/// While this node leads, repeats the purges that members have missed when they are removed.
+/// While this node is the leader, repeats any purge that a removed member had missed.
 async fn follow_removals(me: NodeId, search: ChunkSearch, task: Task) {
     let mut states = search.consensus.state();
     let mut last = states.borrow_and_update().clone();
@@ -239,8 +242,9 @@ async fn follow_removals(me: NodeId, search: ChunkSearch, task: Task) {
     }
 }
 
-/// Purges again if the cluster has erased chunks without a node, which was no member then. Only a
-/// new search can tell which of them other blobs have come to use. `true` if it did.
+/// Repeats a purge whose chunks the cluster erased before `node` was a member. A new search is
+/// needed, because other blobs may have started to use those chunks. Returns `true` if a purge was
+/// repeated.
 async fn repeat_missed_purge(node: NodeId, search: &ChunkSearch) -> Result<bool, SearchError> {
     search.consensus.barrier().await?;
     let missed = search
@@ -256,7 +260,8 @@ async fn repeat_missed_purge(node: NodeId, search: &ChunkSearch) -> Result<bool,
     search.purge(&[hashes], purge.at).await.map(|_| true)
 }
 
-/// Tells the store and the gateway what is purged. `true` if the store was serving any of it.
+/// Passes the purged hashes to the store and the chunking layer. Returns `true` if the store was
+/// serving any of them.
 fn set_purges(
     store: &LocalStore,
     chunked: &Chunked,

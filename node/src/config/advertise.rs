@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Config, system_name};
 
-/// `[advertise]`: the addresses at which others reach the listeners, as `host:port`.
-/// Needed where a listener is on all addresses and the machine's own name does not
-/// resolve elsewhere, or behind address translation (NAT). Default: the address of
-/// `[listen]`, or the machine's own name and that port if it listens on all
-/// addresses. `weir join` checks that the cluster reaches `peer`.
+/// `[advertise]`: the `host:port` addresses at which others reach the listeners. Set them behind
+/// address translation (NAT), or if a listener binds all addresses and the machine's name does not
+/// resolve elsewhere. Each defaults to the address in `[listen]`, or to the machine's name with
+/// that port if the listener binds all addresses. `weir join` checks that the cluster can reach
+/// `peer`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdvertiseConfig {
@@ -28,7 +28,7 @@ pub struct Addresses {
 }
 
 impl Config {
-    /// The advertised addresses of this node. `node.host` has no part in them: it is a
+    /// Returns the advertised addresses of this node. `node.host` does not affect them: it is a
     /// label for placement, and need not resolve.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
@@ -41,8 +41,8 @@ impl Config {
         }
     }
 
-    /// The names and addresses for which the node issues itself a certificate (`tls.names`);
-    /// none if that key is empty.
+    /// Returns the names and addresses for which the node issues itself a certificate, or `None` if
+    /// `tls.names` is empty.
     #[must_use]
     pub fn certificate_names(&self) -> Option<Vec<String>> {
         if self.tls.names.is_empty() {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn sockets_on_all_addresses_are_told_by_the_name_of_the_machine() {
         let mut config = Config::default();
-        // As the manual has it, where several nodes run on a machine.
+        // This is the manual's setup for several nodes on one machine.
         config.node.host = "rack1-box3".into();
         config.listen.client = "0.0.0.0:81".parse().unwrap();
         config.listen.peer = "10.0.0.1:82".parse().unwrap();

@@ -1,12 +1,12 @@
-//! Largest blob that a node announces, by the size of its volume.
+//! Limits the maximum blob size that a node announces to what its volume can hold.
 
 use std::{io, path::Path};
 
 use super::{ApiConfig, Config};
 
 impl Config {
-    /// The limits of the client port, with `max_blob_bytes` lowered to what this node
-    /// can hold. A client that knew of no such limit would retry for ever.
+    /// Returns the API configuration with `max_blob_bytes` lowered to what this node can store. A
+    /// client that did not know this limit would retry forever.
     #[must_use]
     pub fn api_on_this_volume(&self) -> ApiConfig {
         let volume = volume_bytes(&self.node.data).unwrap_or(u64::MAX);
@@ -18,10 +18,10 @@ impl Config {
     }
 }
 
-/// Size of the volume that a folder is on, or would be.
+/// Returns the size of the volume that `directory` is on, or would be on once created.
 fn volume_bytes(folder: &Path) -> io::Result<u64> {
     let existing = folder.ancestors().find(|path| path.exists());
-    // Of a relative path nothing may be left.
+    // No ancestor of a relative path may exist, in which case the current directory is used.
     let existing = existing.filter(|path| !path.as_os_str().is_empty());
     let stat = rustix::fs::statvfs(existing.unwrap_or(Path::new(".")))?;
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))

@@ -1,5 +1,5 @@
-//! Values that are accepted, but would not do what their author meant. Where the meaning is
-//! clear they are corrected. Each gets a warning, and none stops a node.
+//! Handles configuration values that are valid but probably not what was intended. They are
+//! corrected if the intent is clear. They produce warnings, and never stop a node.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -15,10 +15,11 @@ use weir_core::{
 
 use super::Config;
 
-/// Keys with their warnings.
+/// A list of configuration keys, each with a warning about its value.
 type Warnings = Vec<(&'static str, String)>;
 
-/// Corrects a configuration. `home` is what `~` stands for.
+/// Corrects likely mistakes in a configuration, and returns the warnings. `home` is the directory
+/// that `~` expands to.
 pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     let mut warnings = Warnings::new();
     let mut warn = |key, warning: Option<String>| warnings.extend(warning.map(|text| (key, text)));
@@ -53,7 +54,8 @@ pub(super) fn correct(config: &mut Config, home: Option<&Path>) -> Warnings {
     warn("acme.accept_terms", is_idle.then(idle));
     if let Some(domain) = config.acme.domains.first() {
         (config.advertise.client).get_or_insert_with(|| format!("{domain}:443"));
-        // The ports speak TLS from the start, and other names get a certificate of the cluster CA.
+        // The ports use TLS from the start, and names outside `acme.domains` get a certificate from
+        // the cluster CA.
         if config.tls.names.is_empty() {
             config.tls.names.push("localhost".into());
         }
@@ -107,7 +109,7 @@ fn oversubscription(limit: u64, requests: u64) -> Option<String> {
     })
 }
 
-/// `https://cache:8980/` as `cache:8980`.
+/// Strips the scheme and path from a URL, so that `https://cache:8980/` becomes `cache:8980`.
 fn without_url(text: &str) -> &str {
     let text = text.trim();
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
@@ -133,7 +135,7 @@ fn correct_address(address: &mut String) -> Option<String> {
     }
 }
 
-/// The names that one entry of `tls.names` stands for.
+/// Splits one entry of `tls.names` into host names, and returns a warning if it was malformed.
 fn certificate_names(typed: &str) -> (Vec<String>, Option<String>) {
     let words = typed.split([',', ' ']).filter(|word| !word.is_empty());
     let names: Vec<_> = words.map(|word| host_of(word).to_owned()).collect();
@@ -160,8 +162,8 @@ fn host_of(text: &str) -> &str {
     }
 }
 
-/// Expands `~/`, unless a directory that is really named `~` has that path: earlier versions
-/// created one, and it may hold a node.
+/// Expands a leading `~/`, unless the path exists under a directory literally named `~`. Earlier
+/// versions created such a directory, and it may contain a node's data.
 fn expand_home(path: &mut PathBuf, home: Option<&Path>) -> Option<String> {
     let rest = path.strip_prefix("~").ok()?;
     match home.filter(|_| !path.exists()) {
@@ -175,8 +177,8 @@ fn expand_home(path: &mut PathBuf, home: Option<&Path>) -> Option<String> {
     }
 }
 
-/// Corrects the names of levels in a log filter. Any other word alone is read as a module, and
-/// turns the rest of the log off.
+/// Corrects common misspellings of levels in a log filter, and warns if the filter hides all of
+/// Weir's log. An unknown word is parsed as a module name, which disables all other logging.
 pub(crate) fn log_filter(typed: &str) -> (String, Option<String>) {
     let corrected = typed.split(',').map(|directive| {
         let (module, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));

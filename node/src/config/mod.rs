@@ -5,8 +5,8 @@
 //! Values that must be the same on all nodes are cluster settings
 //! instead ([`weir_state::Settings`]).
 //!
-//! Every key has a default. All faults are reported at once, each with its file,
-//! line, key and the expected value.
+//! Every key has a default. All errors are reported together, each with its file, line, key and the
+//! expected value.
 
 mod advertise;
 mod capacity;
@@ -40,13 +40,14 @@ use weir_core::{memory, text_file, types::units::deserialize::bytes};
 
 use crate::store::StoreConfig;
 
-/// Most addresses in `node.seeds`. A node without a leader calls all of them once a second.
+/// Maximum number of addresses in `node.seeds`. A node without a leader calls all of them once a
+/// second.
 const MAX_SEEDS: usize = 128;
 
-/// Half of it is for the program itself.
+/// Minimum value of `node.memory_limit`. Half of it is the fixed overhead of the process.
 const MIN_MEMORY_LIMIT: u64 = 128 << 20;
 
-/// The whole file.
+/// The configuration of a node: the contents of `weir.toml`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
@@ -62,7 +63,7 @@ pub struct Config {
     pub shutdown: ShutdownConfig,
     pub log: LogConfig,
     pub trace: TraceConfig,
-    /// Values that were corrected, or that will not do what their author meant.
+    /// Warnings about values that were corrected or are probably not what was intended.
     #[serde(skip)]
     pub warnings: Vec<Fault>,
     #[serde(skip)]
@@ -74,40 +75,43 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeConfig {
-    /// A label for people, unique in the cluster. Default: the host's name.
+    /// The node's human-readable name, which must be unique in the cluster. Defaults to the host
+    /// name.
     pub name: String,
     /// The failure domain: a rack, a building or a cloud zone that may fail as a
     /// whole. Copies of a blob are placed in different zones. Nodes of one zone are
     /// assumed to fail together.
     pub zone: String,
-    /// A label of the machine, where several nodes run on one (one for each disk).
-    /// Copies avoid sharing a host, too. Not an address. Default: the host's name.
+    /// A label that identifies the machine if it runs several nodes (one per disk). Copies of a
+    /// blob are placed on different hosts where possible. This is not an address. Defaults to the
+    /// host name.
     pub host: String,
-    /// Share of the blobs relative to other nodes: 2 holds twice as many as 1.
-    /// From 1 to 64. Set it in proportion to `store.capacity`.
+    /// The node's share of the blobs relative to other nodes, from 1 to 64. A node with weight 2
+    /// holds twice as many as one with weight 1. Set it in proportion to `store.capacity`.
     pub weight: u32,
     /// The data directory: everything that this node stores is below it. Moving it to
     /// another machine moves the node.
     pub data: PathBuf,
-    /// Peer addresses (`host:port`) of other nodes, to start from when none of them is where
-    /// this node last knew it. One that works is enough, and its own may be among them.
+    /// Peer addresses (`host:port`) to try if no other node is reachable at its last known address.
+    /// One working address is enough, and the list may include this node's own.
     pub seeds: Vec<String>,
-    /// Memory of the whole process, from which the shares of requests, connections, caches and
-    /// the index are derived. By default 0: the limit of its cgroup, or else the machine's memory.
+    /// Memory limit of the whole process, from which the shares for requests, connections, caches
+    /// and the index are derived. The default of 0 uses the cgroup's limit, or else the machine's
+    /// memory.
     #[serde(deserialize_with = "bytes")]
     pub memory_limit: u64,
 }
 
-/// `[log]`: the log on standard error.
+/// `[log]`: settings of the log, which is written to standard error.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
-    /// A filter: a level (`error`, `warn`, `info`, `debug`, `trace`), or levels
-    /// by module (`info,weir_cluster::raft=debug`). The variable `WEIR_LOG` wins.
-    /// The default shows errors alone of openraft, and none for a refused change of
-    /// members: its caller gets that error.
+    /// The log filter: a level (`error`, `warn`, `info`, `debug`, `trace`), or levels by module
+    /// (`info,weir_cluster::raft=debug`). The variable `WEIR_LOG` overrides it. By default openraft
+    /// logs only errors, and nothing for a rejected membership change, whose caller receives the
+    /// error.
     pub filter: String,
-    /// `text` for people, `json` for machines (one object a line).
+    /// The log format: `text` for people, or `json` for machines (one object per line).
     pub format: LogFormat,
 }
 
@@ -122,7 +126,7 @@ pub enum LogFormat {
 impl Default for NodeConfig {
     fn default() -> Self {
         let name = system_name();
-        // Without its domain: a label.
+        // Strip the domain, since this is only a label.
         let host = name.split('.').next().unwrap_or(&name).to_owned();
         Self {
             name: host.clone(),
@@ -155,7 +159,7 @@ impl Config {
         Self::read(&path.display().to_string(), &text, overrides)
     }
 
-    /// Reads the text of a file; `place` names it in faults.
+    /// Parses the text of a configuration file. `place` is the name used for it in errors.
     pub fn parse(place: &str, text: &str, overrides: &[String]) -> Result<Self, ConfigError> {
         Self::read(place, text, overrides.iter().map(Override::argument))
     }
@@ -189,7 +193,7 @@ impl Config {
         }
     }
 
-    /// The memory limit of the node in bytes, whether it is configured or detected.
+    /// Returns the node's memory limit in bytes, whether configured or detected.
     #[must_use]
     pub fn memory_limit(&self) -> u64 {
         match self.node.memory_limit {
@@ -198,15 +202,15 @@ impl Config {
         }
     }
 
-    /// The file as TOML, every key written out.
+    /// Formats the configuration as TOML, including keys with default values.
     #[must_use]
     pub fn to_toml(&self) -> String {
         toml::to_string_pretty(self).expect("plain values always have a TOML form")
     }
 
-    /// Every key, as `section.key`.
+    /// Returns all configuration keys in the form `section.key`.
     pub(crate) fn keys() -> Vec<String> {
-        // Unlike TOML, JSON also has the keys without a value.
+        // Unlike TOML, JSON includes the keys that have no value.
         let sections = serde_json::json!(Self::default());
         let sections = sections.as_object().into_iter().flatten();
         let keys = sections.flat_map(|(section, keys)| {
@@ -216,7 +220,7 @@ impl Config {
         keys.collect()
     }
 
-    /// The environment variable that overrides a key.
+    /// Returns the name of the environment variable that overrides `key`.
     pub(crate) fn variable(key: &str) -> String {
         format!("WEIR_{}", key.replace('.', "__").to_uppercase())
     }
@@ -295,7 +299,7 @@ fn is_host_and_port(text: &str) -> bool {
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0))
 }
 
-/// The machine's own name (`uname -n`), or "localhost".
+/// Returns the machine's host name (`uname -n`), or "localhost" if it has none.
 fn system_name() -> String {
     let name = rustix::system::uname();
     match name.nodename().to_string_lossy() {

@@ -1,4 +1,4 @@
-//! Parser of `weir.toml` that collects all faults.
+//! A parser for `weir.toml` that collects all errors instead of stopping at the first.
 
 use std::{ffi::OsString, fmt, io, path::Path};
 
@@ -10,18 +10,18 @@ use super::Config;
 /// is enough for the file; an override has to replace the value under the current name.
 const RENAMED: [(&str, &str); 1] = [("store.capacity_bytes", "capacity")];
 
-/// All faults of a configuration.
+/// All errors found in a configuration.
 #[derive(Debug)]
 pub struct ConfigError {
     pub faults: Vec<Fault>,
 }
 
-/// One fault, with its place and the expected value.
+/// One error or warning about a configuration value, with its location and what was expected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// `file:line`, or where else the value came from.
+    /// The source of the value: `file:line`, an option or an environment variable.
     pub place: String,
-    /// `section.key`, as far as it is known.
+    /// The affected key as `section.key`, or as much of it as is known.
     pub key: String,
     pub message: String,
 }
@@ -36,8 +36,8 @@ impl Fault {
     }
 }
 
-/// Parses a file, and returns its faults in order of lines: each faulty line is blanked
-/// out, and the rest is parsed again.
+/// Parses a configuration file, and returns its errors in line order. After each error the
+/// offending line is blanked out and the file is parsed again.
 pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
     let mut text = text.to_owned();
     let mut faults = Vec::new();
@@ -78,16 +78,16 @@ pub(super) fn parse(place: &str, text: &str) -> (Config, Vec<Fault>) {
     (config, faults.into_iter().map(|(_, fault)| fault).collect())
 }
 
-/// A value for one key that counts more than the file.
+/// A value for one key that takes precedence over the file.
 pub(super) struct Override {
-    /// Option or variable that gave it, for faults.
+    /// The option or environment variable that supplied the value, for error messages.
     place: String,
-    /// `section.key=value`.
+    /// The assignment, in the form `section.key=value`.
     text: String,
 }
 
 impl Override {
-    /// An argument of `--set`.
+    /// Creates an override from an argument of `--set`.
     pub(super) fn argument(text: &String) -> Self {
         Self {
             place: format!("--set {text}"),
@@ -95,9 +95,10 @@ impl Override {
         }
     }
 
-    /// An environment variable of the form `WEIR_SECTION__KEY`, unless it is empty: so it
-    /// can be left out where files of variables are filled in. Kubernetes gives containers
-    /// variables for each service, such as `WEIR_PORT`; none of them has two underscores.
+    /// Creates an override from an environment variable of the form `WEIR_SECTION__KEY`. Empty
+    /// values are ignored, so that templates of environment files can leave them blank. The
+    /// variables that Kubernetes sets for services, such as `WEIR_PORT`, never contain a double
+    /// underscore.
     pub(super) fn variable((name, value): (OsString, OsString)) -> Option<Self> {
         let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
         let (section, key) = name.strip_prefix("WEIR_")?.split_once("__")?;
@@ -106,7 +107,7 @@ impl Override {
     }
 }
 
-/// `true` if the file or an override sets a key, written as `section.key`.
+/// Returns `true` if the file or an override sets the key `path`, written as `section.key`.
 pub(super) fn is_given(path: &str, text: &str, overrides: &[Override]) -> bool {
     let (section, key) = path.split_once('.').unwrap_or_default();
     let file = text.parse::<toml::Table>().unwrap_or_default();
@@ -117,7 +118,7 @@ pub(super) fn is_given(path: &str, text: &str, overrides: &[Override]) -> bool {
             .any(|it| it.text.split('=').next() == Some(path))
 }
 
-/// Applies overrides. Wrong ones are ignored and returned as faults.
+/// Applies overrides to a configuration. Invalid ones are skipped and returned as errors.
 pub(super) fn apply_overrides(
     mut config: Config,
     overrides: impl Iterator<Item = Override>,
@@ -136,8 +137,8 @@ pub(super) fn apply_overrides(
     (config, faults)
 }
 
-/// Applies one override. Its value is TOML or else a plain text, or several texts that are
-/// separated by commas.
+/// Applies one override. Its value is parsed as TOML, or else as a plain string or a
+/// comma-separated list of strings.
 fn override_key(config: &Config, text: &str) -> Result<Config, String> {
     let form = "expected section.key=value";
     let (path, value) = text.split_once('=').ok_or(form)?;
@@ -181,7 +182,7 @@ fn one_line(error: &toml::de::Error) -> String {
 }
 
 impl ConfigError {
-    /// The number of faults, and then a line for each.
+    /// Formats the number of errors, followed by one line for each.
     pub(crate) fn summary(faults: &[impl fmt::Display]) -> String {
         let count = faults.len();
         let s = if count == 1 { "" } else { "s" };

@@ -1,4 +1,4 @@
-//! The options of `weir serve` that describe a new cluster, as far as they matter to a running node.
+//! The options of `weir serve` that describe a new cluster and also affect a running node.
 
 use std::path::PathBuf;
 
@@ -7,8 +7,9 @@ use crate::data_dir::{Identity, Origin};
 /// The access rules with which `--private` creates a cluster.
 pub(crate) const PRIVATE_RULES: &str = "[[rule]]\nwho = \"anyone\"\nmay = \"nothing\"\n";
 
-/// A container passes these options at every start, so operators read them as configuration. The
-/// node therefore enforces `--private`, and reports where the cluster differs from the others.
+/// The options with which the node was started. A container passes them at every start, so
+/// operators treat them as configuration. The node therefore enforces `--private`, and warns if the
+/// cluster differs from the other options.
 #[derive(Clone, Debug, Default)]
 pub struct StartOptions {
     pub(crate) private: bool,
@@ -20,10 +21,11 @@ pub struct StartOptions {
 }
 
 impl StartOptions {
-    /// `true` if the node denies anonymous clients, whatever the access rules say.
+    /// Returns `true` if the node denies anonymous clients regardless of the access rules.
     ///
-    /// Where `--private` has created the cluster, it became the first rules, which operators have
-    /// always been free to change. With `--join-only`, all nodes have to behave alike.
+    /// If this node created the cluster with `--private`, the flag only set the initial rules,
+    /// which operators may change. With `--join-only` it is always enforced, because all nodes must
+    /// behave alike.
     pub(crate) fn is_private(&self, identity: &Identity) -> bool {
         let began_private =
             matches!(&identity.origin, Origin::Founder(it) if it.access == PRIVATE_RULES);

@@ -152,7 +152,7 @@ fn variables_count_more_than_the_file_and_those_of_others_do_not() {
         ("WEIR_TLS__ALLOW_INSECURE_PUSH", "true"),
         ("WEIR_STORE__CAPACITY", ""),
         ("WEIR_NODE__COLOUR", "red"),
-        // By Kubernetes, for services called weir and weir-store.
+        // Kubernetes sets these for services named weir and weir-store.
         ("WEIR_PORT", "tcp://10.0.0.1:8980"),
         ("WEIR_PORT_8980_TCP_ADDR", "10.0.0.1"),
         ("WEIR_STORE_SERVICE_HOST", "10.0.0.2"),

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-/// `[trace]`: the export of traces.
+/// `[trace]`: settings for exporting traces to an OpenTelemetry collector.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TraceConfig {
-    /// URL of an OpenTelemetry collector that takes OTLP over gRPC, as
-    /// `http://host:4317`. Empty: no traces.
+    /// URL of an OpenTelemetry collector that accepts OTLP over gRPC, such as `http://host:4317`.
+    /// If empty, no traces are exported.
     pub collector: String,
     /// Share of the requests that are traced, from 0 to 1. A request with a `traceparent`
     /// follows the sampling decision of its client instead.
@@ -24,7 +24,7 @@ impl Default for TraceConfig {
 }
 
 impl TraceConfig {
-    /// Keys with a wrong value, and what is expected.
+    /// Returns the keys that have invalid values, each with what was expected.
     pub(super) fn faults(&self) -> Vec<(&'static str, String)> {
         let mut faults = Vec::new();
         let url = self.collector.parse::<http::Uri>();

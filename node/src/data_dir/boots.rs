@@ -1,5 +1,5 @@
-//! Boot log of a node (`boot.json`): tells its data directory from an older copy of
-//! it.
+//! The boot log of a node (`boot.json`), which distinguishes its data directory from an outdated
+//! copy.
 
 use std::{
     fs, io,
@@ -18,13 +18,13 @@ use super::{DataDir, DataDirError, FORMAT, failed_in};
 
 pub(super) const BOOTS_FILE: &str = "boot.json";
 
-/// Most starts that are remembered. Nodes that were away may know an old one, and
-/// the one announced last must not be forgotten over starts that found nobody.
+/// Maximum number of boots that are recorded. Nodes that were offline may know only an old one, and
+/// failed starts must not displace the last announced boot.
 const KEPT_BOOTS: usize = 256;
 
-/// Boot log: the starts of a node, by random numbers. Each is on disk before it is
-/// announced to other nodes: so a copy of the directory that was made before a
-/// start can be told from the directory that started.
+/// The boot log, which identifies each start of a node by a random number. Each number is written
+/// to disk before it is announced to other nodes, so a copy of the directory made before that start
+/// can be recognized as outdated.
 #[derive(Debug)]
 pub struct Boots {
     path: PathBuf,
@@ -32,26 +32,28 @@ pub struct Boots {
     start: Start,
 }
 
-/// Content of the file.
+/// The content of `boot.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct KeptBoots {
     format: u32,
-    /// Last start that the cluster has acknowledged; 0 before the first.
+    /// ID of the last boot that the cluster has acknowledged, or 0 before the first.
     announced: u64,
-    /// All starts, oldest first.
+    /// IDs of the recent boots, oldest first.
     boots: Vec<u64>,
-    /// Set while the node may not vote. It is kept here, so that deleting `raft/` does not clear it.
+    /// Set while the node must not vote. It is stored here so that deleting `raft/` does not clear
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     catch_up: Option<CatchUp>,
-    /// Set once the node has heard that its cluster was recovered without it. It starts no more.
+    /// The successor cluster, once the node has learned that its cluster was recovered without it.
+    /// The node then no longer starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovered_as: Option<ClusterId>,
-    /// The last start that found the state lost.
+    /// ID of the last boot at which the applied state was found to be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     state_lost_at: Option<u64>,
 }
 
-/// What the boot log says about a stopped node.
+/// A summary of the boot log of a stopped node.
 #[derive(Clone, Copy)]
 pub struct BootRecord {
     pub has_started: bool,
@@ -59,7 +61,7 @@ pub struct BootRecord {
 }
 
 impl DataDir {
-    /// Reads the boot log. A node with a damaged one may not vote.
+    /// Reads the boot log. A node whose boot log is damaged must not vote.
     #[must_use]
     pub fn boot_record(&self) -> BootRecord {
         let file = self.path.join(BOOTS_FILE);
@@ -71,7 +73,7 @@ impl DataDir {
         }
     }
 
-    /// Begins a start of the node: its number is on disk when this returns.
+    /// Records a new boot of the node. Its ID is on disk when this returns.
     pub fn begin_boot(&self) -> Result<Boots, DataDirError> {
         let file = self.path.join(BOOTS_FILE);
         let mut kept = match fs::read(&file) {
@@ -85,7 +87,7 @@ impl DataDir {
         }
         kept.format = FORMAT;
         let known_boots = kept.known();
-        // Zero means that there was no start yet.
+        // Zero is reserved to mean "no boot yet".
         let boot = rand::random::<u64>().max(1);
         kept.boots.push(boot);
         let surplus = kept.boots.len().saturating_sub(KEPT_BOOTS);
@@ -105,43 +107,45 @@ impl DataDir {
 }
 
 impl Boots {
-    /// This start, as it is announced to the cluster.
+    /// Returns the current boot, as it is announced to the cluster.
     #[must_use]
     pub fn start(&self) -> &Start {
         &self.start
     }
 
-    /// Records that the cluster knows of this start. Blocks.
+    /// Records that the cluster has acknowledged the current boot. This call blocks.
     pub fn announced(&mut self) -> Result<(), DataDirError> {
         self.kept.announced = self.start.boot;
         self.write()
     }
 
-    /// `true` if the cluster has acknowledged some start: the node has had a log.
+    /// Returns `true` if the cluster has acknowledged any boot, which means that the node has had a
+    /// Raft log.
     #[must_use]
     pub fn has_taken_part(&self) -> bool {
         self.kept.announced != 0
     }
 
-    /// Records that this start found the state lost. Blocks.
+    /// Records that the applied state was missing at this boot. This call blocks.
     pub(crate) fn record_lost_state(&mut self) -> Result<(), DataDirError> {
         self.kept.state_lost_at = Some(self.start.boot);
         self.write()
     }
 
-    /// The starts from the last loss of the state on; `None` if no loss is remembered.
+    /// Returns the boots from the last loss of the applied state onwards, or `None` if no loss is
+    /// recorded.
     pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
         let (boots, lost_at) = (&self.kept.boots, self.kept.state_lost_at?);
         Some(&boots[boots.iter().position(|boot| *boot == lost_at)?..])
     }
 
-    /// The reason why the node has to catch up before it votes, if it has to.
+    /// Returns the reason why the node must catch up before it votes, if any.
     #[must_use]
     pub fn catch_up(&self) -> Option<CatchUp> {
         self.kept.catch_up
     }
 
-    /// Records that reason, or that there is none any more. Blocks.
+    /// Records or clears the reason why the node must catch up before it votes. This call blocks.
     pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
         match std::mem::replace(&mut self.kept.catch_up, catch_up) == catch_up {
             true => Ok(()),
@@ -149,8 +153,8 @@ impl Boots {
         }
     }
 
-    /// Records that the cluster was recovered without this node, and returns the error that says
-    /// so. Blocks.
+    /// Records that the cluster was recovered without this node, and returns the corresponding
+    /// error. This call blocks.
     pub fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
         self.kept.recovered_as = Some(successor);
         if let Err(error) = self.write() {
@@ -218,14 +222,14 @@ mod tests {
             let mut second = begin();
             assert_eq!(second.start().known_boots, [first.start().boot]);
             second.announced().unwrap();
-            // However many starts find nobody, the one that was announced is known.
+            // The announced boot is retained, however many unannounced boots follow.
             for _ in 0..2 * KEPT_BOOTS {
                 begin();
             }
             let last = begin();
             assert!(last.start().known_boots.len() <= KEPT_BOOTS + 1);
             assert!(last.start().known_boots.contains(&second.start().boot));
-            // An older copy of the directory does not know it.
+            // An outdated copy of the directory does not know that boot.
             fs::write(&file, copy).unwrap();
             let old = begin();
             assert!(!old.start().known_boots.contains(&second.start().boot));

@@ -1,4 +1,4 @@
-//! Setting aside a Raft log and an applied state that differ from the cluster's.
+//! Moves aside a Raft log and an applied state that have diverged from the cluster's.
 
 use std::{
     fs,
@@ -12,11 +12,11 @@ use weir_core::{
 
 use super::{DataDirError, LEFT, RAFT, STATE, create_subfolder, failed, remove_tree};
 
-/// Directory below [`LEFT`].
+/// Subdirectory of [`LEFT`] that receives the diverged files.
 const DIVERGED: &str = "diverged";
 
-/// Moves `raft/` and `state/` of a data directory to `left/diverged/`, in place of what an earlier
-/// divergence left there, and creates them empty. Returns where they went. Blocks.
+/// Moves `raft/` and `state/` to `left/diverged/`, replacing the files of any earlier divergence,
+/// and recreates them empty. Returns the destination. This call blocks.
 ///
 /// After a crash between the two moves, the next start discards an applied state that is ahead of
 /// its log.
@@ -31,7 +31,8 @@ pub fn set_aside(data: &Path) -> Result<PathBuf, DataDirError> {
         synced.map_err(|source| failed(&from, source))?;
         create_subfolder(data, name)?;
     }
-    // A full disk has no room for a second one. If this fails, the next start of Raft makes one.
+    // Move the reserve back, because a full disk has no space for a second one. If this fails, the
+    // next start of Raft creates one.
     let reserve = Path::new(RAFT).join(reserve::FILE);
     let _ = fs::rename(aside.join(&reserve), data.join(&reserve));
     Ok(aside)

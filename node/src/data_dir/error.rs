@@ -1,4 +1,4 @@
-//! Errors of a data directory, each with what to do about it.
+//! Errors of a data directory, each with advice on how to fix it.
 
 use std::{
     fs, io,
@@ -60,7 +60,8 @@ pub enum DataDirError {
     )]
     OtherOwner {
         path: PathBuf,
-        /// The directory to hand over: the other files in it mostly have that owner, too.
+        /// The directory whose ownership should be changed. Its other files usually have the same
+        /// owner.
         folder: PathBuf,
         owner: u32,
         user: u32,
@@ -92,7 +93,8 @@ pub(super) fn failed(path: &Path, source: io::Error) -> DataDirError {
     failed_in(path, path, source)
 }
 
-/// The error for a path in a data directory.
+/// Converts an I/O error for `path` inside the data directory `directory`, explaining a permission
+/// error that is caused by ownership.
 pub(super) fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDirError {
     let user = rustix::process::geteuid().as_raw();
     if source.kind() == io::ErrorKind::PermissionDenied
@@ -106,16 +108,17 @@ pub(super) fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDi
     }
 }
 
-/// The error for a path of another user; none if it is this one's, or missing.
+/// Returns an ownership error if `path` belongs to another user, or `None` if it belongs to `user`
+/// or does not exist.
 pub(super) fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataDirError> {
-    // A file in a directory that only its owner may search cannot be looked at.
+    // A file cannot be inspected if only the owner may search its directory.
     let is_hidden = |path: &&Path| {
         let error = fs::metadata(path).err().map(|error| error.kind());
         error == Some(io::ErrorKind::PermissionDenied)
     };
     let path = path.ancestors().find(|path| !is_hidden(path))?;
     let owner = fs::metadata(path).ok()?.uid();
-    // What hides the path may be above the directory.
+    // The inaccessible ancestor may be above the data directory.
     let folder = if path.starts_with(folder) {
         folder
     } else {

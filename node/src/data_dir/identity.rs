@@ -1,4 +1,4 @@
-//! Identity of a node (`node.json`): its ids, and how it came into its cluster.
+//! The identity of a node (`node.json`): its IDs, and how it entered its cluster.
 
 use std::{fs, io, path::Path};
 
@@ -18,13 +18,14 @@ pub struct Identity {
     pub cluster: ClusterId,
     #[serde(with = "hex_id")]
     pub node: NodeId,
-    /// Name given when it was created; only a label.
+    /// The name that the node was created with. It is only a label.
     pub name: String,
     pub origin: Origin,
-    /// Peer addresses through which it joined; it starts from them if nobody calls it.
+    /// The peer addresses through which the node joined. It tries them at startup if no other node
+    /// contacts it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seeds: Vec<String>,
-    /// Clusters from which it has recovered this one, the latest first.
+    /// The former clusters from which this cluster was recovered, most recent first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<ClusterId>,
 }
@@ -57,9 +58,9 @@ impl Identity {
 #[serde(rename_all = "lowercase")]
 #[expect(clippy::large_enum_variant, reason = "a node has one")]
 pub enum Origin {
-    /// It is the first node, and founds the cluster.
+    /// The node is the first one, and creates the cluster.
     Founder(Founding),
-    /// It joined a cluster that existed.
+    /// The node joined an existing cluster.
     Joined,
 }
 
@@ -67,10 +68,10 @@ pub enum Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub settings: Settings,
-    /// The access rules; empty for none.
+    /// The initial access rules, or empty for none.
     #[serde(default)]
     pub access: String,
-    /// The token with which its other nodes join, if that was agreed before it began.
+    /// The token with which the other nodes join, if one was chosen before the cluster was created.
     pub join_token: Option<JoinToken>,
 }
 
@@ -106,7 +107,7 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirErro
     serde_json::from_slice(&text).map(Some).map_err(unreadable)
 }
 
-/// Node ids in hexadecimal, as people see them everywhere else.
+/// Serializes node IDs in hexadecimal, as they are displayed everywhere else.
 pub(super) mod hex_id {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
     use weir_core::NodeId;

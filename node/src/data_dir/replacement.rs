@@ -1,12 +1,12 @@
-//! Replacement of a node's cluster by one that begins with a given state, in one atomic step.
+//! Atomically replaces a node's cluster with a new one that starts from a given state.
 //!
 //! ```text
-//!   recovering.new/{raft,node.json}   being written; means nothing, and is deleted
-//!   recovering/                       complete: whoever opens the data directory moves it in
+//!   recovering.new/{raft,node.json}   still being written; deleted after a crash
+//!   recovering/                       complete; moved into place when the directory is opened
 //! ```
 //!
-//! The old `raft/` goes to `left/CLUSTER/` with a copy of `node.json`, so that `weir backup --data`
-//! can still read it.
+//! The old `raft/` is moved to `left/CLUSTER/` with a copy of `node.json`, so that `weir backup
+//! --data` can still read it.
 
 use std::{
     fs, io,
@@ -29,21 +29,22 @@ pub(super) const UNFINISHED: &str = "recovering.new";
 pub(super) const COMPLETE: &str = "recovering";
 
 impl DataDir {
-    /// Makes this node the first of another cluster, whose Raft files `fill` writes. Returns where
-    /// the old ones are. Blocks.
+    /// Makes this node the first member of a new cluster, whose Raft files `fill` writes. Returns
+    /// the directory to which the old files were moved. This call blocks.
     pub fn replace_cluster(
         self,
         identity: &Identity,
         fill: impl FnOnce(Arc<dyn Disk>) -> io::Result<()>,
     ) -> Result<PathBuf, DataDirError> {
-        // Room for the new files on a full disk. Every start reserves it again.
+        // Delete the reserve to free space for the new files on a full disk. Every start recreates
+        // it.
         let _ = fs::remove_file(self.path.join(RAFT).join(reserve::FILE));
         stage(&self.path, identity, fill)?;
         move_in(&self.path)?;
         Ok(self.path.join(LEFT).join(self.identity.cluster.to_string()))
     }
 
-    /// As [`Self::create`], with Raft files that `fill` writes. Blocks.
+    /// Like [`Self::create`], but also creates Raft files by calling `fill`. This call blocks.
     pub fn create_filled(
         path: &Path,
         identity: &Identity,
@@ -59,7 +60,7 @@ impl DataDir {
     }
 }
 
-/// Finishes a replacement that was interrupted after it became complete.
+/// Finishes a replacement that was interrupted after its new files had been completely written.
 pub(super) fn finish(path: &Path) -> Result<(), DataDirError> {
     if !path.join(COMPLETE).exists() {
         return Ok(());
@@ -84,7 +85,7 @@ fn stage(
     rename(&unfinished, &path.join(COMPLETE))
 }
 
-/// Every step can be repeated.
+/// Moves the staged files into place. Every step can be repeated after a crash.
 fn move_in(path: &Path) -> Result<(), DataDirError> {
     let new = path.join(COMPLETE);
     if new.join(RAFT).exists() {
@@ -104,7 +105,7 @@ fn move_in(path: &Path) -> Result<(), DataDirError> {
     if_present(fs::remove_dir(&new), &new)
 }
 
-/// Renames a file if it exists, durably.
+/// Durably renames a file, if it exists.
 fn rename(from: &Path, to: &Path) -> Result<(), DataDirError> {
     if_present(fs::rename(from, to), from)?;
     for parent in [to, from].into_iter().filter_map(Path::parent) {

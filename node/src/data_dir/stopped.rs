@@ -1,4 +1,4 @@
-//! Read-only access to the cluster state of a stopped node, also on a read-only mount.
+//! Read-only access to the cluster state of a stopped node. It also works on a read-only mount.
 
 use std::{
     fs, io,
@@ -16,7 +16,8 @@ use super::{
     replacement::COMPLETE,
 };
 
-/// Directory below [`LEFT`] with the applied state that a start found without a log.
+/// Subdirectory of [`LEFT`] that preserves an applied state that was found without a Raft log at
+/// startup.
 const WITHOUT_LOG: &str = "state-without-log";
 
 /// The state of a stopped node, and the temporary files that it is read from.
@@ -48,7 +49,7 @@ impl DataDir {
         })
     }
 
-    /// Reads the newest state that the files still have. Blocks.
+    /// Reads the newest cluster state that can be recovered from the files. This call blocks.
     pub fn salvage(&self) -> anyhow::Result<Salvaged> {
         let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let files = NodeFiles {
@@ -67,8 +68,8 @@ impl DataDir {
         Ok(Salvaged { salvage, scratch })
     }
 
-    /// Keeps the applied state for [`Self::salvage`], by hard links. Raft discards it when the log
-    /// is gone, although it may be the last copy of the refs.
+    /// Preserves the applied state for [`Self::salvage`] using hard links. Raft discards that state
+    /// when the log is gone, although it may be the last copy of the refs.
     pub fn keep_state_without_log(&self) -> io::Result<()> {
         let kept = self.state_without_log();
         remove_tree(&kept)?;

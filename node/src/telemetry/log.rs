@@ -40,10 +40,11 @@ static QUEUE: LogQueue = LogQueue::new();
 
 static REPEATS: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
-/// Longest wait for standard error before the process ends.
+/// Maximum time to wait for standard error before the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Log lines that were dropped since the start, because standard error was blocked or failed.
+/// Returns the number of log lines dropped since startup because standard error was blocked or
+/// failed.
 #[must_use]
 pub fn dropped_log_lines() -> u64 {
     QUEUE.dropped()
@@ -81,22 +82,23 @@ pub(super) fn start_writer() -> io::Result<()> {
     Ok(())
 }
 
-/// Queues a line that is no event, whatever the filter and the format are.
+/// Queues a raw line for the log, bypassing the filter and the format.
 pub(super) fn write_line(text: &str) {
     QUEUE.push(format!("{text}\n").as_bytes());
 }
 
-/// Logs the summaries of repeated lines that are still due.
+/// Logs any pending summaries of repeated lines.
 pub(super) fn summarise() {
     REPEATS.summarise();
 }
 
-/// Waits until the queued lines are written, for [`FLUSH_TIMEOUT`] at most.
+/// Waits up to [`FLUSH_TIMEOUT`] for the queued lines to be written.
 pub(super) fn flush() {
     QUEUE.flush(FLUSH_TIMEOUT);
 }
 
-/// The log as configured. The variable `WEIR_LOG` replaces the configured filter.
+/// Builds the logging layer from the configuration. The variable `WEIR_LOG` overrides the
+/// configured filter.
 pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
     let variable = env::var("WEIR_LOG").ok().filter(|text| !text.is_empty());
     let parse = |text: &str| EnvFilter::try_new(with_moved_targets(text)).ok();
@@ -120,26 +122,25 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
     }
 }
 
-/// Suppresses errors of openraft from now on, since Raft is being stopped. Its tasks do
-/// not wait for each other, and the last ones report as an error that the others are
-/// gone.
+/// Suppresses openraft's errors from now on, because Raft is being stopped. Its tasks do not wait
+/// for each other, and the last ones would log errors because the others are gone.
 pub fn raft_ends() {
     RAFT_ENDS.store(true, Ordering::Relaxed);
 }
 
-/// A filter for all events but the errors of openraft after its end.
+/// Returns a filter that drops openraft's errors once `ended` is set, and passes all other events.
 fn but_the_end_of_raft(ended: &'static AtomicBool) -> impl Filter<Registry> {
     let is_its_error = |event: &Metadata<'_>| {
         *event.level() == Level::ERROR && event.target().starts_with("openraft")
     };
     dynamic_filter_fn(move |event, _| !(is_its_error(event) && ended.load(Ordering::Relaxed)))
-        // All others are decided once, not at each event.
+        // All other call sites are evaluated once rather than for each event.
         .with_callsite_filter(move |event| match is_its_error(event) {
             true => Interest::sometimes(),
             false => Interest::always(),
         })
-        // Without a hint the other filter's would be lost, and with it the fastest way
-        // past events that are off.
+        // Without a level hint here, the other filter's hint would be lost, and with it the fast
+        // path for disabled events.
         .with_max_level_hint(LevelFilter::TRACE)
 }
 
@@ -151,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps the lines of a log.
+    /// A writer that collects log output for tests.
     #[derive(Clone, Default)]
     struct Lines(Arc<Mutex<Vec<u8>>>);
 

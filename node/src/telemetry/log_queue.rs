@@ -7,10 +7,11 @@ use std::{io::Write, time::Duration};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Most bytes that wait: some 5,000 lines. The writer holds at most as many again.
+/// Maximum number of queued bytes, which is about 5,000 lines. The writer thread holds at most the
+/// same amount again.
 const QUEUE_BYTES: usize = 1 << 20;
 
-/// See the [module](self).
+/// A bounded queue of log lines that never blocks the threads that log.
 pub(super) struct LogQueue {
     // A blocking mutex: never held during a write.
     state: Mutex<State>,
@@ -23,7 +24,7 @@ struct State {
     bytes: usize,
     is_writing: bool,
     dropped: u64,
-    /// Dropped lines that the log has mentioned.
+    /// Number of dropped lines that have already been reported in the log.
     reported: u64,
 }
 
@@ -54,20 +55,20 @@ impl LogQueue {
         self.arrived.notify_one();
     }
 
-    /// Lines that did not fit in the queue, or whose write failed.
+    /// Returns the number of lines that did not fit in the queue or could not be written.
     pub(super) fn dropped(&self) -> u64 {
         self.state.lock().dropped
     }
 
-    /// Waits until all lines are written, at most for `limit`.
+    /// Waits up to `limit` for all queued lines to be written.
     pub(super) fn flush(&self, limit: Duration) {
         let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
         self.drained
             .wait_while_for(&mut self.state.lock(), is_busy, limit);
     }
 
-    /// Writes lines for ever. Once `output` works again after a gap, `report` gets the number of
-    /// lines that are missing; it may log.
+    /// Writes queued lines to `output` forever. When writing works again after lines were dropped,
+    /// calls `report` with their number. `report` may log.
     pub(super) fn write_to(&self, mut output: impl Write, report: impl Fn(u64)) -> ! {
         let mut works = true;
         loop {
@@ -75,7 +76,8 @@ impl LogQueue {
             if missing > 0 {
                 report(missing);
             }
-            // One write a line, so that lines of processes that share a pipe do not mix.
+            // Write each line separately, so that lines from processes that share a pipe are not
+            // interleaved.
             for line in lines {
                 works = output.write_all(&line).is_ok();
                 if !works {
@@ -85,8 +87,8 @@ impl LogQueue {
         }
     }
 
-    /// Waits for lines, or for a gap to report. No gap is reported to an output that fails: the
-    /// report would be dropped and reported in turn, without end.
+    /// Waits for queued lines, or for dropped lines to report. Drops are not reported while the
+    /// output is failing, because each report would itself be dropped and reported, endlessly.
     fn take(&self, output_works: bool) -> (Vec<Vec<u8>>, u64) {
         let missing = |state: &State| match output_works {
             true => state.dropped - state.reported,
@@ -106,7 +108,7 @@ impl LogQueue {
     }
 }
 
-/// Each call is one line, which is how `tracing_subscriber` writes.
+/// Each call to `write` queues one line, which is how `tracing_subscriber` writes.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         self.push(line);

@@ -1,9 +1,9 @@
-//! Log targets of earlier releases, in `log.filter` and `WEIR_LOG`.
+//! Support for the log targets of earlier releases in `log.filter` and `WEIR_LOG`.
 //!
 //! The target of an event is the path of its module, so moving a module would silently break
 //! the filters that operators have written.
 
-/// Modules that have moved: the released path, and today's.
+/// Modules that have moved, as pairs of the released path and the current path.
 #[rustfmt::skip]
 const MOVED: &[(&str, &str)] = &[
     ("weir_node::store", "weir_store"),
@@ -37,10 +37,10 @@ const MOVED: &[(&str, &str)] = &[
     ("weir_node::admin::purge_blobs", "weir_admin::purges::blobs"),
 ];
 
-/// The filter, plus directives that give moved modules the level that they had before.
+/// Returns `filter` with added directives that give moved modules the level of their old path.
 pub(super) fn with_moved_targets(filter: &str) -> String {
     let mut directives: Vec<_> = filter.split(',').map(split_target).collect();
-    // Of two directives for one target the later counts, and that has to be the more specific.
+    // The later of two directives for one target wins, so the more specific one must come last.
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = String::new();
     for (target, rest) in directives {
@@ -55,7 +55,7 @@ pub(super) fn with_moved_targets(filter: &str) -> String {
     added + filter
 }
 
-/// The target of a directive, and the span and level that follow it.
+/// Splits a directive into its target and the span and level that follow it.
 fn split_target(directive: &str) -> (&str, &str) {
     directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
 }

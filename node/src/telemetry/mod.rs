@@ -1,7 +1,7 @@
-//! The log and the exported traces of the process. What a node counts is in `weir-server`.
+//! The log and the exported traces of the process. Metrics are in `weir-server`.
 //!
-//! Spans are at the level DEBUG. Where neither the log nor a collector wants them, one
-//! costs a look at a flag.
+//! Spans have the level DEBUG. If neither the log nor a collector needs them, a span costs only a
+//! flag check.
 
 mod log;
 mod log_queue;
@@ -18,22 +18,22 @@ use crate::config::Config;
 pub use crate::config::TraceConfig;
 pub use weir_server::telemetry::{MeteredStore, activity, metrics, peer_bytes, requests};
 
-/// A consumer of events and spans, with a filter of its own.
+/// A `tracing` layer that consumes events and spans, with its own filter.
 type BoxedLayer = Box<dyn Layer<Registry> + Send + Sync>;
 
-/// Log and traces of the process.
+/// A handle to the process's logging and trace export.
 pub struct Telemetry {
     traces: Option<Traces>,
 }
 
 impl Telemetry {
-    /// Starts them for the whole process. Call it within the Tokio runtime that is to
-    /// carry the connection to the collector.
+    /// Starts logging and trace export for the whole process. Must be called within the Tokio
+    /// runtime that will run the connection to the collector.
     pub fn start(config: &Config) -> anyhow::Result<Self> {
         let traces = Traces::start(&config.trace, &config.node.name)?;
         let mut layers = vec![log::layer(&config.log)];
         layers.extend(traces.as_ref().map(Traces::layer));
-        // An error means that the process logs already, as in tests.
+        // An error means that logging is already initialized, as in tests.
         let installed = tracing_subscriber::registry().with(layers).try_init();
         if installed.is_ok() {
             log::start_writer()?;
@@ -41,7 +41,7 @@ impl Telemetry {
         Ok(Self { traces })
     }
 
-    /// Exports the last spans. Blocks, for a second at most.
+    /// Exports the remaining spans. Blocks for at most one second.
     pub fn stop(self) {
         if let Some(traces) = self.traces {
             traces.stop();
@@ -49,8 +49,8 @@ impl Telemetry {
     }
 }
 
-/// Writes the remaining log lines, and then the error with which the process ends, if any.
-/// Blocks, for a second at most.
+/// Writes the remaining log lines, followed by the error with which the process exits, if any.
+/// Blocks for at most one second.
 pub(crate) fn finish_log(error: Option<&anyhow::Error>) {
     log::summarise();
     if let Some(error) = error {

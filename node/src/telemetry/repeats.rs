@@ -1,7 +1,7 @@
 //! Summaries of repeated warnings and errors, so that a flood of one does not hide the others.
 //!
-//! Each statement in the code may log a burst of lines in a period. Further ones are counted, and one
-//! line at the end of the period has their number and the last message.
+//! Each log statement may emit a limited burst of lines per period. Further lines are only counted,
+//! and a summary at the end of the period gives their number and the last message.
 
 use std::{collections::HashMap, fmt, time::Duration};
 
@@ -18,10 +18,10 @@ use tracing_subscriber::{
 
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
-/// Lines of one statement in a period.
+/// Maximum number of lines that one log statement may emit per period.
 const BURST: u64 = 10;
 
-/// The statements that have logged in this period.
+/// Line counts of the log statements that have logged in the current period.
 // A blocking mutex: held to count a line.
 #[derive(Default)]
 pub(super) struct Repeats(Mutex<HashMap<Identifier, Repeat>>);
@@ -34,7 +34,7 @@ struct Repeat {
 }
 
 impl Repeats {
-    /// Ends a period, and logs what was left out in it.
+    /// Ends the current period, and logs a summary of the suppressed lines.
     pub(super) fn summarise(&self) {
         let repeats = std::mem::take(&mut *self.0.lock());
         for repeat in repeats.into_values().filter(|it| it.lines > BURST) {
@@ -46,7 +46,7 @@ impl Repeats {
         }
     }
 
-    /// Returns `true` if the event is to be logged.
+    /// Counts an event, and returns `true` if it should be logged.
     fn count(&self, event: &Event<'_>) -> bool {
         let metadata = event.metadata();
         if *metadata.level() > Level::WARN || metadata.target() == module_path!() {
@@ -63,8 +63,8 @@ impl Repeats {
     }
 }
 
-/// A format that leaves repeated lines out. A filter cannot do that: one that rejects an event by its
-/// fields may also drop the next.
+/// An event format that suppresses repeated lines. A filter cannot do this, because one that
+/// rejects an event by its fields may also drop the next event.
 pub(super) struct WithoutRepeats<F>(pub(super) &'static Repeats, pub(super) F);
 
 impl<S, N, F> FormatEvent<S, N> for WithoutRepeats<F>

@@ -4,9 +4,8 @@
 //!   span ends ─► queue ─► a thread of its own ─► collector
 //! ```
 //!
-//! No request waits for it, and none fails with it: spans that find the queue full, or that
-//! the collector does not take, are dropped. A trace follows a request to other nodes by
-//! [`trace_context`].
+//! The export never delays or fails a request. Spans are dropped if the queue is full or the
+//! collector rejects them. [`trace_context`] propagates a trace to other nodes.
 
 use std::{
     collections::HashMap,
@@ -35,19 +34,20 @@ use weir_replication::peer::trace_context;
 use super::BoxedLayer;
 use crate::config::TraceConfig;
 
-/// Deadline for the collector to take a batch of spans, retries included.
+/// Timeout for exporting one batch of spans, including retries.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Time for the last spans when the process stops.
+/// Time allowed for exporting the remaining spans when the process stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The running export.
+/// A handle to the running trace exporter.
 pub(super) struct Traces {
     provider: SdkTracerProvider,
 }
 
 impl Traces {
-    /// Starts the export of a node with that name; none without a collector.
+    /// Starts exporting traces for the node named `node`. Returns `None` if no collector is
+    /// configured.
     pub(super) fn start(config: &TraceConfig, node: &str) -> anyhow::Result<Option<Self>> {
         if config.collector.is_empty() {
             return Ok(None);
@@ -75,7 +75,8 @@ impl Traces {
         Ok(Some(Self { provider }))
     }
 
-    /// Exports our own spans, with the warnings and errors that were logged in them.
+    /// Returns a layer that exports Weir's own spans, with the warnings and errors that were logged
+    /// in them.
     pub(super) fn layer(&self) -> BoxedLayer {
         let is_ours = |what: &Metadata<'_>| {
             what.target().starts_with("weir_") && (what.is_span() || *what.level() <= Level::WARN)
@@ -97,7 +98,7 @@ impl Traces {
     }
 }
 
-/// The `traceparent` of a span that is exported.
+/// Returns the `traceparent` header for a span, or `None` if the span is not sampled.
 fn context_of(span: &Span) -> Option<String> {
     let context = span.context();
     if !context.span().span_context().is_sampled() {
@@ -108,7 +109,7 @@ fn context_of(span: &Span) -> Option<String> {
     fields.remove(trace_context::KEY)
 }
 
-/// An exporter that logs when the collector begins and ceases to fail.
+/// An exporter that logs when exports start failing and when they recover.
 #[derive(Debug)]
 struct LoggedExporter {
     inner: opentelemetry_otlp::SpanExporter,

@@ -1,4 +1,4 @@
-//! Gets this node the list of the chunks that a purge erases, and keeps it available to the others.
+//! Fetches the list of chunks that a purge erases, and keeps it available to other nodes.
 
 use std::{collections::BTreeSet, io, path::Path, sync::Arc, time::Duration};
 
@@ -13,40 +13,44 @@ use weir_core::{
 use weir_replication::{chunking::purge::erasure_list, gateway::Replicated};
 use weir_state::ChunkErasure;
 
-/// This node's copy of the latest list. Without it, repair could restore erased chunks after a
-/// restart, from a node that has not erased them yet.
+/// Name of the file with this node's copy of the list that is being erased. Without it, repair
+/// could restore erased chunks after a restart, from a node that has not erased them yet.
 const ERASING: &str = "chunks";
 
-/// Its copy of the list of all purged chunks, so that any one volume keeps it.
+/// Name of the file with this node's copy of the list of all purged chunks, so that the list
+/// survives on any single volume.
 const ALL: &str = "all-chunks";
 
 /// Pause before a list that could not be read is requested again.
 const FETCH_RETRY: Duration = Duration::from_secs(2);
 
-/// The chunks of an erasure.
+/// A chunk erasure, with the hashes of its chunks.
 pub(super) struct ErasedChunks {
     pub(super) erasure: ChunkErasure,
     pub(super) hashes: Arc<BTreeSet<[u8; 32]>>,
 }
 
-/// The places where a list is: the cluster, and a file of this node.
+/// Access to the lists of purged chunks, which are stored both as blobs in the cluster and as files
+/// on this node.
 #[derive(Clone)]
 pub(crate) struct ChunkLists {
     pub(crate) blobs: Replicated,
     pub(crate) directory: Arc<dyn Disk>,
-    /// The list that is in [`ALL`]. A blocking mutex: never held across an await.
+    /// Digest of the list that is saved in [`ALL`]. The blocking mutex is never held across an
+    /// await.
     pub(crate) saved_all: Arc<parking_lot::Mutex<Option<Digest>>>,
 }
 
 impl ChunkLists {
-    /// The chunks of an erasure, if this node has fetched them before. Blocks.
+    /// Loads the chunks of an erasure from this node's file, if it has fetched them before. This
+    /// call blocks.
     pub(super) fn saved(&self, erasure: ChunkErasure) -> Option<ErasedChunks> {
         let list = self.read_file(ERASING, erasure.list)?;
         let hashes = Arc::new(erasure_list::decode(list.bytes()));
         Some(ErasedChunks { erasure, hashes })
     }
 
-    /// Reads the chunks of an erasure from the cluster, however many attempts it takes.
+    /// Reads the chunks of an erasure from the cluster, retrying until it succeeds.
     pub(super) async fn fetch(&self, erasure: ChunkErasure) -> ErasedChunks {
         let mut attempts = 0_u64;
         let list = loop {
@@ -68,7 +72,8 @@ impl ChunkLists {
         ErasedChunks { erasure, hashes }
     }
 
-    /// Keeps the list of an unfinished erasure available, and that of all purged chunks.
+    /// Keeps two lists available in the cluster: that of an unfinished erasure, and that of all
+    /// purged chunks.
     pub(super) async fn renew(
         &self,
         erasing: Option<Digest>,

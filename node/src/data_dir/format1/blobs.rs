@@ -10,8 +10,8 @@
 //!                      with the hash and end with last use u32 and end of the lease u32
 //! ```
 //!
-//! Blobs are found without the checkpoint, which may be missing or old, and are verified by their
-//! hash. The checkpoint only tells when they were last used.
+//! Blobs are found without the checkpoint, which may be missing or outdated, and are verified by
+//! their hash. The checkpoint only supplies their time of last use.
 
 use std::{
     collections::HashMap,
@@ -28,27 +28,27 @@ use crate::data_dir::BLOBS;
 
 const SEGMENT_HEADER: u64 = 16;
 const ALIGN: usize = 8;
-/// Magic, version, digest function and namespace.
+/// The first bytes of every record: magic, version, digest function and namespace.
 const RECORD_PREFIX: &[u8; 12] = b"WrRc\x01\x01\0\0\0\0\0\0";
 const RECORD_FIXED: usize = 56;
 const SMALL_BLOB_BYTES: usize = 1 << 20;
 const LONGEST_RECORD: usize = header_len(SMALL_BLOB_BYTES) + SMALL_BLOB_BYTES;
-/// Bytes of a segment that are read at a time.
+/// Number of bytes of a segment that are read at a time.
 const WINDOW: usize = 8 << 20;
 
 const CHECKPOINT_PREFIX: &[u8; 8] = b"WrIx\x02\0\0\0";
-/// The top bit of a last use is a flag.
+/// Mask for a last-use time, whose top bit is a flag.
 const TIME_MASK: u32 = u32::MAX >> 1;
 
-/// The directory `blobs/`.
+/// The contents of a format 1 `blobs/` directory.
 pub(crate) struct Store {
-    /// Oldest first.
+    /// Paths of the segment files, oldest first.
     pub(crate) segments: Vec<PathBuf>,
-    /// Large blobs. Each file begins with the bytes of its blob.
+    /// The large blobs and their files. Each file starts with the blob's bytes.
     pub(crate) files: Vec<(Digest, PathBuf)>,
-    /// Length of all of these.
+    /// Total size of all segments and files.
     pub(crate) bytes: u64,
-    /// Seconds since the last use, by the first bytes of the hash.
+    /// Seconds since each blob was last used, keyed by the first eight bytes of its hash.
     idle: HashMap<[u8; 8], u32>,
 }
 
@@ -82,12 +82,12 @@ impl Store {
         })
     }
 
-    /// Number of blobs at the time of the checkpoint.
+    /// Returns the number of blobs in the checkpoint.
     pub(crate) fn indexed_blobs(&self) -> u64 {
         self.idle.len() as u64
     }
 
-    /// Seconds since the last use of a blob; 0 for one that is newer than the checkpoint.
+    /// Returns the seconds since a blob was last used, or 0 if it is newer than the checkpoint.
     pub(crate) fn idle_seconds(&self, digest: &Digest) -> u32 {
         let key = digest.hash.first_chunk::<8>();
         key.and_then(|key| self.idle.get(key))
@@ -134,20 +134,20 @@ fn read_checkpoint(path: &Path, idle: &mut HashMap<[u8; 8], u32>) -> io::Result<
     Ok(())
 }
 
-/// Reader of the records of one segment. Damage costs only the records that it touches.
+/// A reader for the records of one segment. Damage loses only the affected records.
 pub(crate) struct Segment {
     file: File,
-    /// None at the end.
+    /// Offset of the next read, or `None` at the end of the file.
     offset: Option<u64>,
 }
 
-/// The records in some megabytes of a segment.
+/// The records read from one window of a segment.
 #[derive(Default)]
 pub(crate) struct Records {
     pub(crate) intact: Vec<Verified>,
-    /// Records whose bytes do not match their hash.
+    /// Number of records whose bytes do not match their hash.
     pub(crate) damaged: u64,
-    /// Bytes of the segment that were passed.
+    /// Number of bytes of the segment that were consumed.
     pub(crate) bytes: u64,
 }
 
@@ -159,7 +159,7 @@ impl Segment {
         })
     }
 
-    /// The next records; none at the end of the file.
+    /// Reads the next window of records. Returns `None` at the end of the file.
     pub(crate) fn read(&mut self) -> io::Result<Option<Records>> {
         let Some(offset) = self.offset else {
             return Ok(None);
@@ -184,7 +184,8 @@ impl Segment {
                     records.intact.push(blob);
                     at = body.end.next_multiple_of(ALIGN);
                 }
-                // Its length is not skipped: it may be part of another blob, and hide real records.
+                // Do not skip the record's length: this header may be content inside another blob,
+                // and skipping could miss real records.
                 None => {
                     records.damaged += 1;
                     at += ALIGN;
@@ -201,7 +202,8 @@ const fn header_len(size: usize) -> usize {
     RECORD_FIXED + (size.div_ceil(64 << 10) * 4).next_multiple_of(ALIGN)
 }
 
-/// Digest and header length of the record at the start of `bytes`, if its header is intact.
+/// Returns the digest and header length of the record at the start of `bytes`, if its header is
+/// intact.
 fn header(bytes: &[u8]) -> Option<(Digest, usize)> {
     if bytes.len() < RECORD_FIXED || !bytes.starts_with(RECORD_PREFIX) {
         return None;
@@ -232,7 +234,7 @@ mod tests {
         record
     }
 
-    /// The segments in the archives are shorter than one window.
+    /// The segments in the test fixtures are shorter than one window, so they do not cover this.
     #[test]
     fn records_are_found_across_windows_and_before_a_torn_end() {
         let body = |number: usize| vec![number as u8; SMALL_BLOB_BYTES - number * 1_001];

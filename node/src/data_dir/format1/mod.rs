@@ -3,14 +3,15 @@
 //! ```text
 //! DATA/
 //!   node.json, boot.json   JSON
-//!   raft/log/              today's journal, with records in postcard      raft, values
-//!   raft/snapshots/        today's frames, with contents in postcard      raft, values
+//!   raft/log/              current journal format, records in postcard    raft, values
+//!   raft/snapshots/        current frame format, contents in postcard     raft, values
 //!   state/                 not read: it follows from raft/
 //!   blobs/                 segments, files and a checkpoint, no keyspaces blobs
 //! ```
 //!
-//! There is no `ca.pem`: nodes talked in plain text. Manifests are blobs that refs name by their
-//! digest, so they cannot be rewritten; `weir_state::refs::manifest` still reads them.
+//! There is no `ca.pem`, because nodes communicated in plain text. Refs identify their manifests by
+//! digest, so manifests cannot be rewritten; `weir_state::refs::manifest` still reads the old
+//! encoding.
 
 pub(super) mod blobs;
 pub(super) mod raft;
@@ -30,10 +31,10 @@ use super::{
     FORMAT, Founding, IDENTITY_FILE, Identity, Origin, boots::BOOTS_FILE, identity::hex_id,
 };
 
-/// Value of `format` in its `node.json`.
+/// The value of `format` in the `node.json` of a format 1 directory.
 pub(super) const VERSION: u32 = 1;
 
-/// Reads `node.json`, and returns the same identity in today's format.
+/// Reads `node.json`, and converts the identity to the current format.
 pub(super) fn identity(data: &Path) -> anyhow::Result<Identity> {
     #[derive(Deserialize)]
     struct OldIdentity {
@@ -67,7 +68,8 @@ pub(super) fn identity(data: &Path) -> anyhow::Result<Identity> {
     })
 }
 
-/// Reads `boot.json`, and returns it in today's format; none if the node has never started.
+/// Reads `boot.json`, and converts it to the current format. Returns `None` if the node has never
+/// started.
 pub(super) fn boots(data: &Path) -> anyhow::Result<Option<Value>> {
     let file = data.join(BOOTS_FILE);
     if !file.try_exists()? {
@@ -83,7 +85,7 @@ fn json<T: serde::de::DeserializeOwned>(file: &Path) -> anyhow::Result<T> {
     read().with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// The entries of a directory in the order of their names; none if it is missing.
+/// Returns the entries of a directory sorted by name, or an empty list if it is missing.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

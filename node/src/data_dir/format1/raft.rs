@@ -31,40 +31,40 @@ use crate::data_dir::{RAFT, STATE};
 
 const SNAPSHOT_PREFIX: &[u8; 12] = b"WEIRSNAP\x01\0\0\0";
 
-/// Largest frame that format 1 wrote.
+/// Maximum size of a snapshot frame in format 1.
 const FRAME_LIMIT_BYTES: u32 = 64 << 20;
 
-/// The directory `raft/`.
+/// The contents of a format 1 `raft/` directory.
 pub(crate) struct RaftFiles {
     pub(crate) log: Log,
     pub(crate) snapshot: Option<Snapshot>,
 }
 
-/// The log as its last record left it.
+/// The Raft log after replaying all journal records.
 #[derive(Default)]
 pub(crate) struct Log {
     pub(crate) marks: Marks,
     entries: VecDeque<Slot>,
-    /// None if the node has never started.
+    /// The journal, or `None` if the node has never started.
     journal: Option<Journal>,
 }
 
 struct Slot {
     index: u64,
     position: Position,
-    /// The nodes of Raft's membership, if this entry sets it.
+    /// The nodes in the Raft membership, if this is a membership entry.
     nodes: Option<Vec<u64>>,
 }
 
-/// The newest snapshot.
+/// The newest Raft snapshot of a format 1 directory.
 pub(crate) struct Snapshot {
     pub(crate) header: Header,
     path: PathBuf,
 }
 
 impl RaftFiles {
-    /// Reads the journal and the header of the snapshot. Fails if they do not add up to a whole
-    /// history.
+    /// Reads the journal and the snapshot header. Fails if there is a gap between the snapshot and
+    /// the log.
     pub(crate) fn open(data: &Path) -> io::Result<Self> {
         let dir = data.join(RAFT);
         let log = match list(&dir.join("log"))?.is_empty() {
@@ -84,7 +84,7 @@ impl RaftFiles {
         Ok(Self { log, snapshot })
     }
 
-    /// The nodes of the latest membership; none if the node has not seen any.
+    /// Returns the nodes of the latest membership, or an empty list if the node has not seen one.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         let of_snapshot = self.snapshot.iter().map(|Snapshot { header, .. }| {
             let index = header.membership_entry.map_or(0, |entry| entry.index);
@@ -144,7 +144,7 @@ impl Log {
         self.entries.len() as u64
     }
 
-    /// All entries in order, uncommitted ones included.
+    /// Returns all log entries in order, including uncommitted ones.
     pub(crate) fn entries(&self) -> impl Iterator<Item = io::Result<(LogId, Payload)>> {
         self.journal.iter().flat_map(|journal| {
             let slots = self.entries.iter();
@@ -167,7 +167,7 @@ impl Snapshot {
         Ok(Self { header, path })
     }
 
-    /// The frame with the header, and the file after it.
+    /// Opens a snapshot, and returns its header frame and a reader positioned after it.
     fn begin(path: &Path) -> io::Result<(Vec<u8>, BufReader<File>)> {
         let mut file = BufReader::new(File::open(path)?);
         let mut prefix = [0; SNAPSHOT_PREFIX.len()];
@@ -178,7 +178,7 @@ impl Snapshot {
         Ok((frame(&mut file)?, file))
     }
 
-    /// The refs in ascending order of their keys, each once.
+    /// Returns each ref once, in ascending key order.
     pub(crate) fn refs(&self) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
         sorted(self.rows()?, self.rows()?)
     }
@@ -213,9 +213,9 @@ fn frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Sorts the rows of a snapshot, given two passes over them. They are ascending, except that those
-/// which changed while the snapshot was written come last, some for the second time. Only these
-/// are held in memory.
+/// Sorts the rows of a snapshot, given two passes over them. The rows are already in ascending
+/// order, except that those which changed while the snapshot was written are appended, some as
+/// duplicates. Only the appended rows are held in memory.
 fn sorted<K: Ord, V>(
     first_pass: impl Iterator<Item = io::Result<(K, V)>>,
     second_pass: impl Iterator<Item = io::Result<(K, V)>>,

@@ -1,8 +1,8 @@
-//! Raft values of format 1, and their conversion to today's types.
+//! Raft values of format 1, and their conversion to the current types.
 //!
-//! A value is the byte 2, then postcard, which stores no names: the order of the fields and
-//! variants below is the format. That is why these are copies of the types, even where today's
-//! still look the same.
+//! A value is the byte 2 followed by postcard, which stores no names, so the order of the fields
+//! and variants below defines the format. These types are therefore frozen copies, even where the
+//! current types still look the same.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +18,11 @@ use super::damaged;
 
 const VERSION: u8 = 2;
 
-/// The cluster version whose rules format 1 had. A later one would start the checksum of the log
-/// at each node's own snapshot, and the nodes would appear to have diverged.
+/// The cluster version that corresponds to format 1. With a later version, the log checksum would
+/// start at each node's own snapshot, and the nodes would appear to have diverged.
 const CLUSTER_VERSION: ClusterVersion = ClusterVersion(1);
 
-/// Format 1 knew no identities.
+/// The identity assigned to migrated refs, since format 1 recorded none.
 const PUSHED_BY: &str = "anonymous";
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
@@ -36,11 +36,11 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     }
 }
 
-/// Term and index.
+/// A Raft log ID: term and index.
 #[derive(Clone, Copy, Deserialize)]
 pub(super) struct LogId(u64, u64);
 
-/// Term, node, and whether it is committed.
+/// A Raft vote: term, node, and whether it is committed.
 #[derive(Deserialize)]
 pub(super) struct Vote(u64, u64, bool);
 
@@ -51,7 +51,7 @@ pub(super) enum Payload {
     Membership(Membership),
 }
 
-/// Sets of voters, and the peer addresses of all nodes.
+/// A Raft membership: the sets of voters, and the peer addresses of all nodes.
 #[derive(Deserialize)]
 pub(super) struct Membership(Vec<BTreeSet<u64>>, BTreeMap<u64, String>);
 
@@ -84,7 +84,7 @@ pub(super) enum Command {
     Settle(Settings),
 }
 
-/// Also in `node.json`, with these names.
+/// The cluster settings. They also appear in `node.json`, so the field names matter too.
 #[derive(Deserialize)]
 pub(super) struct Settings {
     replicas: u32,
@@ -166,7 +166,7 @@ pub(super) struct RefValue {
     pushed_at: u64,
 }
 
-/// SHA-256 and size.
+/// A blob's SHA-256 hash and size.
 #[derive(Deserialize)]
 pub(super) struct Digest(pub(super) [u8; 32], pub(super) u64);
 

@@ -1,4 +1,4 @@
-//! Copy of all blobs into a new store, and its verification.
+//! Copies all blobs into a new store, and verifies the copies.
 
 use std::{fs::File, io::Read, path::Path, sync::Arc};
 
@@ -17,21 +17,23 @@ use crate::{
     store::{Capacity, Durability, LocalStore, StoreConfig},
 };
 
-/// Most small blobs that share a sync.
+/// Maximum number of small blobs written with one sync.
 const WRITE_BATCH: usize = 4_096;
-/// Most blobs that are read at once; each small one may take 1 MiB of memory.
+/// Maximum number of blobs read in one batch. Each small blob may take 1 MiB of memory.
 const READ_BATCH: usize = 64;
 
-/// Space that a new store needs to take all blobs of `old` without evicting any: it evicts from
-/// 15/16 of its limit on, keeps segments free, and has larger headers and a checkpoint.
+/// Returns the space that a new store needs to hold all blobs of `old` without evicting any. The
+/// margin is needed because the new store starts evicting at 15/16 of its limit, keeps spare
+/// segments, and has larger headers and a checkpoint.
 pub(super) fn needed_bytes(old: &Store, config: &StoreConfig) -> u64 {
     old.bytes + old.bytes / 8 + 256 * old.indexed_blobs() + 4 * config.segment_bytes
 }
 
-/// Copies the intact blobs of `old` that the store in `dir` lacks, with their time of last use.
-/// Then opens that store again, and hashes each of them.
+/// Copies the intact blobs of `old` that are missing from the store in `dir`, preserving their time
+/// of last use. Then reopens that store and verifies the hash of each blob.
 pub(super) async fn copy(old: &Store, dir: &Path, config: &StoreConfig) -> anyhow::Result<()> {
-    // What exceeds the configured capacity is evicted later, by a node that knows its leases.
+    // Blobs beyond the configured capacity are evicted later, once the running node knows their
+    // leases.
     let config = StoreConfig {
         capacity: Capacity::Percent(95),
         durability: Durability::Fsync,
@@ -160,7 +162,7 @@ async fn verify(store: &LocalStore, digests: &[Digest]) -> Result<(), Error> {
             }
             stage.finish()?;
         }
-        // Reads from the page cache never wait, and a signal has to get its turn.
+        // Reads from the page cache never yield, so yield explicitly to let signals be handled.
         tokio::task::yield_now().await;
     }
     Ok(())

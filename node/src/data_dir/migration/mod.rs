@@ -7,9 +7,9 @@
 //! 4 clean    delete migration/
 //! ```
 //!
-//! Each node migrates by itself, without the others. After a kill the next start goes on: staging
-//! changes no old file and keeps the blobs that it has copied, and each step of the switch can be
-//! repeated. `docs/adr/0023-migration-of-format-1.md` has the alternatives.
+//! Each node migrates independently. If it is killed, the next start resumes: staging changes no
+//! old file and retains the blobs that it has copied, and each step of the switch can be repeated.
+//! `docs/adr/0023-migration-of-format-1.md` discusses the alternatives.
 
 mod blobs;
 mod progress;
@@ -38,21 +38,23 @@ use super::{
 };
 use crate::config::{Config, NodeConfig};
 
-/// Working directory of a migration, and in it the new and the old files.
+/// Working directory of a migration. Its subdirectories `NEW` and `OLD` hold the new and the old
+/// files.
 const WORK: &str = "migration";
 const NEW: &str = "new";
 const OLD: &str = "old";
 
-/// Space for the zeros that journals write ahead, and for what a snapshot leaves free.
+/// Extra space needed for the journals' zero padding, and for the free space that writing a
+/// snapshot requires.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// `true` for a `format` in `node.json` that [`migrate`] takes care of.
+/// Returns `true` if [`migrate`] handles a directory with this `format` in its `node.json`.
 pub(super) fn applies_to(format: u32) -> bool {
     [format1::VERSION, switch::SWITCHING].contains(&format)
 }
 
-/// Migrates the data directory if it has format 1, or finishes a migration that was interrupted.
-/// Does nothing to any other directory. It blocks, and may be dropped at any point.
+/// Migrates the data directory if it has format 1, or finishes an interrupted migration. Does
+/// nothing otherwise. The future blocks its thread, and may safely be dropped at any point.
 pub(crate) async fn migrate(config: &Config) -> anyhow::Result<()> {
     let data = &config.node.data;
     let is_current = || matches!(read_identity(data), Ok(Some(_)));
@@ -117,7 +119,8 @@ async fn stage(config: &Config) -> anyhow::Result<()> {
 
     create_subfolder(&work, OLD)?;
     let new = create_subfolder(&work, NEW)?;
-    // From scratch: the old version may have run since an earlier attempt.
+    // Convert the Raft files from scratch, since the old version may have run after an earlier
+    // attempt.
     remove_tree(&new.join(RAFT))?;
     let copied = copy_raft(&raft, &create_subfolder(&new, RAFT)?).await;
     copied.context(RAFT_ADVICE)?;
@@ -132,7 +135,7 @@ async fn stage(config: &Config) -> anyhow::Result<()> {
 const RAFT_ADVICE: &str = "cannot convert raft/. If it is damaged, migrate the other nodes, and \
                            let this one join them again with an empty directory";
 
-/// The switch renames directories, which works only within one file system.
+/// Checks that all subdirectories are on one file system, because the switch renames them.
 fn check_one_volume(data: &Path) -> anyhow::Result<()> {
     let device = fs::metadata(data)?.dev();
     for path in [RAFT, STATE, BLOBS].map(|name| data.join(name)) {
@@ -147,10 +150,10 @@ fn check_one_volume(data: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Free space that the rest of the migration needs.
+/// Returns the free space that the remainder of the migration needs.
 fn needed_bytes(config: &Config, store: &format1::blobs::Store) -> io::Result<u64> {
     let data = &config.node.data;
-    // Values that name their fields take up to three times as much.
+    // The new encoding includes field names, and takes up to three times as much space.
     let raft =
         3 * (tree_bytes(&data.join("raft/log"))? + tree_bytes(&data.join("raft/snapshots"))?);
     let staged = tree_bytes(&data.join(WORK).join(NEW))?;
@@ -169,8 +172,9 @@ fn check_space(needed: u64, free: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The old version advertised `node.host` by default, this one advertises the machine's name. If
-/// that does not resolve at the other nodes, they lose this one as soon as it announces itself.
+/// Fails if the migration would change the advertised peer address. The old version advertised
+/// `node.host` by default, and this one advertises the machine's name. If the other nodes cannot
+/// resolve that name, they would lose contact as soon as this node announced it.
 fn check_peer_address(config: &Config) -> anyhow::Result<()> {
     let (host, listen) = (&config.node.host, config.listen.peer);
     let is_default = config.advertise.peer.is_none() && listen.ip().is_unspecified();
@@ -182,15 +186,15 @@ fn check_peer_address(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes sure that `ca.pem` exists. The nodes of format 1 share no secret by which they could
-/// recognize each other, so the key of the CA cannot travel over the network: an operator copies it.
+/// Ensures that `ca.pem` exists. Format 1 nodes share no secret with which to authenticate each
+/// other, so the CA's key cannot be sent over the network and an operator has to copy it.
 fn provide_ca(data: &Path, is_alone: bool) -> anyhow::Result<()> {
     let file = data.join(CA_FILE);
     if file.try_exists()? {
         let ca = ClusterCa::read(&file)?;
         let usable = ca.issue_for_clients(vec!["localhost".into()]);
         usable.with_context(|| format!("{} is not a CA with its key", file.display()))?;
-        // A copy may be readable by others.
+        // Rewrite the file, because a manual copy may be readable by other users.
         return ca.write(&file);
     }
     if is_alone {
@@ -232,7 +236,7 @@ fn write_json(dir: &Path, name: &str, value: &impl serde::Serialize) -> io::Resu
     replace_file(&RealDisk::new(dir), Path::new(name), &text)
 }
 
-/// Length of all files below a directory; 0 if it is missing.
+/// Returns the total size of all files below a directory, or 0 if it is missing.
 fn tree_bytes(dir: &Path) -> io::Result<u64> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),

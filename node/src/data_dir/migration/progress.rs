@@ -1,4 +1,4 @@
-//! Progress of a migration, in the log.
+//! Logs the progress of a migration.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use tracing::info;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Progress of one phase: a line at its start, and then one every few seconds.
+/// Logs the progress of one phase: one line at its start, and then one every few seconds.
 pub(super) struct Progress {
     phase: &'static str,
     done: u64,

@@ -1,7 +1,8 @@
 //! The switch from the old files to the verified new ones.
 //!
-//! It takes several renames, so `node.json` first gets a format that no version starts on. Each
-//! step tells from the files whether it is done, and is durable before the next begins.
+//! The switch takes several renames, so `node.json` is first given a format that no version will
+//! run with. Each step determines from the files whether it is already done, and is durable before
+//! the next begins.
 
 use std::{fs, io, path::Path};
 
@@ -10,7 +11,7 @@ use serde_json::json;
 use super::{NEW, OLD, WORK, remove_tree, write_json};
 use crate::data_dir::{BLOBS, IDENTITY_FILE, RAFT, STATE, boots::BOOTS_FILE};
 
-/// `format` in `node.json` during the switch.
+/// The value of `format` in `node.json` during the switch.
 pub(super) const SWITCHING: u32 = 0;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +19,7 @@ pub(super) enum Step {
     Begin,
     /// Moves an old file or directory to `migration/old`, if there is a new one.
     Retire(&'static str),
-    /// Moves a new one into place.
+    /// Moves a new file or directory into place.
     Install(&'static str),
     Clean,
 }

@@ -24,12 +24,12 @@ fn old_directory() -> TempDir {
     let file = fs::File::open(Path::new(env!("CARGO_MANIFEST_DIR")).join(ARCHIVE)).unwrap();
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
     archive.unpack(dir.path()).unwrap();
-    // Megabytes of zeros.
+    // The reserve is megabytes of zeros, which these tests do not need.
     fs::remove_file(dir.path().join("raft/reserve")).unwrap();
     dir
 }
 
-/// All files with their contents, and all directories.
+/// Returns all directories below `root`, and all files with their contents.
 fn files(root: &Path) -> Files {
     let (mut files, mut left) = (Files::new(), vec![root.to_owned()]);
     while let Some(dir) = left.pop() {
@@ -109,7 +109,7 @@ mod slow {
     async fn damage_costs_only_the_blobs_that_it_touches() {
         let all = migrated_blobs(&old_directory()).await.len();
         let dir = old_directory();
-        // The first byte of the first blob, and a large blob that is cut short.
+        // Corrupt the first byte of the first blob, and truncate a large blob.
         damage(&dir.path().join("blobs/segments"), |bytes| {
             bytes[16 + 64] ^= 1
         });
