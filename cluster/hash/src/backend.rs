@@ -15,13 +15,13 @@ const AWS_LC: &str = "aws-lc";
 /// A combination of SHA-256 implementations: one for single messages and one for batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backend {
-    pub(crate) single: Single,
-    pub(crate) many: Many,
+    pub(crate) single: SingleHasher,
+    pub(crate) many: BatchHasher,
 }
 
 /// The implementation that hashes a single message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Single {
+pub(crate) enum SingleHasher {
     /// The `sha2` crate, which uses the SHA extensions if available and portable code otherwise.
     Sha2,
     /// AWS-LC, which has assembly code for processors without the SHA extensions.
@@ -30,7 +30,7 @@ pub(crate) enum Single {
 
 /// The implementation that hashes a batch of messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Many {
+pub(crate) enum BatchHasher {
     OneByOne,
     ShaNi(ShaNi),
     Avx2(Avx2),
@@ -90,16 +90,16 @@ impl Backend {
     fn fastest(disabled: &[&str]) -> Self {
         let is_allowed = |path| !disabled.contains(&path);
         if let Some(lanes) = ShaNi::detect().filter(|_| is_allowed(SHA_NI)) {
-            let (single, many) = (Single::Sha2, Many::ShaNi(lanes));
+            let (single, many) = (SingleHasher::Sha2, BatchHasher::ShaNi(lanes));
             return Self { single, many };
         }
         let lanes = Avx2::detect().filter(|_| is_allowed(AVX2));
         Self {
             single: match cfg!(target_arch = "x86_64") && is_allowed(AWS_LC) {
-                true => Single::AwsLc,
-                false => Single::Sha2,
+                true => SingleHasher::AwsLc,
+                false => SingleHasher::Sha2,
             },
-            many: lanes.map_or(Many::OneByOne, Many::Avx2),
+            many: lanes.map_or(BatchHasher::OneByOne, BatchHasher::Avx2),
         }
     }
 }
@@ -107,13 +107,13 @@ impl Backend {
 impl fmt::Display for Backend {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let single = match self.single {
-            Single::Sha2 => "sha2",
-            Single::AwsLc => AWS_LC,
+            SingleHasher::Sha2 => "sha2",
+            SingleHasher::AwsLc => AWS_LC,
         };
         match self.many {
-            Many::OneByOne => write!(out, "{single}"),
-            Many::ShaNi(_) => write!(out, "{single}+{SHA_NI}"),
-            Many::Avx2(_) => write!(out, "{single}+{AVX2}"),
+            BatchHasher::OneByOne => write!(out, "{single}"),
+            BatchHasher::ShaNi(_) => write!(out, "{single}+{SHA_NI}"),
+            BatchHasher::Avx2(_) => write!(out, "{single}+{AVX2}"),
         }
     }
 }

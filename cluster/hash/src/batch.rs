@@ -6,7 +6,7 @@ use std::{array, cmp::Reverse};
 use sha2::block_api::compress256;
 
 use crate::{
-    BLOCK_BYTES, Backend, Block, INITIAL_STATE, Sha256, State, Tail, backend::Many, hash_of,
+    BLOCK_BYTES, Backend, Block, INITIAL_STATE, Sha256, State, Tail, backend::BatchHasher, hash_of,
     lanes::Lanes,
 };
 
@@ -42,13 +42,17 @@ impl<'a> Batch<'a> {
     /// Finishes the batch, and returns the hash of each message in order.
     #[must_use]
     pub fn finish(mut self) -> Vec<[u8; 32]> {
-        let mut open: Vec<_> = self.jobs.iter_mut().filter(|job| job.left() > 0).collect();
+        let mut open: Vec<_> = self
+            .jobs
+            .iter_mut()
+            .filter(|job| job.blocks_left() > 0)
+            .collect();
         // Hash the shortest messages last, so that all lanes finish at about the same time.
-        open.sort_by_key(|job| Reverse(job.left()));
+        open.sort_by_key(|job| Reverse(job.blocks_left()));
         match self.backend.many {
-            Many::OneByOne => open.iter_mut().for_each(|job| job.run_alone(self.backend)),
-            Many::ShaNi(lanes) => run(lanes, self.backend, &mut open),
-            Many::Avx2(lanes) => run(lanes, self.backend, &mut open),
+            BatchHasher::OneByOne => open.iter_mut().for_each(|job| job.run_alone(self.backend)),
+            BatchHasher::ShaNi(lanes) => run(lanes, self.backend, &mut open),
+            BatchHasher::Avx2(lanes) => run(lanes, self.backend, &mut open),
         }
         let hash = |job: &Job<'_>| job.hash.unwrap_or_else(|| hash_of(&job.state));
         self.jobs.iter().map(hash).collect()
@@ -57,8 +61,8 @@ impl<'a> Batch<'a> {
     /// Hashes `blocks` into the `state` of an unrelated message, and advances this batch in the
     /// second SHA-NI lane at the same time. AVX2 lanes are not used for this, because they would
     /// slow down the unrelated message.
-    pub(crate) fn accompany(&mut self, state: &mut State, mut blocks: &[Block]) {
-        if let Many::ShaNi(lanes) = self.backend.many {
+    pub(crate) fn hash_alongside(&mut self, state: &mut State, mut blocks: &[Block]) {
+        if let BatchHasher::ShaNi(lanes) = self.backend.many {
             for job in &mut self.jobs {
                 while let count @ 1.. = blocks.len().min(job.next_blocks().len()) {
                     let mut states = [*state, job.state];
@@ -76,13 +80,13 @@ impl<'a> Batch<'a> {
 /// Runs `jobs` to completion. They must be sorted by descending length.
 fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [&mut Job<'_>]) {
     // A message that is much longer than the others would leave their lanes idle.
-    let mut total: usize = jobs.iter().map(|job| job.left()).sum();
+    let mut total: usize = jobs.iter().map(|job| job.blocks_left()).sum();
     while jobs
         .first()
-        .is_some_and(|it| it.left() * L::SLOWDOWN >= total)
+        .is_some_and(|it| it.blocks_left() * L::SLOWDOWN >= total)
         && let Some(longest) = jobs.split_off_first_mut()
     {
-        total -= longest.left();
+        total -= longest.blocks_left();
         longest.run_alone(backend);
     }
     let (mut waiting, mut active) = (jobs.iter_mut(), Vec::with_capacity(N));
@@ -99,7 +103,7 @@ fn run<const N: usize, L: Lanes<N>>(lanes: L, backend: Backend, mut jobs: &mut [
         for (job, state) in active.iter_mut().zip(states) {
             (job.state, job.done) = (state, job.done + count);
         }
-        active.retain(|job| job.left() > 0);
+        active.retain(|job| job.blocks_left() > 0);
     }
 }
 
@@ -116,7 +120,7 @@ impl<'a> Job<'a> {
     }
 
     /// Returns the number of blocks that remain to be hashed.
-    fn left(&self) -> usize {
+    fn blocks_left(&self) -> usize {
         self.message.len() / BLOCK_BYTES + self.tail.count - self.done
     }
 

@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use sha2::block_api::compress256;
 
 use crate::{
-    BLOCK_BYTES, Backend, Batch, Block, INITIAL_STATE, State, Tail, backend::Single, hash_of,
+    BLOCK_BYTES, Backend, Batch, Block, INITIAL_STATE, State, Tail, backend::SingleHasher, hash_of,
 };
 
 /// An incremental SHA-256 computation.
@@ -36,12 +36,12 @@ impl Sha256 {
     #[must_use]
     pub fn with(backend: Backend) -> Self {
         Self(match backend.single {
-            Single::Sha2 => Stream::Blocks(Blocks {
+            SingleHasher::Sha2 => Stream::Blocks(Blocks {
                 state: INITIAL_STATE,
                 buffer: [0; BLOCK_BYTES],
                 received: 0,
             }),
-            Single::AwsLc => Stream::AwsLc(Box::new(Context::new(&SHA256))),
+            SingleHasher::AwsLc => Stream::AwsLc(Box::new(Context::new(&SHA256))),
         })
     }
 
@@ -63,7 +63,9 @@ impl Sha256 {
     /// time.
     pub fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
         match &mut self.0 {
-            Stream::Blocks(blocks) => blocks.update(bytes, |state, it| batch.accompany(state, it)),
+            Stream::Blocks(blocks) => {
+                blocks.update(bytes, |state, it| batch.hash_alongside(state, it))
+            }
             Stream::AwsLc(context) => context.update(bytes),
         }
     }
