@@ -216,7 +216,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<
 /// unmounted.
 pub struct RealDisk {
     root: PathBuf,
-    folder: Result<OwnedFd, Errno>,
+    dir_fd: Result<OwnedFd, Errno>,
 }
 
 impl RealDisk {
@@ -224,12 +224,12 @@ impl RealDisk {
     pub fn new(root: impl Into<PathBuf>) -> Self {
         let root = root.into();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let folder = rustix::fs::open(&root, flags, Mode::empty());
-        Self { root, folder }
+        let dir_fd = rustix::fs::open(&root, flags, Mode::empty());
+        Self { root, dir_fd }
     }
 
-    fn folder(&self) -> io::Result<&OwnedFd> {
-        self.folder.as_ref().map_err(|errno| (*errno).into())
+    fn dir_fd(&self) -> io::Result<&OwnedFd> {
+        self.dir_fd.as_ref().map_err(|errno| (*errno).into())
     }
 
     fn open_at(&self, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
@@ -241,7 +241,7 @@ impl RealDisk {
         let mode = Mode::from_raw_mode(0o666);
         let opened = rustix::io::retry_on_intr(|| {
             rustix::fs::openat(
-                self.folder.as_ref().map_err(|errno| *errno)?,
+                self.dir_fd.as_ref().map_err(|errno| *errno)?,
                 path,
                 flags,
                 mode,
@@ -263,25 +263,25 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let folder = self.folder()?;
-        Ok(rustix::fs::renameat(folder, from, folder, to)?)
+        let dir_fd = self.dir_fd()?;
+        Ok(rustix::fs::renameat(dir_fd, from, dir_fd, to)?)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(
-            self.folder()?,
+            self.dir_fd()?,
             path,
             AtFlags::empty(),
         )?)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let folder = self.folder()?;
+        let dir_fd = self.dir_fd()?;
         let mut dirs: Vec<&Path> = path.ancestors().collect();
         // The last one is the root itself.
         dirs.pop();
         for dir in dirs.into_iter().rev() {
-            match rustix::fs::mkdirat(folder, dir, Mode::from_raw_mode(0o777)) {
+            match rustix::fs::mkdirat(dir_fd, dir, Mode::from_raw_mode(0o777)) {
                 Ok(()) | Err(Errno::EXIST) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -291,7 +291,7 @@ impl Disk for RealDisk {
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(
-            self.folder()?,
+            self.dir_fd()?,
             path,
             AtFlags::REMOVEDIR,
         )?)
@@ -322,24 +322,24 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         if dir == Path::new("") {
-            return Ok(rustix::fs::fsync(self.folder()?)?);
+            return Ok(rustix::fs::fsync(self.dir_fd()?)?);
         }
-        let folder = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
-        Ok(rustix::fs::fsync(folder)?)
+        let dir_fd = self.open_at(dir, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        Ok(rustix::fs::fsync(dir_fd)?)
     }
 
     fn total_bytes(&self) -> io::Result<u64> {
-        let stat = rustix::fs::fstatvfs(self.folder()?)?;
+        let stat = rustix::fs::fstatvfs(self.dir_fd()?)?;
         Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let stat = rustix::fs::fstatvfs(self.folder()?)?;
+        let stat = rustix::fs::fstatvfs(self.dir_fd()?)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
     fn free_files(&self) -> io::Result<u64> {
-        let stat = rustix::fs::fstatvfs(self.folder()?)?;
+        let stat = rustix::fs::fstatvfs(self.dir_fd()?)?;
         // File systems that allocate inodes on demand report a total of zero.
         Ok(match stat.f_files {
             0 => u64::MAX,
@@ -348,9 +348,9 @@ impl Disk for RealDisk {
     }
 
     fn check_root(&self) -> io::Result<()> {
-        let opened = rustix::fs::fstat(self.folder()?)?;
-        let there = rustix::fs::stat(&self.root)?;
-        match (opened.st_dev, opened.st_ino) == (there.st_dev, there.st_ino) {
+        let opened = rustix::fs::fstat(self.dir_fd()?)?;
+        let current = rustix::fs::stat(&self.root)?;
+        match (opened.st_dev, opened.st_ino) == (current.st_dev, current.st_ino) {
             true => Ok(()),
             false => Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -450,8 +450,8 @@ impl DiskFile for RealFile {
 /// Extends a file to `len` bytes on file systems that cannot preallocate (NFS before 4.2, ext3, and
 /// many FUSE file systems).
 fn extend(file: &fs::File, len: u64) -> io::Result<()> {
-    static TOLD: Once = Once::new();
-    TOLD.call_once(|| {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
         tracing::warn!("this file system cannot reserve space; a full disk is detected late");
     });
     match file.metadata()?.len() < len {

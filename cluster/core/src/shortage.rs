@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Minimum duration of a shortage before it is reported.
-const LASTING: Duration = Duration::from_secs(60);
+const MIN_REPORTED_DURATION: Duration = Duration::from_secs(60);
 
 /// Time without a new occurrence after which a shortage is considered to have ended.
-const GAP: Duration = Duration::from_secs(20);
+const QUIET_PERIOD: Duration = Duration::from_secs(20);
 
 // The blocking mutex is held only to read or update a few timestamps.
-static NOTED: Mutex<Shortages> = Mutex::new(Shortages([None; Resource::ALL.len()]));
+static SHORTAGES: Mutex<Shortages> = Mutex::new(Shortages([None; Resource::ALL.len()]));
 
 /// A resource that can run out. The store reports shortages of its own resources separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,14 +42,14 @@ impl Resource {
 
 /// Records that work was just rejected or delayed because `resource` is exhausted.
 pub fn note(resource: Resource) {
-    NOTED.lock().note(resource, Instant::now());
+    SHORTAGES.lock().note(resource, Instant::now());
 }
 
 /// Describes the shortages that have lasted at least a minute, each with its remedy. Returns an
 /// empty string if there are none.
 #[must_use]
 pub fn lasting() -> String {
-    let lasting = NOTED.lock().lasting(Instant::now());
+    let lasting = SHORTAGES.lock().lasting(Instant::now());
     let descriptions: Vec<_> = lasting.into_iter().map(Resource::description).collect();
     descriptions.join(" and ")
 }
@@ -60,7 +60,7 @@ struct Shortages([Option<(Instant, Instant)>; Resource::ALL.len()]);
 impl Shortages {
     fn began(&self, resource: Resource, now: Instant) -> Option<Instant> {
         let (first, last) = self.0[resource as usize]?;
-        (now <= last + GAP).then_some(first)
+        (now <= last + QUIET_PERIOD).then_some(first)
     }
 
     fn note(&mut self, resource: Resource, now: Instant) {
@@ -68,7 +68,10 @@ impl Shortages {
     }
 
     fn lasting(&self, now: Instant) -> Vec<Resource> {
-        let lasts = |it: &Resource| self.began(*it, now).is_some_and(|at| now >= at + LASTING);
+        let lasts = |it: &Resource| {
+            self.began(*it, now)
+                .is_some_and(|at| now >= at + MIN_REPORTED_DURATION)
+        };
         Resource::ALL.into_iter().filter(lasts).collect()
     }
 }

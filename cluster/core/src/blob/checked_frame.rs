@@ -14,9 +14,9 @@ const LEVEL: i32 = 1;
 /// best.
 pub const MIN_COMPRESSED_BYTES: usize = 256;
 
-/// The compressibility test takes a sample of `SAMPLE_BYTES` from every `SAMPLED_BYTES` of input.
+/// The compressibility test takes a sample of `SAMPLE_BYTES` from every `SAMPLE_INTERVAL_BYTES` of input.
 const SAMPLE_BYTES: usize = 1 << 10;
-const SAMPLED_BYTES: usize = 64 << 10;
+const SAMPLE_INTERVAL_BYTES: usize = 64 << 10;
 
 /// Consecutive bytes of a blob, optionally with a zstd frame that this node has confirmed to
 /// decompress to them. Verifying the plain bytes therefore also verifies the frame.
@@ -105,14 +105,16 @@ impl CheckedFrame {
 pub fn may_shrink(bytes: &[u8]) -> bool {
     let middle = |part: &[u8]| {
         let sample = &part[part.len().saturating_sub(SAMPLE_BYTES) / 2..];
-        is_uneven(&sample[..sample.len().min(SAMPLE_BYTES)])
+        has_skewed_distribution(&sample[..sample.len().min(SAMPLE_BYTES)])
     };
-    let part_bytes = bytes.len().div_ceil(bytes.len() / SAMPLED_BYTES + 1);
+    let part_bytes = bytes
+        .len()
+        .div_ceil(bytes.len() / SAMPLE_INTERVAL_BYTES + 1);
     bytes.len() < MIN_COMPRESSED_BYTES || bytes.chunks(part_bytes).any(middle)
 }
 
 /// Returns `true` if the sample has over 20% more pairs of equal bytes than random data would.
-fn is_uneven(sample: &[u8]) -> bool {
+fn has_skewed_distribution(sample: &[u8]) -> bool {
     let (mut counts, mut equal_pairs) = ([0_u16; 256], 0);
     for byte in sample {
         let count = &mut counts[usize::from(*byte)];

@@ -9,15 +9,15 @@ use std::mem;
 use bytes::Bytes;
 
 /// Pieces smaller than this are copied into a shared buffer.
-const COPIED_BYTES: usize = 128 << 10;
+const SMALL_PIECE_BYTES: usize = 128 << 10;
 
 /// Maximum size of the buffer in which small pieces are coalesced.
-const GATHER_BYTES: usize = 2 * COPIED_BYTES;
+const MAX_BUFFERED_BYTES: usize = 2 * SMALL_PIECE_BYTES;
 
 /// Once more than this many bytes are buffered, the buffer's full capacity is allocated in one
 /// step. A smaller amount is usually the end of a message that did not fit into its frame, and is
 /// followed by a large piece.
-const FEW_BYTES: usize = 4 << 10;
+const PREALLOCATE_ABOVE_BYTES: usize = 4 << 10;
 
 /// A buffer of small upload pieces that have not been forwarded yet.
 pub struct Gathered {
@@ -39,17 +39,17 @@ impl Gathered {
     /// Adds the next piece, and returns the buffers that are ready to be forwarded, in order.
     /// Nothing remains buffered after the last byte of the blob.
     pub fn add(&mut self, mut piece: Bytes) -> impl Iterator<Item = Bytes> + use<> {
-        let coming = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let remaining = usize::try_from(self.left).unwrap_or(usize::MAX);
         self.left = self.left.saturating_sub(piece.len() as u64);
-        let is_small = piece.len() < COPIED_BYTES && self.left > 0;
-        let before = match is_small && self.copied.len() + piece.len() <= GATHER_BYTES {
+        let is_small = piece.len() < SMALL_PIECE_BYTES && self.left > 0;
+        let before = match is_small && self.copied.len() + piece.len() <= MAX_BUFFERED_BYTES {
             true => Bytes::new(),
             false => self.take(),
         };
         if is_small {
-            if self.copied.len() + piece.len() > FEW_BYTES {
-                let room = GATHER_BYTES - self.copied.len();
-                self.copied.reserve_exact(room.min(coming));
+            if self.copied.len() + piece.len() > PREALLOCATE_ABOVE_BYTES {
+                let spare_capacity = MAX_BUFFERED_BYTES - self.copied.len();
+                self.copied.reserve_exact(spare_capacity.min(remaining));
             }
             self.copied.extend_from_slice(&mem::take(&mut piece));
         }
@@ -93,8 +93,11 @@ mod tests {
 
     #[test]
     fn long_pieces_are_not_copied() {
-        let whole = sample(1, 2 * COPIED_BYTES + 20);
-        let passed = pass(&whole, [1, 0, 4, COPIED_BYTES, 7, COPIED_BYTES, 8]);
+        let whole = sample(1, 2 * SMALL_PIECE_BYTES + 20);
+        let passed = pass(
+            &whole,
+            [1, 0, 4, SMALL_PIECE_BYTES, 7, SMALL_PIECE_BYTES, 8],
+        );
         let is_slice = |piece: &Bytes| whole.as_ptr_range().contains(&piece.as_ptr());
         let slices: Vec<_> = passed.iter().map(is_slice).collect();
         assert_eq!(slices, [false, true, false, true, true]);

@@ -17,7 +17,7 @@ use crate::{Digest, Slot};
 pub const PARTS: usize = 256;
 /// Maximum number of blobs for which a slot is listed in full, without comparing parts. Such a list
 /// takes 6 KiB.
-const LISTED_WHOLE: usize = 128;
+const MAX_BLOBS_LISTED_IN_FULL: usize = 128;
 
 /// A request to list the blobs in those parts of a slot that differ from the requester's.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,46 +44,52 @@ pub fn queries(slots: &[Slot], own: &[Held]) -> Vec<SlotQuery> {
     for blob in own {
         *counts.entry(blob.digest.slot()).or_default() += 1;
     }
-    let is_large = |slot: &Slot| counts.get(slot).is_some_and(|count| *count > LISTED_WHOLE);
+    let is_large = |slot: &Slot| {
+        counts
+            .get(slot)
+            .is_some_and(|count| *count > MAX_BLOBS_LISTED_IN_FULL)
+    };
     let parts = |slot: &Slot| match is_large(slot) {
         true => vec![Summary::default(); PARTS],
         false => Vec::new(),
     };
-    let asked = slots.iter().map(|slot| SlotQuery {
+    let queries = slots.iter().map(|slot| SlotQuery {
         slot: *slot,
         parts: parts(slot),
     });
-    let mut asked: Vec<_> = asked.collect();
-    let places = places(&asked);
+    let mut queries: Vec<_> = queries.collect();
+    let index_by_slot = index_by_slot(&queries);
     for Held { digest, .. } in own {
-        let asked = places.get(&digest.slot()).map(|place| &mut asked[*place]);
-        if let Some(part) = asked.and_then(|asked| asked.parts.get_mut(part_of(digest))) {
+        let query = index_by_slot
+            .get(&digest.slot())
+            .map(|index| &mut queries[*index]);
+        if let Some(part) = query.and_then(|query| query.parts.get_mut(part_of(digest))) {
             part.add(digest);
         }
     }
-    asked
+    queries
 }
 
 /// Builds the response to slot queries from the blobs that this node holds in those slots.
 #[must_use]
-pub fn answer(asked: &[SlotQuery], mut held: Vec<Held>) -> Listing {
-    let places = places(asked);
-    let mut summaries = vec![Summary::default(); asked.len()];
-    let parts = |asked: &SlotQuery| vec![Summary::default(); asked.parts.len()];
-    let mut ours: Vec<Vec<Summary>> = asked.iter().map(parts).collect();
+pub fn answer(queries: &[SlotQuery], mut held: Vec<Held>) -> Listing {
+    let index_by_slot = index_by_slot(queries);
+    let mut summaries = vec![Summary::default(); queries.len()];
+    let parts = |query: &SlotQuery| vec![Summary::default(); query.parts.len()];
+    let mut ours: Vec<Vec<Summary>> = queries.iter().map(parts).collect();
     for Held { digest, .. } in &held {
-        if let Some(place) = places.get(&digest.slot()) {
-            summaries[*place].add(digest);
-            if let Some(part) = ours[*place].get_mut(part_of(digest)) {
+        if let Some(index) = index_by_slot.get(&digest.slot()) {
+            summaries[*index].add(digest);
+            if let Some(part) = ours[*index].get_mut(part_of(digest)) {
                 part.add(digest);
             }
         }
     }
     held.retain(|Held { digest, .. }| {
         let part = part_of(digest);
-        places.get(&digest.slot()).is_some_and(|place| {
-            let theirs = asked[*place].parts.get(part);
-            theirs.is_none() || theirs != ours[*place].get(part)
+        index_by_slot.get(&digest.slot()).is_some_and(|index| {
+            let theirs = queries[*index].parts.get(part);
+            theirs.is_none() || theirs != ours[*index].get(part)
         })
     });
     Listing {
@@ -92,8 +98,8 @@ pub fn answer(asked: &[SlotQuery], mut held: Vec<Held>) -> Listing {
     }
 }
 
-fn places(asked: &[SlotQuery]) -> HashMap<Slot, usize> {
-    let slots = asked.iter().map(|asked| asked.slot);
+fn index_by_slot(queries: &[SlotQuery]) -> HashMap<Slot, usize> {
+    let slots = queries.iter().map(|query| query.slot);
     slots.zip(0..).collect()
 }
 
@@ -127,15 +133,15 @@ mod tests {
     fn a_list_is_as_long_as_what_differs() {
         let slots: Vec<_> = Slot::all().take(3).collect();
         let theirs = held(0..20_000);
-        for lacking in [0, 1, 2] {
-            let ours = &theirs[lacking..];
+        for missing in [0, 1, 2] {
+            let ours = &theirs[missing..];
             let listing = answer(&queries(&slots, ours), theirs.clone());
-            for blob in &theirs[..lacking] {
+            for blob in &theirs[..missing] {
                 assert!(listing.blobs.contains(blob));
             }
             // Two slots of 256 parts.
-            let most = lacking * 20_000 / 512 * 2;
-            assert!(listing.blobs.len() <= most, "{}", listing.blobs.len());
+            let max_listed = missing * 20_000 / 512 * 2;
+            assert!(listing.blobs.len() <= max_listed, "{}", listing.blobs.len());
             let sum: u32 = listing.summaries.iter().map(|summary| summary.blobs).sum();
             assert_eq!(sum, 20_000);
             assert_eq!(listing.summaries[2], Summary::default());

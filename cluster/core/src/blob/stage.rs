@@ -60,17 +60,17 @@ impl Stage {
         Ok(())
     }
 
-    /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass. `hand_on`
+    /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass. `on_stage_ready`
     /// receives the stage as soon as it is ready for the next bytes.
     #[doc(hidden)]
     pub fn update_with_chunks(
         mut self,
         bytes: &[u8],
         chunks: Vec<Bytes>,
-        hand_on: impl FnOnce(Result<Self, Error>),
+        on_stage_ready: impl FnOnce(Result<Self, Error>),
     ) -> Vec<Verified> {
         Verified::of_all_after(chunks, self.digest.space, |batch| {
-            hand_on(self.count(bytes).map(|()| {
+            on_stage_ready(self.count(bytes).map(|()| {
                 self.hasher.update_beside(bytes, batch);
                 self
             }));
@@ -247,13 +247,13 @@ mod tests {
     fn only_matching_bytes_are_proven() {
         let digest = Digest::of(b"weir");
         assert!(Verified::check(digest, Bytes::from_static(b"weir")).is_ok());
-        for (bytes, why) in [
+        for (bytes, expected_error) in [
             (&b"wei"[..], "only 3 bytes were received"),
             (b"weirs", "more bytes were received"),
             (b"wire", "they hash to"),
         ] {
             let error = Verified::check(digest, Bytes::from_static(bytes)).unwrap_err();
-            assert!(error.to_string().contains(why), "{error}");
+            assert!(error.to_string().contains(expected_error), "{error}");
         }
     }
 }

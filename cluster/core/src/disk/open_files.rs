@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Maximum number of sealed segments that stay open, which covers 256 GiB at the default segment
 /// size. Reading any other segment costs an additional `open` call.
-const SEGMENTS_MAX: usize = 4_096;
+const MAX_OPEN_SEGMENTS: usize = 4_096;
 
 /// The maximum number of open files for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,7 +30,7 @@ impl OpenFiles {
 
     pub fn of(limit: usize) -> Self {
         let eighth = (limit / 8).max(1);
-        let segments = eighth.min(SEGMENTS_MAX);
+        let segments = eighth.min(MAX_OPEN_SEGMENTS);
         Self {
             limit,
             client_connections: 3 * eighth,

@@ -78,7 +78,7 @@ const MAX_SEGMENT_BYTES: u64 = 512 << 20;
 const QUEUE_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 
 /// Memory overhead of a queued record in addition to its payload, in bytes.
-const QUEUED_RECORD_BYTES: usize = 256;
+const RECORD_OVERHEAD_BYTES: usize = 256;
 
 /// Directory and segment size of a journal.
 #[derive(Clone, Debug)]
@@ -195,7 +195,7 @@ struct JournalState {
     config: JournalConfig,
     segments: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
     /// One permit for each free byte in the write queue. This bounds the channel.
-    room: Arc<Semaphore>,
+    queue_space: Arc<Semaphore>,
     fenced: OnceLock<JournalError>,
 }
 
@@ -215,7 +215,7 @@ impl Journal {
             disk,
             config,
             segments: RwLock::new(recovered.segments),
-            room: Arc::new(Semaphore::new(QUEUE_BYTES)),
+            queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
             fenced: OnceLock::new(),
         });
         let (commands, queue) = mpsc::unbounded_channel();
@@ -241,19 +241,23 @@ impl Journal {
             return Err(JournalError::TooLarge { len });
         }
         let shared = &self.inner.shared;
-        let room = shared.room.clone().acquire_many_owned(cost(&records)).await;
-        let room = room.expect("the queue's semaphore is never closed");
+        let permit = shared
+            .queue_space
+            .clone()
+            .acquire_many_owned(cost(&records))
+            .await;
+        let permit = permit.expect("the queue's semaphore is never closed");
         self.send(Command::Append {
             records,
             done,
-            _room: room,
+            _permit: permit,
         })
     }
 
     /// Queues records without waiting and without a completion callback. Does nothing if the queue
     /// is full or the journal is fenced.
     pub fn append_now(&self, records: Vec<Record>) {
-        let bytes = (cost(&records) as usize).saturating_sub(QUEUED_RECORD_BYTES);
+        let bytes = (cost(&records) as usize).saturating_sub(RECORD_OVERHEAD_BYTES);
         self.try_append(bytes, || records);
     }
 
@@ -261,13 +265,18 @@ impl Journal {
     /// and without a completion callback. If the queue is full, returns `false` without calling
     /// `make`.
     pub fn try_append(&self, bytes: usize, make: impl FnOnce() -> Vec<Record>) -> bool {
-        let cost = (bytes + QUEUED_RECORD_BYTES).min(QUEUE_BYTES) as u32;
-        let room = self.inner.shared.room.clone().try_acquire_many_owned(cost);
-        room.is_ok_and(|room| {
+        let cost = (bytes + RECORD_OVERHEAD_BYTES).min(QUEUE_BYTES) as u32;
+        let permit = self
+            .inner
+            .shared
+            .queue_space
+            .clone()
+            .try_acquire_many_owned(cost);
+        permit.is_ok_and(|permit| {
             let command = Command::Append {
                 records: make(),
                 done: Box::new(drop),
-                _room: room,
+                _permit: permit,
             };
             // A failure is reported through `fenced`.
             let _ = self.send(command);
@@ -334,7 +343,7 @@ impl Journal {
 fn cost(records: &[Record]) -> u32 {
     let bytes = records
         .iter()
-        .map(|record| record.payload.len() + QUEUED_RECORD_BYTES);
+        .map(|record| record.payload.len() + RECORD_OVERHEAD_BYTES);
     bytes.sum::<usize>().min(QUEUE_BYTES) as u32
 }
 

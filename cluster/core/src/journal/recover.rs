@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     BadRecord, JournalConfig, JournalError, Replay, record,
-    segment::{self, Header, HeaderFound},
+    segment::{self, DecodedHeader, Header},
     tail::{self, Marks, Tail},
 };
 use crate::disk::{Disk, DiskFile, read_exact_at, write_zeros};
@@ -60,11 +60,11 @@ struct Recovery<'a> {
     replay: Replay<'a>,
     marks: Marks,
     segments: BTreeMap<u64, Arc<dyn DiskFile>>,
-    last: Option<Last>,
+    last: Option<LastSegment>,
 }
 
 /// The newest segment that has been read so far.
-struct Last {
+struct LastSegment {
     sequence: u64,
     /// The whole content of the segment file.
     bytes: Vec<u8>,
@@ -106,8 +106,8 @@ impl Recovery<'_> {
         let bytes = read_exact_at(&*file, len as usize, 0);
         let bytes = bytes.map_err(|error| self.io("read", path.clone(), error))?;
         let header = match Header::decode(&bytes) {
-            HeaderFound::Whole(header) => header,
-            HeaderFound::UnknownVersion(found) => {
+            DecodedHeader::Valid(header) => header,
+            DecodedHeader::UnknownVersion(found) => {
                 return Err(JournalError::UnknownVersion {
                     file: path,
                     found,
@@ -116,25 +116,25 @@ impl Recovery<'_> {
             }
             // The segment's creation was interrupted, so nothing was ever appended to it. The
             // previous segment still exists, since it is removed only after this one is complete.
-            HeaderFound::Bad
+            DecodedHeader::Invalid
                 if is_last
                     && (sequence == 1 || self.last.is_some())
                     && !segment::is_damage(sequence, &bytes, 0) =>
             {
                 return self.remove(path);
             }
-            HeaderFound::Bad => {
+            DecodedHeader::Invalid => {
                 return Err(self.damaged(sequence, 0, "the segment's header is incomplete"));
             }
         };
-        self.check_place(&header, sequence)?;
+        self.check_sequence(&header, sequence)?;
         self.read_records(sequence, bytes, is_last)?;
         self.segments.insert(sequence, file);
         Ok(())
     }
 
     /// Checks that the segment's header matches its file name and the end of the previous segment.
-    fn check_place(&self, header: &Header, sequence: u64) -> Result<(), JournalError> {
+    fn check_sequence(&self, header: &Header, sequence: u64) -> Result<(), JournalError> {
         if header.sequence != sequence {
             let what = format!("it says that it is segment {:016x}", header.sequence);
             return Err(self.damaged(sequence, 0, what));
@@ -158,7 +158,7 @@ impl Recovery<'_> {
         let mut batch = 0;
         for (position, found) in segment::records(sequence, &bytes) {
             (self.replay)(position, found.kind, found.payload)
-                .map_err(|bad| self.refused(sequence, position.offset as usize, bad))?;
+                .map_err(|bad| self.replay_error(sequence, position.offset as usize, bad))?;
             if record::is_mark(found.kind) {
                 self.marks.insert(found.kind, found.payload.to_vec());
             }
@@ -174,7 +174,7 @@ impl Recovery<'_> {
             let what = "the record is incomplete, but a later segment exists";
             return Err(self.damaged(sequence, end, what));
         }
-        self.last = Some(Last {
+        self.last = Some(LastSegment {
             sequence,
             bytes,
             end,
@@ -211,7 +211,7 @@ impl Recovery<'_> {
         })
     }
 
-    fn restore_tail(&self, last: &Last, file: &dyn DiskFile) -> io::Result<Tail> {
+    fn restore_tail(&self, last: &LastSegment, file: &dyn DiskFile) -> io::Result<Tail> {
         // Rewrite the last batch (offset 0 is the segment's header). Its sync may have failed, in
         // which case it exists only in the page cache.
         file.write_at(&last.bytes[last.batch..last.end], last.batch as u64)?;
@@ -247,7 +247,7 @@ impl Recovery<'_> {
         removed.map_err(|error| self.io("remove", path, error))
     }
 
-    fn refused(&self, sequence: u64, offset: usize, bad: BadRecord) -> JournalError {
+    fn replay_error(&self, sequence: u64, offset: usize, bad: BadRecord) -> JournalError {
         match bad {
             BadRecord::Damaged(what) => self.damaged(sequence, offset, what),
             BadRecord::Unknown(what) => JournalError::UnknownRecord {

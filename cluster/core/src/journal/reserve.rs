@@ -41,7 +41,7 @@ use crate::{
 const STEP_BYTES: u64 = 8 << 20;
 
 /// Pause between attempts to open a file while the process is at its open file limit.
-const PAUSE: Duration = Duration::from_millis(100);
+const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Name of the reserve file, in the root directory of the disk.
 pub const FILE: &str = "reserve";
@@ -183,11 +183,11 @@ impl Reserve {
         true
     }
 
-    /// Runs `act`. While it fails because the disk is full, releases a step of the reserve and
+    /// Runs `operation`. While it fails because the disk is full, releases a step of the reserve and
     /// retries.
-    fn free_space<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn retry_while_full<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
-            match retry_open_limit(&act) {
+            match retry_open_limit(&operation) {
                 Err(error) if is_full(&error) && self.release_step() => {}
                 outcome => return outcome,
             }
@@ -195,20 +195,20 @@ impl Reserve {
     }
 }
 
-/// Retries `act` for as long as the process is at its open file limit. Writes are delayed in the
+/// Retries `operation` for as long as the process is at its open file limit. Writes are delayed in the
 /// meantime, which clients see as a slow node. Returning the error instead would fence the journal
 /// until the next restart.
-fn retry_open_limit<T>(act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn retry_open_limit<T>(operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut warned = false;
     loop {
-        match act() {
+        match operation() {
             Err(error) if is_open_file_limit(&error) => {
                 shortage::note(Resource::OpenFiles);
                 if !warned {
                     tracing::warn!(%error, "too many open files; raft waits until it can open another");
                     warned = true;
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(OPEN_RETRY_PAUSE);
             }
             outcome => return outcome,
         }
@@ -241,14 +241,14 @@ impl Disk for ReservedDisk {
                 release_inode(&**disk);
                 retry_open_limit(|| disk.create(path))
             }
-            _ => self.reserve.free_space(|| disk.create(path)),
+            _ => self.reserve.retry_while_full(|| disk.create(path)),
         };
         created.map(|file| self.file(file))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.reserve
-            .free_space(|| self.reserve.disk.rename(from, to))
+            .retry_while_full(|| self.reserve.disk.rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -257,7 +257,7 @@ impl Disk for ReservedDisk {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         self.reserve
-            .free_space(|| self.reserve.disk.create_dir(path))
+            .retry_while_full(|| self.reserve.disk.create_dir(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
@@ -295,12 +295,13 @@ impl DiskFile for ReservedFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.reserve.free_space(|| self.file.write_at(data, offset))
+        self.reserve
+            .retry_while_full(|| self.file.write_at(data, offset))
     }
 
     fn write_parts_at(&self, parts: &[io::IoSlice<'_>], offset: u64) -> io::Result<()> {
         let write = || self.file.write_parts_at(parts, offset);
-        self.reserve.free_space(write)
+        self.reserve.retry_while_full(write)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -308,11 +309,11 @@ impl DiskFile for ReservedFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.reserve.free_space(|| self.file.allocate(len))
+        self.reserve.retry_while_full(|| self.file.allocate(len))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.reserve.free_space(|| self.file.set_len(len))
+        self.reserve.retry_while_full(|| self.file.set_len(len))
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -339,13 +340,13 @@ mod tests {
     const FULL: u64 = ReservedDisk::DEFAULT_BYTES;
 
     async fn append(journal: &Journal, bytes: usize) -> bool {
-        let (told, written) = oneshot::channel();
+        let (sender, written) = oneshot::channel();
         let record = Record {
             kind: NonZeroU8::MIN,
             payload: vec![7; bytes],
         };
         let done = Box::new(move |outcome: Result<_, _>| {
-            let _ = told.send(outcome.is_ok());
+            let _ = sender.send(outcome.is_ok());
         });
         journal.append(vec![record], done).await.is_ok() && written.await.unwrap_or(false)
     }

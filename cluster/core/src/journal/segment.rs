@@ -38,11 +38,11 @@ pub(super) struct Header {
 }
 
 /// Outcome of reading a header.
-pub(super) enum HeaderFound {
-    Whole(Header),
+pub(super) enum DecodedHeader {
+    Valid(Header),
     UnknownVersion(u32),
     /// The header is truncated or invalid.
-    Bad,
+    Invalid,
 }
 
 impl Header {
@@ -57,21 +57,21 @@ impl Header {
         bytes
     }
 
-    pub(super) fn decode(segment: &[u8]) -> HeaderFound {
+    pub(super) fn decode(segment: &[u8]) -> DecodedHeader {
         let Some((bytes, _)) = segment.split_first_chunk::<HEADER_BYTES>() else {
-            return HeaderFound::Bad;
+            return DecodedHeader::Invalid;
         };
         let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| bytes[at + byte]));
         let long = |at: usize| u64::from(word(at)) | u64::from(word(at + 4)) << 32;
         if bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..32]) != word(32) {
-            return HeaderFound::Bad;
+            return DecodedHeader::Invalid;
         }
         match word(8) {
-            VERSION => HeaderFound::Whole(Self {
+            VERSION => DecodedHeader::Valid(Self {
                 sequence: long(16),
                 previous_end: long(24),
             }),
-            version => HeaderFound::UnknownVersion(version),
+            version => DecodedHeader::UnknownVersion(version),
         }
     }
 }

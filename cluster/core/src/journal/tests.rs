@@ -46,8 +46,8 @@ fn record(kind: u8, payload: impl Into<Vec<u8>>) -> Record {
 }
 
 async fn append(journal: &Journal, records: Vec<Record>) -> Result<Vec<Position>, JournalError> {
-    let (told, result) = oneshot::channel();
-    let done = Box::new(move |result| drop(told.send(result)));
+    let (sender, result) = oneshot::channel();
+    let done = Box::new(move |result| drop(sender.send(result)));
     journal.append(records, done).await?;
     result.await.unwrap()
 }
@@ -103,9 +103,9 @@ async fn what_waits_shares_a_sync_and_is_answered_in_order() {
     let order = Arc::new(Mutex::new(Vec::new()));
     // A callback holds the writer up until all the others are queued.
     let (release, held) = std::sync::mpsc::channel::<()>();
-    let (told, holding) = oneshot::channel();
+    let (sender, holding) = oneshot::channel();
     let hold = Box::new(move |_| {
-        told.send(()).unwrap();
+        sender.send(()).unwrap();
         held.recv().unwrap();
     });
     journal
@@ -155,8 +155,8 @@ async fn segments_roll_repeat_marks_and_are_removed_whole() {
     assert_eq!(journal.read(big).unwrap(), vec![9; 5000]);
     assert!(segments(&disk).len() > 4);
     let last = last.unwrap();
-    let (told, result) = oneshot::channel();
-    let done = Box::new(move |result| drop(told.send(result)));
+    let (sender, result) = oneshot::channel();
+    let done = Box::new(move |result| drop(sender.send(result)));
     journal.remove_before(last.segment, done).unwrap();
     result.await.unwrap().unwrap();
     assert_eq!(journal.read(last).unwrap(), vec![39; 100]);

@@ -23,7 +23,7 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// Number of bytes by which a full segment may grow after creating the next segment has failed,
 /// before that is retried.
-const OVERLONG_BYTES: u64 = 4 << 20;
+const SEGMENT_OVERFLOW_BYTES: u64 = 4 << 20;
 
 /// Maximum number of commands taken from the queue at a time.
 const COMMAND_BATCH_SIZE: usize = 1024;
@@ -32,7 +32,7 @@ pub(super) enum Command {
     Append {
         records: Vec<Record>,
         done: Done,
-        _room: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     RemoveBefore {
         segment: u64,
@@ -118,18 +118,18 @@ impl Writer {
             Command::Append {
                 records,
                 done,
-                _room: room,
+                _permit: permit,
             } => {
                 let positions = records
                     .into_iter()
                     .map(|record| self.push(record))
                     .collect();
-                self.batch.finished.push((done, positions, room));
+                self.batch.finished.push((done, positions, permit));
             }
             Command::RemoveBefore { segment, done } => {
                 self.flush();
                 let removed =
-                    self.guarded("remove a segment", |writer| writer.remove_before(segment));
+                    self.fence_on_error("remove a segment", |writer| writer.remove_before(segment));
                 done(removed.map(|()| Vec::new()));
             }
         }
@@ -147,7 +147,7 @@ impl Writer {
         // Even a record larger than a segment fits a fresh one.
         if is_full && !self.tail.is_fresh() {
             // On an error the journal is fenced; the record is then not written.
-            let _ = self.guarded("begin a segment", Self::begin_segment);
+            let _ = self.fence_on_error("begin a segment", Self::begin_segment);
         }
         let batch = self.tail.end as u32;
         let offset = batch + self.batch.bytes as u32;
@@ -170,12 +170,12 @@ impl Writer {
         let batch = std::mem::take(&mut self.batch);
         let mut written = Ok(());
         if !batch.records.is_empty() {
-            written = self.guarded("write", |writer| writer.write(&batch));
+            written = self.fence_on_error("write", |writer| writer.write(&batch));
         } else if let Some(error) = self.shared.fenced.get() {
             written = Err(error.clone());
         }
-        for (done, positions, room) in batch.finished {
-            drop(room);
+        for (done, positions, permit) in batch.finished {
+            drop(permit);
             done(written.clone().map(|()| positions));
         }
     }
@@ -209,10 +209,11 @@ impl Writer {
             // Continue only if no file was created. A file with a partial header would obstruct the
             // next attempt and recovery.
             Err(error)
-                if is_shortage(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES =>
+                if is_shortage(&error)
+                    && self.tail.end + SEGMENT_OVERFLOW_BYTES < MAX_SEGMENT_BYTES =>
             {
                 tracing::warn!(%error, sequence, "cannot create another segment; continuing with the last one");
-                self.roll_at = self.tail.end + OVERLONG_BYTES;
+                self.roll_at = self.tail.end + SEGMENT_OVERFLOW_BYTES;
                 return Ok(());
             }
             created => created?,
@@ -261,16 +262,16 @@ impl Writer {
         file.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Runs `act` unless the journal is fenced, and fences it on the first error.
-    fn guarded(
+    /// Runs `operation` unless the journal is fenced, and fences it on the first error.
+    fn fence_on_error(
         &mut self,
         doing: &'static str,
-        act: impl FnOnce(&mut Self) -> io::Result<()>,
+        operation: impl FnOnce(&mut Self) -> io::Result<()>,
     ) -> Result<(), JournalError> {
         if let Some(error) = self.shared.fenced.get() {
             return Err(error.clone());
         }
-        act(self).map_err(|error| {
+        operation(self).map_err(|error| {
             tracing::error!(%error, doing, "journal is unusable after an i/o error");
             let error = JournalError::Fenced {
                 doing,

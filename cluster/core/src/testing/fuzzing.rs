@@ -13,30 +13,30 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Number of mutations that [`check_kept`] generates from each corpus input.
-const CHANGES: usize = 200;
+const MUTATIONS_PER_INPUT: usize = 200;
 
 /// Runs each target on its stored corpus, and on random mutations of each input.
 #[expect(clippy::print_stdout, reason = "it is shown if the target panics")]
 pub fn check_kept(targets: &[Target]) {
-    let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../chaos-tests/fuzz/kept");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../chaos-tests/fuzz/kept");
     let mut random = StdRng::seed_from_u64(1);
     for (name, target) in targets {
-        let files = fs::read_dir(kept.join(name)).expect("inputs are kept for each target");
+        let files = fs::read_dir(corpus.join(name)).expect("inputs are kept for each target");
         let mut paths: Vec<_> = files.map(|file| file.expect("readable").path()).collect();
         paths.sort();
         for path in paths {
             println!("{}", path.display());
             let input = fs::read(path).expect("readable");
             target(&input);
-            for _ in 0..CHANGES {
-                target(&changed(&input, &mut random));
+            for _ in 0..MUTATIONS_PER_INPUT {
+                target(&mutate(&input, &mut random));
             }
         }
     }
 }
 
 /// Returns `input` with a few random bytes changed, inserted, removed or repeated.
-fn changed(input: &[u8], random: &mut StdRng) -> Vec<u8> {
+fn mutate(input: &[u8], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for _ in 0..random.random_range(1..4) {
         let at = random.random_range(0..=bytes.len());

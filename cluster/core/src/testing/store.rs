@@ -50,7 +50,7 @@ impl Content {
         if self.blobs.contains_key(&digest) {
             return Ok(());
         }
-        self.check_room(digest)?;
+        self.check_capacity(digest)?;
         self.blobs.insert(digest, bytes);
         self.bytes += digest.size;
         self.changes += 1;
@@ -63,7 +63,7 @@ impl Content {
         }
     }
 
-    fn check_room(&self, digest: Digest) -> Result<(), Error> {
+    fn check_capacity(&self, digest: Digest) -> Result<(), Error> {
         let sum = self.bytes + digest.size;
         match self.limit_bytes.is_some_and(|limit| sum > limit) {
             true => Err(Error::Exhausted("the store in memory is full".into())),
@@ -186,8 +186,8 @@ impl BlobStore for MemoryStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let mut content = self.content.lock();
         if lease.pass > 0 {
-            let kept = digests.iter().map(|digest| (*digest, lease.pass));
-            content.passes.extend(kept);
+            let marks = digests.iter().map(|digest| (*digest, lease.pass));
+            content.passes.extend(marks);
         }
         let blobs = &content.blobs;
         Ok((0..)
@@ -241,7 +241,7 @@ impl BlobStore for MemoryStore {
         if digest.is_empty_blob() || self.content.lock().blobs.contains_key(&digest) {
             return Ok(Put::Present);
         }
-        self.content.lock().check_room(digest)?;
+        self.content.lock().check_capacity(digest)?;
         Ok(Put::Upload(Box::new(MemoryUpload {
             store: self.clone(),
             stage: Stage::new(digest),

@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn what_is_no_digest_is_refused_with_the_reason() {
         let hash = Digest::EMPTY.hash_hex();
-        for (text, size, why) in [
+        for (text, size, expected_error) in [
             ("", 0, DigestError::HashLength(0)),
             (&hash[1..], 0, DigestError::HashLength(63)),
             (&hash[2..], 0, DigestError::HashLength(62)),
@@ -355,7 +355,11 @@ mod tests {
             (&hash.replace('e', "/")[..], 0, DigestError::HashCharacter),
             (&hash[..], -1, DigestError::NegativeSize(-1)),
         ] {
-            assert_eq!(Digest::parse(text, size), Err(why), "{text:?} {size}");
+            assert_eq!(
+                Digest::parse(text, size),
+                Err(expected_error),
+                "{text:?} {size}"
+            );
         }
         assert_eq!(unpack(&[0; 41]), Err(DigestError::PackedLength(41)));
         assert!(matches!(unpack(&[0; 46]), Err(DigestError::Keyspace(_))));

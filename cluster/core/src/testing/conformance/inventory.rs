@@ -17,7 +17,7 @@ pub async fn check_inventory(store: &dyn Inventory) {
     summaries_are_those_of_the_list(store).await;
     versions_change_as_blobs_come_and_go(store).await;
     copies_are_read_without_a_use(store).await;
-    what_is_lacking_is_told_without_a_use(store).await;
+    idle_times_are_reported_without_a_use(store).await;
     adopted_copies_keep_their_age_and_lease(store).await;
     what_does_not_match_is_not_adopted(store).await;
     a_renewed_lease_keeps_a_copy(store).await;
@@ -31,14 +31,14 @@ async fn list_all(store: &dyn Inventory) -> Vec<Held> {
     store.list(&slots).await.unwrap()
 }
 
-async fn told(store: &dyn Inventory, digest: Digest) -> Option<Held> {
+async fn find_listed(store: &dyn Inventory, digest: Digest) -> Option<Held> {
     let held = store.list(&[digest.slot()]).await.unwrap();
     assert!(held.iter().all(|held| held.digest.slot() == digest.slot()));
     held.into_iter().find(|held| held.digest == digest)
 }
 
-async fn must_be_told(store: &dyn Inventory, digest: Digest) -> Held {
-    let held = told(store, digest).await;
+async fn expect_listed(store: &dyn Inventory, digest: Digest) -> Held {
+    let held = find_listed(store, digest).await;
     held.unwrap_or_else(|| panic!("{digest} is not listed"))
 }
 
@@ -55,7 +55,7 @@ async fn is_missing(store: &dyn BlobStore, digest: Digest) -> bool {
 async fn has_leases(store: &dyn Inventory) -> bool {
     let digest = put_bytes(store, sample(700, 10)).await.unwrap();
     store.find_missing(&[digest], Lease::SHORT).await.unwrap();
-    must_be_told(store, digest).await.lease_seconds > 0
+    expect_listed(store, digest).await.lease_seconds > 0
 }
 
 async fn check_summaries(store: &dyn Inventory) {
@@ -104,9 +104,9 @@ async fn versions_change_as_blobs_come_and_go(store: &dyn Inventory) {
     assert_eq!(store.summaries().version, come);
     put_bytes(store, sample(750, 500)).await.unwrap();
     store.find_missing(&[digest], Lease::SHORT).await.unwrap();
-    store.hold(&[must_be_told(store, digest).await]).await;
+    store.hold(&[expect_listed(store, digest).await]).await;
     assert_eq!(store.version(), come, "nothing came or went");
-    let held = must_be_told(store, digest).await;
+    let held = expect_listed(store, digest).await;
     assert_eq!(store.drop_copies(&[held]).await.unwrap(), 1);
     assert_ne!(store.version(), come);
     assert_ne!(store.version(), before);
@@ -125,7 +125,7 @@ async fn copies_are_read_without_a_use(store: &dyn Inventory) {
         let blob = (Verified::of(bytes.clone()), held(seed, len));
         assert!(store.adopt_batch(vec![blob]).await[0].is_ok());
         let digest = Digest::of(&bytes);
-        let before = must_be_told(store, digest).await;
+        let before = expect_listed(store, digest).await;
         let stream = store.read(digest).await.unwrap();
         assert!(collect(stream).await.unwrap() == bytes);
         let absent = Digest::of(&sample(769, len));
@@ -137,13 +137,13 @@ async fn copies_are_read_without_a_use(store: &dyn Inventory) {
             store.read(absent).await.err(),
             Some(Error::NotFound(_))
         ));
-        let after = must_be_told(store, digest).await;
+        let after = expect_listed(store, digest).await;
         assert!(after.idle_seconds >= before.idle_seconds, "{after:?}");
         assert!(after.lease_seconds <= before.lease_seconds, "{after:?}");
     }
 }
 
-async fn what_is_lacking_is_told_without_a_use(store: &dyn Inventory) {
+async fn idle_times_are_reported_without_a_use(store: &dyn Inventory) {
     let blobs = [(765, 3_000), (766, (1 << 20) + 5)].map(|(seed, len)| {
         let blob = Verified::of(sample(seed, len));
         let held = Held {
@@ -159,17 +159,17 @@ async fn what_is_lacking_is_told_without_a_use(store: &dyn Inventory) {
         response.unwrap();
     }
     let before = [
-        must_be_told(store, small).await,
-        must_be_told(store, large).await,
+        expect_listed(store, small).await,
+        expect_listed(store, large).await,
     ];
     let absent = Digest::of(&sample(767, 100));
-    let asked = [absent, small, Digest::EMPTY, large, absent];
-    let idle = store.idle(&asked).await.unwrap();
+    let queried = [absent, small, Digest::EMPTY, large, absent];
+    let idle = store.idle(&queried).await.unwrap();
     let is_here: Vec<_> = idle.iter().map(Option::is_some).collect();
     assert_eq!(is_here, [false, true, true, true, false]);
     assert!(idle[1] >= Some(before[0].idle_seconds), "{idle:?}");
     for before in before {
-        let after = must_be_told(store, before.digest).await;
+        let after = expect_listed(store, before.digest).await;
         assert!(after.idle_seconds >= before.idle_seconds, "{after:?}");
         assert!(after.lease_seconds <= before.lease_seconds, "{after:?}");
     }
@@ -178,7 +178,7 @@ async fn what_is_lacking_is_told_without_a_use(store: &dyn Inventory) {
 async fn adopted_copies_keep_their_age_and_lease(store: &dyn Inventory) {
     let has_leases = has_leases(store).await;
     let check = async |expected: Held| {
-        let held = must_be_told(store, expected.digest).await;
+        let held = expect_listed(store, expected.digest).await;
         if has_leases {
             // Some seconds may pass in between.
             let idle = held.idle_seconds.checked_sub(expected.idle_seconds);
@@ -236,7 +236,7 @@ async fn what_does_not_match_is_not_adopted(store: &dyn Inventory) {
         assert!(matches!(error, Error::Mismatch { .. }), "{error}");
         assert!(is_missing(store, digest).await);
         assert_eq!(store.hold(&[held]).await, [false]);
-        assert!(told(store, digest).await.is_none());
+        assert!(find_listed(store, digest).await.is_none());
     }
 }
 
@@ -253,7 +253,7 @@ async fn a_renewed_lease_keeps_a_copy(store: &dyn Inventory) {
             pass: 0,
         };
         assert!(store.adopt_batch(vec![(blob, adopted)]).await[0].is_ok());
-        let held = must_be_told(store, adopted.digest).await;
+        let held = expect_listed(store, adopted.digest).await;
         assert!(!store.declines(&held), "a leased blob is never declined");
         store
             .find_missing(&[held.digest], Lease::SHORT)
@@ -261,7 +261,7 @@ async fn a_renewed_lease_keeps_a_copy(store: &dyn Inventory) {
             .unwrap();
         assert_eq!(store.drop_copies(&[held]).await.unwrap(), 0);
         assert!(!is_missing(store, held.digest).await);
-        let held = must_be_told(store, held.digest).await;
+        let held = expect_listed(store, held.digest).await;
         assert!(held.lease_seconds >= Lease::SHORT.seconds);
         assert_eq!(store.drop_copies(&[held]).await.unwrap(), 1);
         assert!(is_missing(store, held.digest).await);
@@ -272,9 +272,9 @@ async fn what_is_dropped_is_gone(store: &dyn Inventory) {
     let mut held = Vec::new();
     for (seed, len) in [(800, 100), (801, 60_000), (802, (1 << 20) + 1)] {
         let digest = put_bytes(store, sample(seed, len)).await.unwrap();
-        held.push(must_be_told(store, digest).await);
+        held.push(expect_listed(store, digest).await);
     }
-    let kept = put_bytes(store, sample(805, 100)).await.unwrap();
+    let retained = put_bytes(store, sample(805, 100)).await.unwrap();
     let absent = Held {
         digest: Digest::of(&sample(809, 100)),
         ..held[0]
@@ -288,7 +288,7 @@ async fn what_is_dropped_is_gone(store: &dyn Inventory) {
         let read = store.read(held.digest).await.err();
         assert!(matches!(read, Some(Error::NotFound(_))));
     }
-    assert!(!is_missing(store, kept).await);
+    assert!(!is_missing(store, retained).await);
     check_summaries(store).await;
     // A dropped blob can be stored again.
     for (seed, len) in [(800, 100), (802, (1 << 20) + 1)] {
@@ -314,5 +314,5 @@ async fn the_empty_blob_is_held_and_never_listed(store: &dyn Inventory) {
     .await
     .unwrap();
     assert_eq!(store.drop_copies(&[empty]).await.unwrap(), 0);
-    assert!(told(store, Digest::EMPTY).await.is_none());
+    assert!(find_listed(store, Digest::EMPTY).await.is_none());
 }

@@ -22,7 +22,7 @@ pub async fn check(store: &dyn BlobStore) {
     what_was_put_comes_back(store).await;
     a_hash_is_enough_to_find_a_blob(store).await;
     ranges_are_exact(store).await;
-    batches_answer_one_by_one(store).await;
+    batches_return_one_result_per_blob(store).await;
     bad_uploads_leave_nothing(store).await;
     a_second_put_finds_it_present(store).await;
 }
@@ -112,7 +112,7 @@ async fn ranges_are_exact(store: &dyn BlobStore) {
     }
 }
 
-async fn batches_answer_one_by_one(store: &dyn BlobStore) {
+async fn batches_return_one_result_per_blob(store: &dyn BlobStore) {
     let blobs: Vec<_> = (300..310)
         .map(|seed| Verified::of(sample(seed, 3_000)))
         .collect();
@@ -129,8 +129,8 @@ async fn batches_answer_one_by_one(store: &dyn BlobStore) {
     wanted.push(wanted[0]);
     let responses = store.get_batch(&wanted).await;
     assert_eq!(responses.len(), wanted.len());
-    for (digest, answer) in wanted.iter().zip(responses) {
-        match answer {
+    for (digest, response) in wanted.iter().zip(responses) {
+        match response {
             Ok(bytes) => assert_eq!(Digest::of(&bytes), *digest),
             Err(Error::NotFound(digest)) => assert_eq!(digest, absent),
             Err(error) => panic!("{error}"),

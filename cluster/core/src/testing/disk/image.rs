@@ -172,7 +172,7 @@ impl Image {
 
 /// Whether an operation is certain to survive a power cut.
 #[derive(Clone, Copy, PartialEq)]
-enum Fate {
+enum Durability {
     Synced,
     Unsynced,
     /// A sync of the operation failed, so no later sync can make it durable.
@@ -185,10 +185,12 @@ pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep
         Keep::Sampled(seed) => seed,
         Keep::Nothing | Keep::Everything => 0,
     });
-    let fates = fates(operations);
-    let unsynced_names = operations.iter().zip(&fates);
+    let durabilities = durabilities(operations);
+    let unsynced_names = operations.iter().zip(&durabilities);
     let unsynced_names = unsynced_names
-        .filter(|(operation, fate)| is_about_names(operation) && **fate == Fate::Unsynced)
+        .filter(|(operation, durability)| {
+            is_directory_change(operation) && **durability == Durability::Unsynced
+        })
         .count();
     let mut names_left = match keep {
         Keep::Nothing => 0,
@@ -196,16 +198,16 @@ pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep
         Keep::Sampled(_) => rng.random_range(0..=unsynced_names),
     };
     let mut image = base.clone();
-    for (operation, fate) in operations.iter().zip(fates) {
-        if fate == Fate::Synced {
+    for (operation, durability) in operations.iter().zip(durabilities) {
+        if durability == Durability::Synced {
             image.apply(operation);
-        } else if is_about_names(operation) {
-            if names_left > 0 && fate == Fate::Unsynced {
+        } else if is_directory_change(operation) {
+            if names_left > 0 && durability == Durability::Unsynced {
                 names_left -= 1;
                 image.apply(operation);
             }
         } else {
-            apply_unsynced(&mut image, operation, fate, keep, &mut rng);
+            apply_unsynced(&mut image, operation, durability, keep, &mut rng);
         }
     }
     drop_unreachable(&mut image);
@@ -215,13 +217,13 @@ pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep
 fn apply_unsynced(
     image: &mut Image,
     operation: &Operation,
-    fate: Fate,
+    durability: Durability,
     keep: Keep,
     rng: &mut StdRng,
 ) {
     match keep {
         Keep::Nothing => {}
-        Keep::Everything if fate == Fate::Lost => {}
+        Keep::Everything if durability == Durability::Lost => {}
         Keep::Everything => image.apply(operation),
         Keep::Sampled(_) => match (rng.random_range(0..3), operation) {
             (0, _) => {}
@@ -233,7 +235,7 @@ fn apply_unsynced(
     }
 }
 
-fn is_about_names(operation: &Operation) -> bool {
+fn is_directory_change(operation: &Operation) -> bool {
     match operation {
         Operation::Create { .. }
         | Operation::Rename { .. }
@@ -247,8 +249,8 @@ fn is_about_names(operation: &Operation) -> bool {
 }
 
 /// Determines the durability of each operation from the syncs that follow it.
-fn fates(operations: &[Operation]) -> Vec<Fate> {
-    let mut fates = vec![Fate::Unsynced; operations.len()];
+fn durabilities(operations: &[Operation]) -> Vec<Durability> {
+    let mut durabilities = vec![Durability::Unsynced; operations.len()];
     let mut of_file: HashMap<Inode, Vec<usize>> = HashMap::new();
     // Directory changes, each with the directories that still have to be synced.
     let mut of_names: Vec<(usize, Vec<&Path>)> = Vec::new();
@@ -260,9 +262,13 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
                 of_file.entry(*file).or_default().push(index);
             }
             Operation::Sync { file, failed } => {
-                let fate = if *failed { Fate::Lost } else { Fate::Synced };
+                let durability = if *failed {
+                    Durability::Lost
+                } else {
+                    Durability::Synced
+                };
                 for change in of_file.remove(file).unwrap_or_default() {
-                    fates[change] = fate;
+                    durabilities[change] = durability;
                 }
             }
             Operation::Create { path, .. }
@@ -276,13 +282,13 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
             Operation::SyncDir { dir, .. } => of_names.retain_mut(|(change, waiting)| {
                 waiting.retain(|waiting| waiting != dir);
                 if waiting.is_empty() {
-                    fates[*change] = Fate::Synced;
+                    durabilities[*change] = Durability::Synced;
                 }
                 !waiting.is_empty()
             }),
         }
     }
-    fates
+    durabilities
 }
 
 /// Removes entries whose parent directory does not exist, and unlinked files.

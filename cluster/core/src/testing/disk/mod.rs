@@ -60,7 +60,7 @@ struct State {
     /// Files with injected read errors, each with the offset beyond which reads fail.
     unreadable: BTreeMap<Inode, u64>,
     /// Maximum number of files on the disk.
-    files_max: usize,
+    max_files: usize,
     read_only: bool,
     /// `true` while all modifications are blocked.
     frozen: bool,
@@ -97,7 +97,7 @@ impl SimDisk {
             write_fails_in: None,
             sync_fails_in: None,
             unreadable: BTreeMap::new(),
-            files_max: usize::MAX,
+            max_files: usize::MAX,
             read_only: false,
             frozen: false,
             full: false,
@@ -171,7 +171,7 @@ impl SimDisk {
 
     /// Limits the number of files. Creating more fails with [`io::ErrorKind::StorageFull`].
     pub fn set_files_max(&self, files: usize) {
-        self.state.lock().files_max = files;
+        self.state.lock().max_files = files;
     }
 
     /// Allows `handles` more opens of files and directories. Later ones fail as if the process had
@@ -256,7 +256,7 @@ impl State {
         content.map_or(0, |content| content.len() as u64)
     }
 
-    fn need_room(&self, file: Inode, len: u64) -> io::Result<()> {
+    fn need_space(&self, file: Inode, len: u64) -> io::Result<()> {
         let more = len.saturating_sub(self.file_len(file));
         match more <= self.free() {
             true => Ok(()),
@@ -280,7 +280,7 @@ impl State {
 
     fn write(&mut self, file: Inode, offset: u64, mut data: Vec<u8>) -> io::Result<()> {
         self.need_writable()?;
-        self.need_room(file, offset + data.len() as u64)?;
+        self.need_space(file, offset + data.len() as u64)?;
         let fault = match self.full {
             true => Err(io::ErrorKind::StorageFull.into()),
             false => count_down(&mut self.write_fails_in),
@@ -297,7 +297,7 @@ impl State {
 
     fn set_len(&mut self, file: Inode, len: u64) -> io::Result<()> {
         self.need_writable()?;
-        self.need_room(file, len)?;
+        self.need_space(file, len)?;
         count_down(&mut self.write_fails_in)?;
         self.perform(Operation::SetLen { file, len });
         Ok(())
@@ -335,7 +335,7 @@ impl Disk for SimDisk {
         if state.now.names.contains_key(path) || state.now.has_dir(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        if state.now.names.len() >= state.files_max {
+        if state.now.names.len() >= state.max_files {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = state.next_file;
@@ -421,7 +421,7 @@ impl Disk for SimDisk {
 
     fn free_files(&self) -> io::Result<u64> {
         let state = self.state.lock();
-        Ok(state.files_max.saturating_sub(state.now.names.len()) as u64)
+        Ok(state.max_files.saturating_sub(state.now.names.len()) as u64)
     }
 }
 
