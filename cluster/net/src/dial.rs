@@ -15,7 +15,7 @@ use tokio::{
 };
 
 /// Delay before the next connection attempt starts, unless an earlier attempt fails sooner.
-const HEAD_START: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Resolves a name to at least one address. IPv6 and IPv4 addresses alternate in the result,
 /// because a whole family is often unreachable.
@@ -55,7 +55,7 @@ pub async fn race<T, E, F: Future<Output = Result<T, E>>>(
         }
         let ended = match waiting.len() {
             0 => Ok(running.next().await),
-            _ => timeout(HEAD_START, running.next()).await,
+            _ => timeout(ATTEMPT_DELAY, running.next()).await,
         };
         match ended {
             Ok(Some(Ok(success))) => return Ok(success),

@@ -243,8 +243,8 @@ fn sections(bytes: &[u8]) -> Vec<Section> {
 /// Extracts the ASCII characters of a file, since PEM contains no others. This drops byte order
 /// marks and decodes UTF-16, even if `cat` has joined files with different encodings.
 fn ascii(bytes: &[u8]) -> String {
-    let kept = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
-    let text: String = kept.map(|&byte| char::from(byte)).collect();
+    let ascii_bytes = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
+    let text: String = ascii_bytes.map(|&byte| char::from(byte)).collect();
     text.replace("\\r", "\r").replace("\\n", "\n")
 }
 

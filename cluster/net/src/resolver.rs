@@ -24,7 +24,7 @@ const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(6);
 const REFRESH_WAIT: Duration = Duration::from_millis(250);
 
 /// Maximum number of cached names, which is many times the size of the largest cluster.
-const NAMES_MAX: usize = 4_096;
+const MAX_NAMES: usize = 4_096;
 
 type Lookup = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync;
 
@@ -32,12 +32,12 @@ type Lookup = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> 
 pub struct Resolver {
     lookup: Box<Lookup>,
     // A blocking mutex: held for map operations only.
-    names: Mutex<HashMap<String, Name>>,
+    names: Mutex<HashMap<String, LookupState>>,
 }
 
 /// The state of the most recent lookup of one name.
 #[derive(Clone)]
-struct Name {
+struct LookupState {
     /// The last known addresses, or the reason why there are none. The channel is closed once the
     /// lookup has finished.
     outcome: watch::Receiver<Result<Vec<SocketAddr>, String>>,
@@ -74,7 +74,7 @@ impl Resolver {
         name.outcome.borrow().clone()
     }
 
-    fn join_or_start(&self, address: &str) -> Name {
+    fn join_or_start(&self, address: &str) -> LookupState {
         let mut names = self.names.lock();
         let (previous, wait) = match names.get(address) {
             Some(running) if running.outcome.has_changed().is_ok() => return running.clone(),
@@ -92,10 +92,10 @@ impl Resolver {
                 drop(sender.send_replace(found));
             }
         });
-        if names.len() >= NAMES_MAX {
+        if names.len() >= MAX_NAMES {
             names.clear();
         }
-        let name = Name {
+        let name = LookupState {
             outcome,
             wait_until: Instant::now() + wait,
         };

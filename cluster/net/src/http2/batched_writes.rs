@@ -27,7 +27,7 @@ use super::{ClientLink, receiving::Receiving};
 
 /// Number of bytes that the connection's task reads or writes before it yields. This is small
 /// enough for the data to stay in the CPU cache until it is used.
-const TURN_BYTES: usize = 512 << 10;
+const YIELD_AFTER_BYTES: usize = 512 << 10;
 
 /// Maximum number of bytes buffered in one batch.
 const BATCH_BYTES: usize = 128 << 10;
@@ -38,7 +38,7 @@ const SHORT_BATCH_BYTES: usize = 16 << 10;
 /// Maximum size of a write that is copied into the batch. It fits a frame of the size that most
 /// clients accept, and copying seven such frames is cheaper than seven socket calls. A larger write
 /// is sent immediately after the batch, without copying.
-const COPIED_BYTES: usize = 17 << 10;
+const MAX_COPIED_WRITE_BYTES: usize = 17 << 10;
 
 /// Unused bytes at the start of a large batch buffer: half a page. Blob and TLS record buffers
 /// start near a page boundary, and copying to a slightly higher offset within a page is several
@@ -52,7 +52,7 @@ const SKEW_BYTES: usize = 2 << 10;
 pub(super) struct BatchedWrites<T> {
     inner: T,
     /// Bytes read and bytes written since the task last yielded or had to wait for input.
-    turn: [usize; 2],
+    bytes_since_yield: [usize; 2],
     /// The pending writes. The buffer is freed when it is empty, because most connections are idle.
     batch: BytesMut,
     /// `true` if the task was woken to write the batch.
@@ -66,7 +66,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     pub(super) fn new(inner: T) -> Self {
         Self {
             inner,
-            turn: [0; 2],
+            bytes_since_yield: [0; 2],
             batch: BytesMut::new(),
             is_woken: false,
             batch_bytes: BATCH_BYTES,
@@ -75,7 +75,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     }
 
     /// Applies the buffer size and read limit of a client connection.
-    pub(super) fn on(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
+    pub(super) fn for_client(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
         Self {
             batch_bytes: link.buffer_bytes(BATCH_BYTES),
             receiving: link.unread.as_ref().map(|_| Arc::clone(receiving)),
@@ -149,33 +149,33 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
         }
         let Self {
             inner,
-            turn,
+            bytes_since_yield,
             receiving,
             ..
         } = &mut *self;
-        let may_read = receiving.as_ref().map(|it| &it.may_read);
-        if may_read.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
+        let read_allowance = receiving.as_ref().map(|it| &it.read_allowance);
+        if read_allowance.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
             // `Unread` wakes the task.
             return Poll::Pending;
         }
-        ready!(poll_turn(&mut turn[0], context));
+        ready!(poll_yield(&mut bytes_since_yield[0], context));
         let before = buffer.filled().len();
         let read = Pin::new(inner).poll_read(context, buffer);
         let len = buffer.filled().len() - before;
-        if let Some(may_read) = may_read {
-            may_read.store(may_read.load(SeqCst).saturating_sub(len), SeqCst);
+        if let Some(read_allowance) = read_allowance {
+            read_allowance.store(read_allowance.load(SeqCst).saturating_sub(len), SeqCst);
         }
         match read {
-            Poll::Ready(_) => turn[0] += len,
-            Poll::Pending => *turn = [0; 2],
+            Poll::Ready(_) => bytes_since_yield[0] += len,
+            Poll::Pending => *bytes_since_yield = [0; 2],
         }
         read
     }
 }
 
 /// Yields to other tasks once the counter `bytes` has reached the per-poll limit.
-fn poll_turn(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
-    if *bytes < TURN_BYTES {
+fn poll_yield(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
+    if *bytes < YIELD_AFTER_BYTES {
         return Poll::Ready(());
     }
     *bytes = 0;
@@ -199,9 +199,10 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
-        let is_long = length > COPIED_BYTES || self.batch.len() + length > self.batch_bytes;
-        ready!(poll_turn(&mut self.turn[1], context));
-        self.turn[1] += length;
+        let is_long =
+            length > MAX_COPIED_WRITE_BYTES || self.batch.len() + length > self.batch_bytes;
+        ready!(poll_yield(&mut self.bytes_since_yield[1], context));
+        self.bytes_since_yield[1] += length;
         if is_long {
             return self.poll_write_through(context, pieces);
         }
@@ -300,7 +301,7 @@ mod tests {
     }
 
     /// Simulates one poll of the connection's task, with nothing to read.
-    fn turn(connection: &mut BatchedWrites<Socket>) {
+    fn poll_once(connection: &mut BatchedWrites<Socket>) {
         let mut buffer = [0; 8];
         let mut buffer = ReadBuf::new(&mut buffer);
         let context = &mut Context::from_waker(noop_waker_ref());
@@ -319,7 +320,7 @@ mod tests {
             connection.flush().await.unwrap();
         }
         assert!(connection.inner.written.is_empty());
-        turn(&mut connection);
+        poll_once(&mut connection);
         assert_eq!(connection.inner.written, [b"onetwo"]);
         assert_eq!(
             connection.batch.capacity(),
@@ -331,7 +332,8 @@ mod tests {
     #[test]
     fn endless_input_does_not_keep_the_turn() {
         let endless = tokio::io::join(tokio::io::repeat(7), tokio::io::sink());
-        let (mut connection, mut buffer) = (BatchedWrites::new(endless), vec![0; TURN_BYTES / 2]);
+        let (mut connection, mut buffer) =
+            (BatchedWrites::new(endless), vec![0; YIELD_AFTER_BYTES / 2]);
         let reads = [(); 4].map(|()| connection.read(&mut buffer).now_or_never().is_some());
         assert_eq!(reads, [true, true, false, true]);
     }
@@ -348,7 +350,7 @@ mod tests {
                 assert!(Pin::new(&mut connection).poll_flush(context).is_ready());
                 return Poll::Pending;
             }
-            turn(&mut connection);
+            poll_once(&mut connection);
             Poll::Ready(())
         });
         responding.await;
@@ -374,7 +376,7 @@ mod tests {
                     sent.extend(piece);
                     match rng.random_range(0..3) {
                         0 => connection.flush().await.unwrap(),
-                        1 => turn(&mut connection),
+                        1 => poll_once(&mut connection),
                         _ => {}
                     }
                 }

@@ -93,7 +93,7 @@ impl WriteWatch {
         };
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(stall)));
         ready!(deadline.as_mut().poll(context));
-        let why = "the client has stopped reading (api.stall_seconds)";
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)))
+        let message = "the client has stopped reading (api.stall_seconds)";
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)))
     }
 }

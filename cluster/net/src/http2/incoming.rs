@@ -18,7 +18,7 @@ use super::{receiving::Receiving, window::demand};
 
 /// Maximum size of a body that bypasses window tracking if it has already arrived in full. This is
 /// smaller than any flow control window.
-const WHOLE_BYTES: usize = 32 << 10;
+const MAX_UNTRACKED_BODY_BYTES: usize = 32 << 10;
 
 /// Wraps a receive stream as the body of the message with these headers.
 pub(super) fn body(
@@ -26,9 +26,9 @@ pub(super) fn body(
     mut stream: RecvStream,
     receiving: &Arc<Receiving>,
 ) -> Body {
-    receiving.heard();
+    receiving.record_activity();
     let mut first = None;
-    if stream.flow_control().used_capacity() <= WHOLE_BYTES {
+    if stream.flow_control().used_capacity() <= MAX_UNTRACKED_BODY_BYTES {
         // An error is returned again by the next poll.
         let polled = stream.poll_data(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(Some(Ok(data))) = polled {
@@ -79,7 +79,7 @@ impl Incoming {
     /// Releases flow control capacity for `bytes`, and requests a window large enough for the
     /// measured throughput.
     fn consume(&mut self, bytes: usize) {
-        self.receiving.heard();
+        self.receiving.record_activity();
         self.set_taken(bytes);
         // This fails only if the stream has ended.
         let _ = self.stream.flow_control().release_capacity(bytes);
@@ -91,7 +91,8 @@ impl Incoming {
                 .elapsed()
                 .mul_f64(f64::from(window / 2) / *read as f64);
             let round_trip = self.receiving.round_trip();
-            self.receiving.ask_for(demand(window, elapsed, round_trip));
+            self.receiving
+                .request_window(demand(window, elapsed, round_trip));
             self.sample = (0, Instant::now());
         }
     }

@@ -10,7 +10,7 @@ use super::{Http2Settings, receiving::Receiving};
 /// Error for a connection whose remote end did not respond to a ping in time.
 #[derive(Debug, thiserror::Error)]
 #[error("no response to a ping within {0:?}")]
-pub(super) struct Silent(Duration);
+pub(super) struct PingTimeout(Duration);
 
 pub(super) struct Keepalive {
     pings: PingPong,
@@ -43,7 +43,7 @@ impl Keepalive {
         &mut self,
         context: &mut Context<'_>,
         receiving: &Receiving,
-    ) -> Result<(), Silent> {
+    ) -> Result<(), PingTimeout> {
         loop {
             if let Some(sent) = self.sent
                 && self.pings.poll_pong(context).is_ready()
@@ -57,13 +57,13 @@ impl Keepalive {
             }
             // The ping response may be queued behind data. Received data also proves that the
             // remote end is alive, and there is no timeout while this end has paused reading.
-            let is_heard = receiving.is_heard.swap(false, Relaxed);
+            let has_received_frame = receiving.has_received_frame.swap(false, Relaxed);
             if self.sent.is_none() {
                 // This fails only if the connection has ended.
                 let _ = self.pings.send_ping(Ping::opaque());
                 self.sent = Some(Instant::now());
-            } else if !is_heard && receiving.may_read.load(Relaxed) > 0 {
-                return Err(Silent(self.timeout));
+            } else if !has_received_frame && receiving.read_allowance.load(Relaxed) > 0 {
+                return Err(PingTimeout(self.timeout));
             }
             self.timer.as_mut().reset(Instant::now() + self.timeout);
         }

@@ -25,7 +25,7 @@ use super::ClientLink;
 const SMALL_BYTES: usize = 32 << 10;
 
 /// Number of progress checks within one stall timeout.
-const CHECKS: u32 = 4;
+const PROGRESS_CHECKS: u32 = 4;
 
 type Next = Option<Result<Frame<Bytes>, Status>>;
 
@@ -135,13 +135,13 @@ async fn unless_stalled<T>(
         return Ok(done);
     }
     let progress = || (queue.map(|it| it.bytes.load(SeqCst)), socket.resumptions());
-    let mut vain_checks = 0;
-    while vain_checks < CHECKS {
+    let mut stalled_checks = 0;
+    while stalled_checks < PROGRESS_CHECKS {
         let before = progress();
-        match timeout(stall / CHECKS, wait.as_mut()).await {
+        match timeout(stall / PROGRESS_CHECKS, wait.as_mut()).await {
             Ok(done) => return Ok(done),
-            Err(_) if progress() == before => vain_checks += 1,
-            Err(_) => vain_checks = 0,
+            Err(_) if progress() == before => stalled_checks += 1,
+            Err(_) => stalled_checks = 0,
         }
     }
     Err(Stop::Failed(

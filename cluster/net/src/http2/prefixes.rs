@@ -18,23 +18,27 @@ const PREFIX_BYTES: usize = 5;
 
 /// Minimum size of a message whose prefix is delivered separately. Copying a shorter message is
 /// cheaper than an extra frame.
-const LONG_BYTES: u64 = 32 << 10;
+const LONG_MESSAGE_BYTES: u64 = 32 << 10;
 
 /// Splits the frames of `body` so that a frame ends after the prefix of each long message. The
 /// bytes are unchanged.
 #[must_use]
 pub fn prefixes_apart(body: Body) -> Body {
-    if body.size_hint().upper().is_some_and(|it| it <= LONG_BYTES) {
+    if body
+        .size_hint()
+        .upper()
+        .is_some_and(|it| it <= LONG_MESSAGE_BYTES)
+    {
         return body;
     }
-    Body::new(Apart {
+    Body::new(SplitPrefixes {
         body,
         rest: Bytes::new(),
         position: Position::default(),
     })
 }
 
-struct Apart {
+struct SplitPrefixes {
     body: Body,
     /// The part of the last frame that has not been returned yet.
     rest: Bytes,
@@ -68,7 +72,7 @@ impl Position {
             if self.prefix_len == PREFIX_BYTES {
                 let [_flags, length @ ..] = mem::take(self).prefix;
                 self.left = u32::from_be_bytes(length) as usize;
-                if self.left as u64 >= LONG_BYTES {
+                if self.left as u64 >= LONG_MESSAGE_BYTES {
                     return done;
                 }
             }
@@ -76,7 +80,7 @@ impl Position {
     }
 }
 
-impl http_body::Body for Apart {
+impl http_body::Body for SplitPrefixes {
     type Data = Bytes;
     type Error = Status;
 
@@ -126,7 +130,7 @@ mod tests {
         for len in [0, 100_000, 3, 0, 40_000, 40_000, 9] {
             sent.push(0);
             sent.extend((len as u32).to_be_bytes());
-            prefix_ends.extend((len as u64 >= LONG_BYTES).then_some(sent.len()));
+            prefix_ends.extend((len as u64 >= LONG_MESSAGE_BYTES).then_some(sent.len()));
             sent.extend(sample(1, len));
         }
         let sent = Bytes::from(sent);

@@ -24,7 +24,7 @@ pub(super) struct Receiving {
     /// `true` if the connection's task needs to recompute the window.
     pub(super) is_changed: AtomicBool,
     /// `true` if a frame has arrived since the last ping.
-    pub(super) is_heard: AtomicBool,
+    pub(super) has_received_frame: AtomicBool,
     /// The shortest measured round-trip time, or 0 before the first measurement. Longer samples
     /// include queueing delay.
     round_trip_micros: AtomicU32,
@@ -34,23 +34,23 @@ pub(super) struct Receiving {
     /// Number of bytes that requests have read from their streams but may not have forwarded yet.
     taken: AtomicUsize,
     /// Number of bytes that may be read from the socket before the unread bytes are counted again.
-    pub(super) may_read: AtomicUsize,
-    pub(super) least_window: u32,
+    pub(super) read_allowance: AtomicUsize,
+    pub(super) min_window: u32,
     pub(super) task: AtomicWaker,
 }
 
 impl Receiving {
-    pub(super) fn new(least_window: u32) -> Self {
+    pub(super) fn new(min_window: u32) -> Self {
         Self {
-            window: AtomicU32::new(least_window),
+            window: AtomicU32::new(min_window),
             demand: AtomicU32::new(0),
             is_changed: AtomicBool::new(false),
-            is_heard: AtomicBool::new(false),
+            has_received_frame: AtomicBool::new(false),
             round_trip_micros: AtomicU32::new(0),
             bodies: Mutex::default(),
             taken: AtomicUsize::new(0),
-            may_read: AtomicUsize::new(usize::MAX),
-            least_window,
+            read_allowance: AtomicUsize::new(usize::MAX),
+            min_window,
             task: AtomicWaker::new(),
         }
     }
@@ -70,13 +70,13 @@ impl Receiving {
         let _ = (self.round_trip_micros).fetch_update(Relaxed, Relaxed, shorter);
     }
 
-    pub(super) fn heard(&self) {
-        self.is_heard.store(true, Relaxed);
+    pub(super) fn record_activity(&self) {
+        self.has_received_frame.store(true, Relaxed);
     }
 
     pub(super) fn open(&self, body: FlowControl) {
         self.bodies.lock().insert(body.stream_id().into(), body);
-        if self.window() > self.least_window {
+        if self.window() > self.min_window {
             self.wake();
         }
     }
@@ -89,7 +89,7 @@ impl Receiving {
     /// bytes.
     pub(super) fn replace_taken(&self, before: usize, now: usize) {
         self.taken.fetch_add(now.wrapping_sub(before), SeqCst);
-        if self.may_read.load(SeqCst) == 0 {
+        if self.read_allowance.load(SeqCst) == 0 {
             self.task.wake();
         }
     }
@@ -105,7 +105,7 @@ impl Receiving {
         (unread + self.taken.load(SeqCst)) as u64
     }
 
-    pub(super) fn ask_for(&self, window: u32) {
+    pub(super) fn request_window(&self, window: u32) {
         if self.demand.fetch_max(window, Relaxed) < window && window / 2 >= self.window() {
             self.wake();
         }

@@ -68,7 +68,7 @@ pub async fn serve_client(
         .max_pending_accept_reset_streams(settings.streams as usize)
         .max_frame_size(link.buffer_bytes(FRAME_BYTES as usize) as u32)
         .max_header_list_size(HEADER_BYTES)
-        .handshake(BatchedWrites::new(stream).on(&link, &receiving));
+        .handshake(BatchedWrites::new(stream).for_client(&link, &receiving));
     let mut connection = timeout(PREFACE_TIMEOUT, handshake).await??;
     let (mut unread, link) = (Unread::new(&link, &receiving), Arc::new(link));
     let mut keepalive = Keepalive::new(settings, connection.ping_pong());

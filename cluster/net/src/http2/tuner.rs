@@ -15,17 +15,17 @@ use super::{Http2Settings, WINDOW_MAX, outgoing::Data, receiving::Receiving, win
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time after which a window that no stream has needed is halved.
-const DEMAND_TIME: Duration = Duration::from_secs(1);
+const DEMAND_HALF_LIFE: Duration = Duration::from_secs(1);
 
 /// The window operations that `h2`'s client and server connections have in common.
-pub(super) trait Windows {
+pub(super) trait WindowControl {
     /// Sets the window of all streams. Fails if the remote end has not yet acknowledged the
     /// previous change.
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error>;
     fn set_connection_window(&mut self, bytes: u32);
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, Data> {
+impl<T: AsyncRead + AsyncWrite + Unpin> WindowControl for h2::server::Connection<T, Data> {
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
         self.set_initial_window_size(bytes)
     }
@@ -35,7 +35,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::server::Connection<T, Da
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Windows for h2::client::Connection<T, Data> {
+impl<T: AsyncRead + AsyncWrite + Unpin> WindowControl for h2::client::Connection<T, Data> {
     fn set_stream_window(&mut self, bytes: u32) -> Result<(), h2::Error> {
         self.set_initial_window_size(bytes)
     }
@@ -81,7 +81,7 @@ impl Tuner {
         &mut self,
         context: &mut Context<'_>,
         receiving: &Receiving,
-        connection: &mut dyn Windows,
+        connection: &mut dyn WindowControl,
     ) -> bool {
         receiving.task.register(context.waker());
         let review = self.review.as_mut();
@@ -101,7 +101,7 @@ impl Tuner {
         }
         let extra = self.reservation.bytes().min(WINDOW_MAX.into()) as u32;
         connection.set_connection_window((self.connection_window + extra).min(WINDOW_MAX));
-        let is_idle = extra == 0 && self.wanted.0 <= receiving.least_window;
+        let is_idle = extra == 0 && self.wanted.0 <= receiving.min_window;
         if self.review.is_none() && !is_idle {
             let timer = self.review.insert(Box::pin(sleep(REVIEW_INTERVAL)));
             let _ = timer.as_mut().poll(context);
@@ -110,10 +110,10 @@ impl Tuner {
     }
 
     /// Resizes the stream window to match demand. Returns `true` if the window changed.
-    fn adjust(&mut self, receiving: &Receiving, connection: &mut dyn Windows) -> bool {
+    fn adjust(&mut self, receiving: &Receiving, connection: &mut dyn WindowControl) -> bool {
         let (now, window) = (Instant::now(), receiving.window());
         let demand = receiving.demand.swap(0, Relaxed);
-        if demand >= self.wanted.0 || now >= self.wanted.1 + DEMAND_TIME {
+        if demand >= self.wanted.0 || now >= self.wanted.1 + DEMAND_HALF_LIFE {
             self.wanted = (demand.max(self.wanted.0 / 2), now);
         }
         let wanted = match self.may_widen {
@@ -140,13 +140,13 @@ impl Tuner {
     /// Returns the memory that the streams may hold beyond the minimum window. A stalled stream may
     /// still hold data from an earlier, larger window.
     fn needed_bytes(&self, receiving: &Receiving) -> u64 {
-        let (window, least) = (receiving.window(), receiving.least_window);
+        let (window, min_window) = (receiving.window(), receiving.min_window);
         let bodies = receiving.bodies.lock();
         let held = bodies.values().map(|body| {
             let open = body.available_capacity().max(0) as u64;
-            (open + body.used_capacity() as u64).max(window.into()) - u64::from(least)
+            (open + body.used_capacity() as u64).max(window.into()) - u64::from(min_window)
         });
-        held.sum::<u64>().max((window - least).into())
+        held.sum::<u64>().max((window - min_window).into())
     }
 }
 

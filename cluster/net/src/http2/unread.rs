@@ -13,7 +13,7 @@ use std::{
 use super::{ClientLink, WindowBudget, receiving::Receiving};
 
 /// Number of unread bytes that a connection may always hold, even if the budget is exhausted.
-const FREE_BYTES: u64 = 16 << 10;
+const MIN_ALLOWANCE_BYTES: u64 = 16 << 10;
 
 /// Tracks one connection's unread bytes, and charges them to the shared budget.
 pub(super) struct Unread {
@@ -27,7 +27,9 @@ pub(super) struct Unread {
 impl Unread {
     pub(super) fn new(link: &ClientLink, receiving: &Arc<Receiving>) -> Option<Self> {
         let budget = link.unread.clone()?;
-        receiving.may_read.store(FREE_BYTES as usize, SeqCst);
+        receiving
+            .read_allowance
+            .store(MIN_ALLOWANCE_BYTES as usize, SeqCst);
         Some(Self {
             budget,
             receiving: Arc::clone(receiving),
@@ -41,16 +43,18 @@ impl Unread {
     pub(super) fn count(&mut self, context: &mut Context<'_>) {
         let receiving = &self.receiving;
         receiving.task.register(context.waker());
-        let was_stopped = receiving.may_read.load(SeqCst) == 0;
+        let was_stopped = receiving.read_allowance.load(SeqCst) == 0;
         let waiting = receiving.waiting_bytes();
         let free = self.budget.replace(self.held, waiting);
         self.held = waiting;
-        let may_read = (free.saturating_sub(waiting) / 2).clamp(0, self.step);
-        let may_read = may_read.max(FREE_BYTES.saturating_sub(waiting));
-        receiving.may_read.store(may_read as usize, SeqCst);
+        let read_allowance = (free.saturating_sub(waiting) / 2).clamp(0, self.step);
+        let read_allowance = read_allowance.max(MIN_ALLOWANCE_BYTES.saturating_sub(waiting));
+        receiving
+            .read_allowance
+            .store(read_allowance as usize, SeqCst);
         // Requests wake the task only while reading is stopped, so poll again whenever that state
         // changes.
-        if was_stopped != (may_read == 0) {
+        if was_stopped != (read_allowance == 0) {
             context.waker().wake_by_ref();
         }
     }

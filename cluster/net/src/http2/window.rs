@@ -22,11 +22,11 @@ pub const WIDEST_WINDOW: u32 = 32 << 20;
 /// Target window size, as a multiple of the data transferred in one round trip. It exceeds 1
 /// because `h2` releases a window in steps of a third, and because a window-limited stream must
 /// request more than it has.
-const ROUND_TRIPS: f64 = 4.0;
+const ROUND_TRIPS_PER_WINDOW: f64 = 4.0;
 
 /// Maximum factor by which a window grows in one step. Buffered bytes are read faster than any link
 /// delivers them, which would overstate the demand.
-const GROWTH: f64 = 8.0;
+const MAX_GROWTH_FACTOR: f64 = 8.0;
 
 /// A memory budget that connections share for windows above the minimum size. Clones share the
 /// budget.
@@ -71,24 +71,24 @@ impl WindowBudget {
 
 /// Returns the window that a stream needs, given that it read half of `window` in `elapsed`.
 pub(super) fn demand(window: u32, elapsed: Duration, round_trip: Duration) -> u32 {
-    let growth = ROUND_TRIPS / 2.0 * round_trip.div_duration_f64(elapsed);
-    ((f64::from(window) * growth.min(GROWTH)) as u32).min(WIDEST_WINDOW)
+    let growth = ROUND_TRIPS_PER_WINDOW / 2.0 * round_trip.div_duration_f64(elapsed);
+    ((f64::from(window) * growth.min(MAX_GROWTH_FACTOR)) as u32).min(WIDEST_WINDOW)
 }
 
 /// The part of a [`WindowBudget`] that one connection holds; returned when dropped.
 pub(super) struct Reservation {
     budget: Arc<Budget>,
     /// The minimum window, which is not charged to the budget.
-    least: u32,
+    min_window: u32,
     bytes: u64,
     streams: u64,
 }
 
 impl Reservation {
-    pub(super) fn new(budget: &WindowBudget, least: u32) -> Self {
+    pub(super) fn new(budget: &WindowBudget, min_window: u32) -> Self {
         Self {
             budget: Arc::clone(&budget.0),
-            least,
+            min_window,
             bytes: 0,
             streams: 0,
         }
@@ -105,10 +105,10 @@ impl Reservation {
         // Reserve for at least one stream, since a new stream gets the window before it can be
         // reduced.
         let streams = streams.max(1) as u64;
-        let extra = u64::from(wanted.saturating_sub(self.least));
+        let extra = u64::from(wanted.saturating_sub(self.min_window));
         let all_streams = self.count(if extra > 0 { streams } else { 0 });
         let fair = self.rounded(extra.min(self.budget.bytes / all_streams.max(1)));
-        let missing = (u64::from(fair - self.least) * streams).saturating_sub(self.bytes);
+        let missing = (u64::from(fair - self.min_window) * streams).saturating_sub(self.bytes);
         let take = |free: u64| Some(free.saturating_sub(missing));
         let (Ok(free) | Err(free)) = self.budget.free.fetch_update(Relaxed, Relaxed, take);
         self.bytes += missing.min(free);
@@ -133,7 +133,7 @@ impl Reservation {
     /// Returns the largest permitted window size that exceeds the minimum by at most `extra` bytes.
     fn rounded(&self, extra: u64) -> u32 {
         let extra = extra.min(WIDEST_WINDOW.into()) as u32;
-        self.least << (1 + extra / self.least).ilog2()
+        self.min_window << (1 + extra / self.min_window).ilog2()
     }
 }
 
@@ -148,30 +148,38 @@ impl Drop for Reservation {
 mod tests {
     use super::*;
 
-    const LEAST: u32 = 256 << 10;
+    const MIN_WINDOW: u32 = 256 << 10;
 
     #[test]
     fn demand_follows_the_bandwidth_delay_product() {
         let demand =
             |window, ms| demand(window, Duration::from_millis(ms), Duration::from_millis(25));
-        assert_eq!(demand(LEAST, 25), 2 * LEAST, "limited by its window");
-        assert_eq!(demand(LEAST, 200), LEAST / 4, "limited by its link");
-        assert_eq!(demand(LEAST, 0), 8 * LEAST);
+        assert_eq!(
+            demand(MIN_WINDOW, 25),
+            2 * MIN_WINDOW,
+            "limited by its window"
+        );
+        assert_eq!(
+            demand(MIN_WINDOW, 200),
+            MIN_WINDOW / 4,
+            "limited by its link"
+        );
+        assert_eq!(demand(MIN_WINDOW, 0), 8 * MIN_WINDOW);
         assert_eq!(demand(WIDEST_WINDOW, 1), WIDEST_WINDOW);
     }
 
     #[test]
     fn one_stream_gets_a_wide_window_and_a_thousand_get_narrow_ones() {
         let budget = WindowBudget::new(256 << 20);
-        let mut first = Reservation::new(&budget, LEAST);
+        let mut first = Reservation::new(&budget, MIN_WINDOW);
         assert_eq!(first.grant(WIDEST_WINDOW, 1), WIDEST_WINDOW);
-        let mut others = [(); 4].map(|()| Reservation::new(&budget, LEAST));
+        let mut others = [(); 4].map(|()| Reservation::new(&budget, MIN_WINDOW));
         for other in &mut others {
             let window = other.grant(WIDEST_WINDOW, 250);
-            assert!(u64::from(window - LEAST) * 250 <= other.bytes());
+            assert!(u64::from(window - MIN_WINDOW) * 250 <= other.bytes());
         }
         assert_eq!(budget.used_bytes(), 256 << 20);
-        assert_eq!(first.grant(WIDEST_WINDOW, 1), 2 * LEAST);
+        assert_eq!(first.grant(WIDEST_WINDOW, 1), 2 * MIN_WINDOW);
         drop(others);
         assert_eq!(first.grant(WIDEST_WINDOW, 1), WIDEST_WINDOW);
         drop(first);

@@ -68,10 +68,10 @@ where
 {
     #[must_use]
     pub fn new(connector: Connector) -> Self {
-        Self::keeping(MAX_IDLE_CONNECTIONS, connector)
+        Self::with_idle_limit(MAX_IDLE_CONNECTIONS, connector)
     }
 
-    fn keeping(idle_connections: usize, connector: Connector) -> Self {
+    fn with_idle_limit(idle_connections: usize, connector: Connector) -> Self {
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())
@@ -133,7 +133,7 @@ impl Connector {
     /// Sends a request on a dedicated connection, which is closed after the response body.
     pub async fn send_once(self, request: Request<()>) -> Result<Response<Incoming>, HttpError> {
         let request = request.map(|()| Empty::<Bytes>::new());
-        HttpClient::keeping(0, self).send(request).await
+        HttpClient::with_idle_limit(0, self).send(request).await
     }
 
     async fn connect(self, uri: Uri) -> Result<Stream, StdError> {

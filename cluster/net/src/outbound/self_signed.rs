@@ -23,8 +23,8 @@ use x509_parser::parse_x509_certificate;
 /// standard verification.
 #[derive(Debug)]
 pub(super) struct OrSelfSigned {
-    pub(super) named: Vec<CertificateDer<'static>>,
-    pub(super) usual: Arc<WebPkiServerVerifier>,
+    pub(super) configured: Vec<CertificateDer<'static>>,
+    pub(super) standard: Arc<WebPkiServerVerifier>,
 }
 
 impl ServerCertVerifier for OrSelfSigned {
@@ -36,11 +36,14 @@ impl ServerCertVerifier for OrSelfSigned {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let named = self.named.iter().find(|named| *named == presented);
-        let parsed = named.and_then(|named| parse_x509_certificate(named).ok());
+        let configured = self
+            .configured
+            .iter()
+            .find(|configured| *configured == presented);
+        let parsed = configured.and_then(|configured| parse_x509_certificate(configured).ok());
         let Some((_, certificate)) = parsed.filter(|(_, it)| it.subject() == it.issuer()) else {
             return self
-                .usual
+                .standard
                 .verify_server_cert(presented, issuers, name, ocsp, now);
         };
         let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
@@ -62,7 +65,7 @@ impl ServerCertVerifier for OrSelfSigned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual
+        self.standard
             .verify_tls12_signature(message, certificate, signed)
     }
 
@@ -72,12 +75,12 @@ impl ServerCertVerifier for OrSelfSigned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual
+        self.standard
             .verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
@@ -109,19 +112,19 @@ mod tests {
             (&["cache.example"], 3000, false, false),
             (&[], 3000, false, false),
         ] {
-            let (named, other) = (
+            let (configured, other) = (
                 certificate(names, until_year),
                 certificate(names, until_year),
             );
             let mut roots = RootCertStore::empty();
-            roots.add(named.clone()).unwrap();
+            roots.add(configured.clone()).unwrap();
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-            let usual = WebPkiServerVerifier::builder_with_provider(roots.into(), provider);
+            let standard = WebPkiServerVerifier::builder_with_provider(roots.into(), provider);
             let verifier = OrSelfSigned {
-                named: vec![named.clone()],
-                usual: usual.build().unwrap(),
+                configured: vec![configured.clone()],
+                standard: standard.build().unwrap(),
             };
-            let (presented, name) = (if is_named { named } else { other }, "cache.example");
+            let (presented, name) = (if is_named { configured } else { other }, "cache.example");
             let name = name.try_into().unwrap();
             let verified =
                 verifier.verify_server_cert(&presented, &[], &name, &[], UnixTime::now());

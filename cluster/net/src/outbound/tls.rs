@@ -41,7 +41,7 @@ impl TlsClient {
         identity: Option<Identity>,
         protocols: Vec<Vec<u8>>,
     ) -> anyhow::Result<Self> {
-        let named = cas.clone();
+        let configured = cas.clone();
         if cas.is_empty() {
             cas = rustls_native_certs::load_native_certs().certs;
             cas.extend_from_slice(&Outbound::current().cas);
@@ -51,12 +51,15 @@ impl TlsClient {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let builder = if named.is_empty() || usable == 0 {
+        let builder = if configured.is_empty() || usable == 0 {
             builder.with_root_certificates(roots)
         } else {
-            let usual =
+            let standard =
                 WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
-            let verifier = Arc::new(OrSelfSigned { named, usual });
+            let verifier = Arc::new(OrSelfSigned {
+                configured,
+                standard,
+            });
             builder
                 .dangerous()
                 .with_custom_certificate_verifier(verifier)
