@@ -64,13 +64,13 @@ pub fn apply(
     command: Command,
 ) -> Result<Effects, Error> {
     if state.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
-        return Ok(refused("the cluster is not initialized yet"));
+        return Ok(rejected("the cluster is not initialized yet"));
     }
     let had_lost_owner = state.retention.damaged.is_unchecked && state.has_lost_owner();
     let mut rows = Transaction::new(rows, revision, state.has_releases());
     let Change { changed } = match dispatch(state, &mut rows, command) {
         Ok(change) => change,
-        Err(Failure::Rejected(reason)) => return Ok(refused(reason)),
+        Err(Failure::Rejected(reason)) => return Ok(rejected(reason)),
         Err(Failure::Unreadable(error)) => return Err(error),
     };
     if changed {
@@ -298,7 +298,7 @@ impl From<Error> for Failure {
     }
 }
 
-fn refused(reason: impl Into<String>) -> Effects {
+fn rejected(reason: impl Into<String>) -> Effects {
     Effects {
         changed: false,
         rows: Vec::new(),

@@ -27,7 +27,7 @@ pub const DEFAULT_SCRUB_BYTES: u64 = 1 << 30;
 
 /// Number of recent backups that [`History`] records individually. This is far more than can be in
 /// flight.
-const OWN_BACKUPS: usize = 32;
+const MAX_OWN_BACKUPS: usize = 32;
 
 /// The ID of an archive. It is stored in the bucket, so a copy of the bucket has the same ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -315,7 +315,7 @@ impl History {
         self.own.insert(backup);
         // A round has checked the bucket, so backups that predate sequence numbers are accounted
         // for.
-        self.settle(backup.sequence.saturating_sub(OWN_BACKUPS as u64));
+        self.settle(backup.sequence.saturating_sub(MAX_OWN_BACKUPS as u64));
     }
 
     fn settle(&mut self, sequence: u64) {

@@ -136,8 +136,8 @@ pub(super) fn apply(state: &mut ClusterState, step: RotationStep) -> Result<(), 
             });
         }
         RotationStep::Confirm { ca, phase, nodes } => {
-            let is_meant = |rotation: &Rotation| (rotation.ca, rotation.phase) == (ca, phase);
-            let Some(rotation) = authority.rotation.filter(is_meant) else {
+            let is_target = |rotation: &Rotation| (rotation.ca, rotation.phase) == (ca, phase);
+            let Some(rotation) = authority.rotation.filter(is_target) else {
                 return Err("another command has continued or replaced this rotation".into());
             };
             if let Some((_, member)) = state.members.iter().find(|(id, _)| !nodes.contains(id)) {

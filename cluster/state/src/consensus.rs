@@ -38,7 +38,7 @@ pub trait Consensus: Send + Sync + 'static {
     async fn applied_refs(
         &self,
         after: Option<&RefKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error>;
 
     /// Reads a record from this node's applied state. By default there are no records.
@@ -50,7 +50,7 @@ pub trait Consensus: Send + Sync + 'static {
     async fn applied_records(
         &self,
         _after: Option<&RecordKey>,
-        _most: usize,
+        _limit: usize,
     ) -> Result<Vec<(RecordKey, Record)>, Error> {
         Ok(Vec::new())
     }

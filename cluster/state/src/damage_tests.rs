@@ -140,7 +140,7 @@ fn a_search_for_chunks_does_not_count_after_a_pin_that_it_has_not_seen() {
         }),
     };
     machine.release("a");
-    assert!(machine.refused(purge(0)).contains("pinned meanwhile"));
+    assert!(machine.rejected(purge(0)).contains("pinned meanwhile"));
     machine.done(purge(machine.state.retention.pinned));
 }
 

@@ -57,12 +57,12 @@ fn remove(number: u64, force: bool) -> Command {
 #[test]
 fn a_node_leaves_only_after_every_owner_holds_what_it_held() {
     let mut machine = cluster(4);
-    let reason = machine.refused(remove(4, false));
+    let reason = machine.rejected(remove(4, false));
     assert!(reason.contains("drain it first"), "{reason}");
     assert!(machine.done(drain(4, true)).changed);
     assert!(!machine.done(drain(4, true)).changed, "drained twice");
     assert_eq!(owners(&machine), [1, 2, 3]);
-    let reason = machine.refused(remove(4, false));
+    let reason = machine.rejected(remove(4, false));
     assert!(reason.contains("has not drained yet"), "{reason}");
     hand_off(&mut machine, &[1, 2]);
     assert_eq!(machine.state.epochs.len(), 2, "one owner has not said so");
@@ -70,7 +70,7 @@ fn a_node_leaves_only_after_every_owner_holds_what_it_held() {
     assert_eq!(machine.state.epochs.len(), 1);
     machine.done(remove(4, false));
     assert!(machine.state.removed.contains(&id(4)));
-    for (command, why) in [
+    for (command, expected_reason) in [
         (remove(4, true), "removed already"),
         (drain(4, true), "removed already"),
         (
@@ -81,8 +81,8 @@ fn a_node_leaves_only_after_every_owner_holds_what_it_held() {
             "was removed",
         ),
     ] {
-        let reason = machine.refused(command);
-        assert!(reason.contains(why), "{reason}");
+        let reason = machine.rejected(command);
+        assert!(reason.contains(expected_reason), "{reason}");
     }
 }
 
@@ -103,7 +103,7 @@ fn the_last_owner_stays() {
     let mut machine = cluster(2);
     machine.done(drain(1, true));
     for command in [drain(2, true), remove(2, true)] {
-        let reason = machine.refused(command);
+        let reason = machine.rejected(command);
         assert!(reason.contains("the last one that owns blobs"), "{reason}");
     }
 }
@@ -115,7 +115,7 @@ fn a_dead_node_is_removed_even_where_all_else_waits() {
         machine.done(drain(number, true));
     }
     assert_eq!(machine.state.epochs.len(), LIVE_EPOCHS);
-    machine.refused(drain(LIVE_EPOCHS as u64 + 1, true));
+    machine.rejected(drain(LIVE_EPOCHS as u64 + 1, true));
     machine.done(remove(LIVE_EPOCHS as u64 + 1, true));
     let left: Vec<_> = owners(&machine);
     assert_eq!(left, [1, LIVE_EPOCHS as u64 + 2]);
@@ -154,7 +154,7 @@ fn marks_count_for_the_current_epoch_alone() {
         id: id(2),
         epoch: epoch(&machine),
     };
-    let reason = machine.refused(drained);
+    let reason = machine.rejected(drained);
     assert!(reason.contains("owns nothing"), "{reason}");
     hand_off(&mut machine, &[1, 3, 4]);
     assert_eq!(machine.state.epochs.len(), 1);
@@ -168,13 +168,13 @@ fn a_new_node_takes_a_dead_ones_place_in_one_step() {
         id: id(new),
         member: member(name, "b"),
     };
-    for (command, why) in [
+    for (command, expected_reason) in [
         (replace(9, 7, "n2"), "is not a member"),
         (replace(2, 3, "n2"), "is taken"),
         (replace(2, 7, "other"), "is named"),
     ] {
-        let reason = machine.refused(command);
-        assert!(reason.contains(why), "{reason}");
+        let reason = machine.rejected(command);
+        assert!(reason.contains(expected_reason), "{reason}");
     }
     machine.done(replace(2, 7, "n2"));
     assert!(machine.state.removed.contains(&id(2)));
@@ -198,8 +198,8 @@ fn a_new_label_of_an_owner_begins_an_epoch() {
         weight,
     };
     assert!(!machine.done(relabel(1, "a", 1)).changed);
-    machine.refused(relabel(1, "a", 0));
-    machine.refused(relabel(1, "", 1));
+    machine.rejected(relabel(1, "a", 0));
+    machine.rejected(relabel(1, "", 1));
     assert_eq!(machine.state.epochs.len(), 1);
     machine.done(relabel(1, "d", 2));
     let share = &machine.state.epochs[1].nodes[&id(1)];
@@ -223,11 +223,11 @@ fn a_start_that_does_not_go_on_from_the_last_is_refused() {
     machine.done(announce(10, &[]));
     assert!(!machine.done(announce(10, &[])).changed, "asked again");
     machine.done(announce(11, &[10]));
-    let reason = machine.refused(announce(12, &[10]));
+    let reason = machine.rejected(announce(12, &[10]));
     assert!(reason.contains("older copy"), "{reason}");
     // The node crashed between announcing a boot and recording that, so it lists both boots.
     machine.done(announce(13, &[10, 11]));
-    let reason = machine.refused(Command::Announce {
+    let reason = machine.rejected(Command::Announce {
         id: id(99),
         peer_address: String::new(),
         client_address: String::new(),
@@ -247,7 +247,7 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
         now,
     };
     let spend = |name, node| Command::SpendJoinToken { name, id: id(node) };
-    machine.refused(spend(5, 2));
+    machine.rejected(spend(5, 2));
     machine.done(create(5, 99));
     machine.done(spend(5, 2));
     assert!(!machine.done(create(5, 99)).changed, "asked again");
@@ -262,13 +262,13 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
         boot: 1,
         known_boots: vec![],
     });
-    let reason = machine.refused(spend(5, 2));
+    let reason = machine.rejected(spend(5, 2));
     assert!(reason.contains("was used"), "{reason}");
     machine.done(spend(5, 3));
-    machine.refused(spend(5, 4));
+    machine.rejected(spend(5, 4));
     // The token does not readmit a removed node either.
     machine.done(remove(2, true));
-    machine.refused(spend(5, 2));
+    machine.rejected(spend(5, 2));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_revoked_join_token_admits_nobody_and_does_not_come_back() {
     machine.done(Command::RevokeJoinTokens);
     machine.done(create(5));
     for node in [2, 3] {
-        let reason = machine.refused(spend(5, node));
+        let reason = machine.rejected(spend(5, node));
         assert!(reason.contains("was revoked"), "{reason}");
     }
     machine.done(create(6));
@@ -303,7 +303,7 @@ fn expired_join_tokens_make_room_for_others() {
     for name in 0..MAX_JOIN_TOKENS as u64 {
         machine.done(create(name, 50));
     }
-    machine.refused(create(1_000, 59));
+    machine.rejected(create(1_000, 59));
     machine.done(create(1_000, 60));
     assert_eq!(machine.state.join_tokens.len(), 1);
     let late = Command::CreateJoinToken {

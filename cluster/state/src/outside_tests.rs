@@ -95,8 +95,8 @@ fn a_mirrored_ref_replaces_only_an_unpinned_mirrored_one() {
 fn upstreams_have_limits() {
     let mut machine = Machine::founded();
     let small = || Upstream::new("grpc://a.example");
-    machine.refused(set_upstream("a b", small()));
-    machine.refused(set_upstream(
+    machine.rejected(set_upstream("a b", small()));
+    machine.rejected(set_upstream(
         "a",
         Upstream::new("x".repeat(MAX_CONFIG_BYTES + 1)),
     ));
@@ -105,7 +105,7 @@ fn upstreams_have_limits() {
     }
     assert!(
         machine
-            .refused(set_upstream("a", small()))
+            .rejected(set_upstream("a", small()))
             .contains("limit")
     );
     machine.done(set_upstream("0", small()));
@@ -143,9 +143,9 @@ fn a_round_decides_nothing_once_it_is_superseded() {
         let mut machine = with_archive();
         let (round, refs) = (machine.begin_round(), machine.selected("a"));
         machine.done(command);
-        machine.refused(archive(refs.clone(), round));
-        machine.refused(retire(Some(round), 1..2, 5));
-        machine.refused(Command::UnarchiveRefs {
+        machine.rejected(archive(refs.clone(), round));
+        machine.rejected(retire(Some(round), 1..2, 5));
+        machine.rejected(Command::UnarchiveRefs {
             refs: refs.clone(),
             round,
             now: 0,
@@ -195,5 +195,5 @@ fn retired_packs_are_bounded_and_their_grace_period_never_restarts() {
     machine.done(retire(round, 0..1, 9));
     let retired = &machine.state.archive.as_ref().unwrap().retired;
     assert_eq!(retired[&PackId(0)], 5);
-    machine.refused(retire(round, u64::MAX - 1..u64::MAX, 9));
+    machine.rejected(retire(round, u64::MAX - 1..u64::MAX, 9));
 }

@@ -199,12 +199,12 @@ impl Ref {
                 pin.note.clone_from(&held.note);
             }
         }
-        if new.id.is_default() || self.has_room_for(&new.id, &pin) {
+        if new.id.is_default() || self.fits_pin_limits(&new.id, &pin) {
             self.set_pin(new.id.clone(), pin);
         }
     }
 
-    fn has_room_for(&self, id: &PinId, pin: &Pin) -> bool {
+    fn fits_pin_limits(&self, id: &PinId, pin: &Pin) -> bool {
         let (mut all, mut of_clients) = ((0, 0), (0, 0));
         let others = self.named_pins.iter().filter(|(other, _)| *other != id);
         for (id, pin) in others.chain([(id, pin)]) {

@@ -148,7 +148,7 @@ fn a_long_name_or_note_is_refused() {
     for (name, note) in [(MAX_NAME_BYTES + 1, 0), (1, MAX_NOTE_BYTES + 1)] {
         let new = new_pin(&"n".repeat(name), "", None, &"n".repeat(note));
         let refs = one.selected();
-        let reason = one.0.refused(Command::AddPin { refs, new, now: 0 });
+        let reason = one.0.rejected(Command::AddPin { refs, new, now: 0 });
         assert!(reason.contains("is longer than"), "{reason}");
     }
 }

@@ -206,7 +206,7 @@ fn clients_cannot_use_up_the_releases_of_operators() {
     machine.done(pin("last", "token:ci", Some(9)));
     assert!(
         machine
-            .refused(pin("more", "token:ci", None))
+            .rejected(pin("more", "token:ci", None))
             .contains("limit of 40000 releases")
     );
     machine.done(pin("last", "token:ci", None));
@@ -232,16 +232,16 @@ fn pushes_do_not_crowd_administrative_entries_out_of_the_history() {
     let Record::HistoryIndex(index) = &machine.records[&RecordKey::HistoryIndex] else {
         panic!("the history has no index");
     };
-    let (pushes, kept) = (
+    let (pushes, retained) = (
         index.lanes[&Lane::Pushes],
         machine.events(Lane::Pushes).len() as u64,
     );
     assert!(
-        (1_000..=Lane::Pushes.max_bytes() / 16_000).contains(&kept),
-        "{kept}"
+        (1_000..=Lane::Pushes.max_bytes() / 16_000).contains(&retained),
+        "{retained}"
     );
     assert_eq!(
-        (pushes.discarded + kept, pushes.discarded_until),
+        (pushes.discarded + retained, pushes.discarded_until),
         (1_199, Some(pushes.discarded))
     );
     assert_eq!(machine.events(Lane::Admin).len(), 1);

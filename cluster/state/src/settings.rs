@@ -158,10 +158,10 @@ impl Settings {
                 "index_only has {prefixes} prefixes, expected at most {MAX_INDEX_PREFIXES}"
             ));
         }
-        let patience = self.ref_patience_ms;
-        if patience > MAX_REF_PATIENCE_MS {
+        let timeout_ms = self.ref_patience_ms;
+        if timeout_ms > MAX_REF_PATIENCE_MS {
             return Err(format!(
-                "ref_patience_ms is {patience}, expected at most {MAX_REF_PATIENCE_MS}"
+                "ref_patience_ms is {timeout_ms}, expected at most {MAX_REF_PATIENCE_MS}"
             ));
         }
         self.downloads.check()

@@ -87,7 +87,7 @@ impl Machine {
         effects
     }
 
-    pub(super) fn refused(&mut self, command: Command) -> String {
+    pub(super) fn rejected(&mut self, command: Command) -> String {
         let before = self.state.clone();
         let effects = self.apply(command.clone());
         assert_eq!(self.state, before, "a refusal changed the state");
@@ -115,13 +115,13 @@ impl Machine {
 #[test]
 fn a_cluster_is_founded_once_and_first() {
     let mut machine = Machine::default();
-    let reason = machine.refused(Command::SetRefs {
+    let reason = machine.rejected(Command::SetRefs {
         keys: vec![key("a")],
         value: value("a"),
     });
     assert!(reason.contains("not initialized"), "{reason}");
     let mut machine = Machine::founded();
-    let reason = machine.refused(init_cluster(ClusterId(2), Settings::default()));
+    let reason = machine.rejected(init_cluster(ClusterId(2), Settings::default()));
     assert!(reason.contains("already initialized"), "{reason}");
 }
 
@@ -135,7 +135,7 @@ fn a_name_belongs_to_one_member_and_an_id_to_one_name() {
     };
     assert!(!machine.done(again).changed, "the same node asked again");
     for (id, name, why) in [(2, "one", "is taken"), (1, "two", "belongs to")] {
-        let reason = machine.refused(Command::AddMember {
+        let reason = machine.rejected(Command::AddMember {
             id: NodeId(id),
             member: member(name, "b"),
         });
@@ -191,11 +191,11 @@ fn a_member_that_could_not_be_used_is_refused() {
         },
     ] {
         let id = NodeId(1);
-        Machine::founded().refused(Command::AddMember { id, member: bad });
+        Machine::founded().rejected(Command::AddMember { id, member: bad });
     }
     let mut machine = Machine::founded();
     machine.add(1, "one", "a");
-    machine.refused(Command::Announce {
+    machine.rejected(Command::Announce {
         id: NodeId(1),
         peer_address: long,
         client_address: String::new(),
@@ -225,7 +225,7 @@ fn an_epoch_holds_every_active_member_and_no_other() {
     assert_eq!(shape, [(1, vec![1, 2]), (2, vec![1, 2, 3])]);
     let reason = {
         let unknown = machine.activate(&[4, 9]);
-        machine.refused(unknown)
+        machine.rejected(unknown)
     };
     assert!(reason.contains("is not a member"), "{reason}");
 }
@@ -239,12 +239,16 @@ fn access_rules_are_replaced_only_by_who_has_seen_them() {
     };
     machine.done(set("one", 0));
     let seen = machine.state.access.revision;
-    assert!(machine.refused(set("two", 0)).contains("changed meanwhile"));
+    assert!(
+        machine
+            .rejected(set("two", 0))
+            .contains("changed meanwhile")
+    );
     machine.done(set("two", seen));
     assert_eq!(machine.state.access.text, "two");
     let latest = machine.state.access.revision;
     let long = "x".repeat(MAX_ACCESS_BYTES + 1);
-    assert!(machine.refused(set(&long, latest)).contains("longer than"));
+    assert!(machine.rejected(set(&long, latest)).contains("longer than"));
 }
 
 #[test]
@@ -258,13 +262,13 @@ fn a_ninth_epoch_waits_for_the_oldest() {
         machine.done(command);
     }
     let ninth = machine.activate(&[LIVE_EPOCHS as u64 + 1]);
-    let reason = machine.refused(ninth);
+    let reason = machine.rejected(ninth);
     assert!(reason.contains("from epoch 1"), "{reason}");
     let settings = Settings {
         replicas: 4,
         ..Settings::default()
     };
-    machine.refused(Command::ChangeSettings {
+    machine.rejected(Command::ChangeSettings {
         settings,
         replaces: None,
     });
@@ -315,11 +319,11 @@ fn settings_are_checked_and_a_new_factor_begins_an_epoch() {
             ..good.clone()
         },
     ] {
-        Machine::founded().refused(Command::ChangeSettings {
+        Machine::founded().rejected(Command::ChangeSettings {
             settings: bad.clone(),
             replaces: None,
         });
-        Machine::default().refused(init_cluster(ClusterId(1), bad));
+        Machine::default().rejected(init_cluster(ClusterId(1), bad));
     }
     let mut machine = Machine::founded();
     machine.add(1, "one", "a");
@@ -416,7 +420,7 @@ fn of_two_changes_of_the_same_settings_the_second_is_refused() {
         replaces: Some(Box::new(old.clone())),
     };
     machine.done(change(7_000));
-    let reason = machine.refused(change(8_000));
+    let reason = machine.rejected(change(8_000));
     assert!(reason.contains("changed meanwhile"), "{reason}");
 }
 
@@ -439,12 +443,12 @@ fn refs_past_a_limit_are_refused() {
         vec![key(&"x".repeat(MAX_REF_KEY_BYTES))],
         vec![key("a"); MAX_REFS_PER_COMMAND + 1],
     ] {
-        machine.refused(Command::SetRefs {
+        machine.rejected(Command::SetRefs {
             keys,
             value: value("1"),
         });
     }
-    machine.refused(Command::RemoveRefs {
+    machine.rejected(Command::RemoveRefs {
         why: String::new(),
         refs: vec![(key("a"), 1); MAX_REFS_PER_COMMAND + 1],
         unless_pinned_at: None,

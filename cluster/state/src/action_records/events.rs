@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use weir_core::{memory, types::key::ActionKey};
 
 /// Maximum number of events that a node retains, which takes about 6 MB.
-const REMEMBERED: usize = 100_000;
+const MAX_EVENTS: usize = 100_000;
 
 /// The most recent action result events on one node. Clones share the log.
 #[derive(Clone, Default)]
@@ -31,7 +31,7 @@ pub struct ResultEvent {
 impl ResultEvents {
     pub fn add(&self, action: ActionKey, event: ResultEvent) {
         let mut latest = self.latest.lock();
-        if latest.len() >= memory::scaled(REMEMBERED) {
+        if latest.len() >= memory::scaled(MAX_EVENTS) {
             latest.pop_front();
         }
         latest.push_back((action, event));

@@ -21,9 +21,9 @@ use super::{FoundResult, ResultPage, version_of, written};
 use crate::ResultFilter;
 
 /// Number of records that one request scans.
-const RECORDS: usize = 8_192;
+const RECORDS_PER_PAGE: usize = 8_192;
 /// Number of records read in one batch. At the maximum record size this is 32 MiB.
-const AT_ONCE: usize = 32;
+const READ_BATCH_SIZE: usize = 32;
 
 /// Returns the next page of results that match `filter`, starting after the key `after`. The scan
 /// does not count as a use of the records.
@@ -33,19 +33,19 @@ pub async fn find(
     after: Option<ActionKey>,
 ) -> Result<ResultPage, Error> {
     let mut page = ResultPage::default();
-    let mut looked_at = 0;
+    let mut scanned = 0;
     for byte in after.map_or(0, |key| key.0[0])..=u8::MAX {
         let mut records = records_in(store, byte).await?;
         records.retain(|key, _| Some(*key) > after);
         let records: Vec<_> = records.into_iter().collect();
-        for records in records.chunks(AT_ONCE) {
+        for records in records.chunks(READ_BATCH_SIZE) {
             for (key, found) in read(store, records).await {
                 if written(&found.record).is_some_and(|written| filter.fits(written)) {
                     page.found.insert(key, found);
                 }
             }
-            looked_at += records.len();
-            if looked_at >= RECORDS {
+            scanned += records.len();
+            if scanned >= RECORDS_PER_PAGE {
                 page.next = records.last().map(|(key, _)| *key);
                 return Ok(page);
             }

@@ -28,7 +28,7 @@ pub(super) fn create(
 
 pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<Change, Rejection> {
     let has_started = state.members.get(&id).is_some_and(|row| row.boot != 0);
-    let is_over = has_started || state.removed.contains(&id);
+    let has_joined = has_started || state.removed.contains(&id);
     let Some(token) = state.join_tokens.get_mut(&name) else {
         return Err("this join token is not known, or has expired".into());
     };
@@ -37,10 +37,10 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
             "this join token was revoked; create another one: weir join-token create".into(),
         );
     }
-    if token.nodes.contains(&id) && !is_over {
+    if token.nodes.contains(&id) && !has_joined {
         return Ok(UNCHANGED);
     }
-    if is_over || token.nodes.len() >= token.uses as usize {
+    if has_joined || token.nodes.len() >= token.uses as usize {
         return Err("this join token was used already".into());
     }
     token.nodes.insert(id);

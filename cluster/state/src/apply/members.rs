@@ -64,12 +64,12 @@ pub(super) fn announce(
     }
     let was_removed = state.removed.contains(&id);
     let Some(member) = state.members.get_mut(&id) else {
-        let why = if was_removed {
+        let reason = if was_removed {
             "was removed from the cluster"
         } else {
             "is not a member"
         };
-        return Err(format!("node {id} {why}"));
+        return Err(format!("node {id} {reason}"));
     };
     if !is_next_boot(member.boot, boot, known_boots) {
         return Err(format!(
@@ -141,7 +141,7 @@ pub(super) fn remove(
     if status == MemberStatus::Active {
         check_owners_left(state, id)?;
     }
-    take_out(state, id);
+    remove_member(state, id);
     let is_owner = |plan: &super::EpochPlan| plan.nodes.contains_key(&id);
     // Removal is the remedy when handoffs are stuck on a dead node, so it may start an epoch even
     // when the epoch limit is reached.
@@ -172,7 +172,7 @@ pub(super) fn replace(
     check_member(&member)?;
     // The old node nominally remains an owner in the current epoch until the new one has caught up,
     // because one epoch change moves less data than two.
-    take_out(state, old);
+    remove_member(state, old);
     add(state, id, member)?;
     retire(state);
     Ok(CHANGED)
@@ -245,7 +245,7 @@ fn retire(state: &mut ClusterState) {
     }
 }
 
-fn take_out(state: &mut ClusterState, id: NodeId) {
+fn remove_member(state: &mut ClusterState, id: NodeId) {
     state.members.remove(&id);
     state.removed.insert(id);
 }

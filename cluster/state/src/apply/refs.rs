@@ -120,14 +120,14 @@ pub(super) fn set(
 pub(super) fn remove(
     rows: &mut Transaction<'_>,
     refs: Vec<(RefKey, u64)>,
-    why: &str,
+    reason: &str,
     unless_pinned_at: Option<u64>,
 ) -> Result<Change, Failure> {
     check_count(refs.len())?;
     for (key, revision) in refs {
         let as_seen = |row: &Ref| row.revision == revision && !is_spared(row, unless_pinned_at);
         if let Some(old) = rows.get(&key)?.filter(as_seen) {
-            rows.log_ref(rows.lane_of_author(), &key, [Some(&old), None], why)?;
+            rows.log_ref(rows.lane_of_author(), &key, [Some(&old), None], reason)?;
             rows.write(key, Some(&old), None)?;
         }
     }
@@ -139,7 +139,7 @@ pub(super) fn replace(
     state: &mut ClusterState,
     rows: &mut Transaction<'_>,
     refs: Vec<Replacement>,
-    why: &str,
+    reason: &str,
     now: u64,
 ) -> Result<Change, Failure> {
     check_keys(refs.iter().map(|it| &it.key))?;
@@ -168,7 +168,7 @@ pub(super) fn replace(
                 rows.lane_of_author(),
                 &key,
                 [old.as_ref(), with.as_ref()],
-                why,
+                reason,
             )?;
         }
         rows.write(key, old.as_ref(), with)?;

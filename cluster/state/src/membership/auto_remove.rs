@@ -5,7 +5,7 @@
 //!
 //! - Silence is counted only while this node is the leader, on its monotonic clock and in small
 //!   steps, because a leader that was suspended has not heard from anyone either.
-//! - If members in two zones became silent at about the same time ([`TOGETHER`]), neither is
+//! - If members in two zones became silent at about the same time ([`CORRELATION_WINDOW`]), neither is
 //!   removed: a network partition or a fault of this node is more likely. Members that became
 //!   silent far apart are assumed to have failed independently.
 //! - A member with the last copy of a slot is never removed. In each live epoch, every slot must
@@ -35,7 +35,7 @@ const MAX_PER_OBSERVATION: Duration = Duration::from_secs(1);
 /// Members of different zones that become silent within this time are assumed to share a cause. A
 /// network partition silences nodes within seconds, and a fault that spreads between zones, such as
 /// a bad rollout, takes minutes.
-const TOGETHER: Duration = Duration::from_secs(600);
+const CORRELATION_WINDOW: Duration = Duration::from_secs(600);
 
 /// How long each unresponsive member has been silent, as observed by the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -87,7 +87,7 @@ pub fn to_remove(view: &View, silence: &Silence, unusable: &BTreeSet<NodeId>) ->
     }
     let died_alone = |since: Duration, zone: &str| {
         let mut others = silent.values().filter(|(_, other)| other.zone != zone);
-        others.all(|(other, _)| other.abs_diff(since) > TOGETHER)
+        others.all(|(other, _)| other.abs_diff(since) > CORRELATION_WINDOW)
     };
     let mut dead: Vec<_> = silent
         .iter()
@@ -97,11 +97,11 @@ pub fn to_remove(view: &View, silence: &Silence, unusable: &BTreeSet<NodeId>) ->
     // The one that died first is removed first.
     dead.sort_unstable_by(|a, b| b.cmp(a));
     let placed = view.placements().iter().flat_map(|p| p.nodes());
-    let gone: BTreeSet<_> = placed
+    let unavailable: BTreeSet<_> = placed
         .filter(|id| is_out(id) || view.member(*id).is_none())
         .collect();
     let dead = dead.into_iter().map(|(_, id)| id);
-    let mut removable = dead.filter(|id| last_copies(view.placements(), *id, &gone) == 0);
+    let mut removable = dead.filter(|id| last_copies(view.placements(), *id, &unavailable) == 0);
     removable.next()
 }
 

@@ -82,12 +82,12 @@ pub fn choose_voters(
     }
     loop {
         let chosen = pick(&by_zone, wanted);
-        let most_in_a_zone = by_zone
+        let max_per_zone = by_zone
             .values()
             .map(|zone| zone.iter().filter(|(_, id)| chosen.contains(id)).count())
             .max()
             .unwrap_or(0);
-        let needless = by_zone.len() >= 3 && wanted > 3 && 2 * most_in_a_zone > wanted;
+        let needless = by_zone.len() >= 3 && wanted > 3 && 2 * max_per_zone > wanted;
         if !needless {
             return chosen;
         }
@@ -105,12 +105,12 @@ fn pick(by_zone: &BTreeMap<&str, Vec<(Rank, NodeId)>>, wanted: usize) -> BTreeSe
             .values()
             .filter_map(|zone| zone.get(round))
             .collect();
-        let room = wanted - chosen.len();
-        if in_round.is_empty() || room == 0 {
+        let remaining = wanted - chosen.len();
+        if in_round.is_empty() || remaining == 0 {
             break;
         }
         in_round.sort();
-        chosen.extend(in_round.into_iter().take(room).map(|(_, id)| *id));
+        chosen.extend(in_round.into_iter().take(remaining).map(|(_, id)| *id));
     }
     chosen
 }

@@ -18,13 +18,13 @@ impl Placement {
         let caps = self.caps();
         let mut held = vec![0; self.nodes.len()];
         let mut table = Vec::with_capacity(self.width * SLOTS);
-        let mut walked = self.walked(0);
+        let mut cached_walk = self.cached_walk(0);
         for slot in Slot::all() {
             // Most slots begin between the same two vnodes as the one before.
-            if start_position(slot) > walked.until {
-                walked = self.walked(start_position(slot));
+            if start_position(slot) > cached_walk.until {
+                cached_walk = self.cached_walk(start_position(slot));
             }
-            let owners = self.choose(&mut walked, &held, &caps);
+            let owners = self.choose(&mut cached_walk, &held, &caps);
             for number in &owners {
                 held[usize::from(*number)] += 1;
             }
@@ -34,8 +34,8 @@ impl Placement {
     }
 
     /// Starts a cached walk of the ring from `position`, which following slots can reuse.
-    fn walked(&self, position: u64) -> Walked<impl Iterator<Item = u16>> {
-        Walked {
+    fn cached_walk(&self, position: u64) -> CachedWalk<impl Iterator<Item = u16>> {
+        CachedWalk {
             until: self.ring.alike_until(position),
             order: Vec::new(),
             rest: self.walk(position),
@@ -46,7 +46,7 @@ impl Placement {
     /// the strictest spread still possible, preferring nodes that are below their slot cap.
     fn choose(
         &self,
-        walked: &mut Walked<impl Iterator<Item = u16>>,
+        cached_walk: &mut CachedWalk<impl Iterator<Item = u16>>,
         held: &[u64],
         caps: &[u64],
     ) -> Vec<u16> {
@@ -60,11 +60,12 @@ impl Placement {
                         differ(node, owner)
                     })
                 };
-                let roomy = |number: u16| held[usize::from(number)] < caps[usize::from(number)];
-                walked
-                    .find(|number| fits(number) && roomy(number))
+                let is_below_cap =
+                    |number: u16| held[usize::from(number)] < caps[usize::from(number)];
+                cached_walk
+                    .find(|number| fits(number) && is_below_cap(number))
                     // All suitable nodes are at their cap, so ignore the cap.
-                    .or_else(|| walked.find(fits))
+                    .or_else(|| cached_walk.find(fits))
             });
             owners.extend(found);
         }
@@ -73,14 +74,14 @@ impl Placement {
 }
 
 /// A walk of the ring that remembers the nodes it has passed.
-struct Walked<W> {
+struct CachedWalk<W> {
     /// The last ring position whose walk is identical to this one.
     until: u64,
     order: Vec<u16>,
     rest: W,
 }
 
-impl<W: Iterator<Item = u16>> Walked<W> {
+impl<W: Iterator<Item = u16>> CachedWalk<W> {
     /// Returns the first node on the walk that satisfies `fits`.
     fn find(&mut self, fits: impl Fn(u16) -> bool) -> Option<u16> {
         let known = self.order.iter().copied().find(|number| fits(*number));

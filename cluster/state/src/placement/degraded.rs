@@ -72,15 +72,15 @@ impl View {
         let (replicas, quorum) = (settings.replicas as usize, settings.write_quorum as usize);
         let mut degraded = Vec::new();
         if replicas > width {
-            let (why, until) = if nodes > width {
-                let why = format!("more than {REPLICA_LIMIT} are not supported");
-                (why, format!("replicas is {REPLICA_LIMIT} or less"))
+            let (reason, until) = if nodes > width {
+                let reason = format!("more than {REPLICA_LIMIT} are not supported");
+                (reason, format!("replicas is {REPLICA_LIMIT} or less"))
             } else {
-                let why = format!("the cluster has {}", plural(nodes, "node"));
-                (why, format!("{} own blobs", plural(replicas, "node")))
+                let reason = format!("the cluster has {}", plural(nodes, "node"));
+                (reason, format!("{} own blobs", plural(replicas, "node")))
             };
             let what = format!(
-                "blobs have {} instead of {replicas}: {why}",
+                "blobs have {} instead of {replicas}: {reason}",
                 plural(width, "copy")
             );
             degraded.push(Degraded::new("copies", "P1, P2", what, until));
@@ -153,16 +153,16 @@ impl View {
 
     /// Reports owners that were replaced and whose successors own nothing yet.
     fn owners_left(&self, current: &Placement) -> Option<Degraded> {
-        let gone = current.nodes().filter(|node| self.member(*node).is_none());
-        let gone = gone.count();
+        let departed = current.nodes().filter(|node| self.member(*node).is_none());
+        let departed = departed.count();
         let what = format!(
             "{} of epoch {} left: blobs have fewer than {}",
-            plural(gone, "owner"),
+            plural(departed, "owner"),
             self.epoch(),
             plural(current.width(), "copy"),
         );
         let until = "another node has replaced them";
-        (gone > 0).then(|| Degraded::new("gone", "P1, P2", what, until))
+        (departed > 0).then(|| Degraded::new("gone", "P1, P2", what, until))
     }
 
     /// Reports active members that own nothing in this epoch.

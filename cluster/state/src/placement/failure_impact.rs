@@ -106,14 +106,18 @@ fn impact_by<K: Ord + Clone>(
 }
 
 /// Counts the slots whose last copy may be on `node`: slots that it owns in a live epoch in which
-/// all their other owners are in `gone`. Older epochs count too, because blobs may not have been
+/// all their other owners are in `unavailable`. Older epochs count too, because blobs may not have been
 /// handed off yet.
 #[must_use]
-pub fn last_copies(placements: &[Arc<Placement>], node: NodeId, gone: &BTreeSet<NodeId>) -> u64 {
+pub fn last_copies(
+    placements: &[Arc<Placement>],
+    node: NodeId,
+    unavailable: &BTreeSet<NodeId>,
+) -> u64 {
     let lost = |placement: &Placement, slot| {
         let mut owners = placement.owners(slot);
         owners.clone().any(|owner| owner == node)
-            && owners.all(|owner| owner == node || gone.contains(&owner))
+            && owners.all(|owner| owner == node || unavailable.contains(&owner))
     };
     let slots = Slot::all().filter(|slot| placements.iter().any(|p| lost(p, *slot)));
     slots.count() as u64

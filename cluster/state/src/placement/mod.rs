@@ -36,7 +36,7 @@ mod watch;
 
 use std::{collections::BTreeMap, fmt, sync::OnceLock};
 
-use shares::{Taker, water_fill};
+use shares::{Participant, water_fill};
 use weir_core::{Epoch, NodeId, Slot, types::ids::SLOTS};
 
 use crate::{
@@ -232,30 +232,30 @@ impl Placement {
             *weight += u64::from(node.weight);
             *count += 1;
         }
-        let takers: Vec<_> = zones
+        let participants: Vec<_> = zones
             .iter()
-            .map(|&(weight, count)| Taker {
+            .map(|&(weight, count)| Participant {
                 weight,
                 // With fewer zones than copies, each zone holds at least one copy of every slot.
-                least: if spread { 0 } else { slots },
-                most: if spread { slots } else { slots * count },
+                min: if spread { 0 } else { slots },
+                max: if spread { slots } else { slots * count },
             })
             .collect();
-        let shares = water_fill(slots * width, &takers);
+        let shares = water_fill(slots * width, &participants);
         let mut fair = vec![0; self.nodes.len()];
         for (zone, share) in shares.into_iter().enumerate() {
             let members: Vec<_> = (0..self.nodes.len())
                 .filter(|number| usize::from(self.nodes[*number].zone) == zone)
                 .collect();
-            let takers: Vec<_> = members
+            let participants: Vec<_> = members
                 .iter()
-                .map(|number| Taker {
+                .map(|number| Participant {
                     weight: u64::from(self.nodes[*number].weight),
-                    least: 0,
-                    most: slots,
+                    min: 0,
+                    max: slots,
                 })
                 .collect();
-            for (number, share) in members.into_iter().zip(water_fill(share, &takers)) {
+            for (number, share) in members.into_iter().zip(water_fill(share, &participants)) {
                 fair[number] = share;
             }
         }

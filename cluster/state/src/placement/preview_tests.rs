@@ -25,7 +25,7 @@ fn bytes(state: &ClusterState) -> BTreeMap<NodeId, u64> {
     placement.nodes().map(held).collect()
 }
 
-fn look(state: &ClusterState, change: &Change) -> Preview {
+fn preview_change(state: &ClusterState, change: &Change) -> Preview {
     preview(state, change, &bytes(state)).unwrap()
 }
 
@@ -42,7 +42,7 @@ mod slow {
     #[test]
     fn a_join_gives_the_newcomer_its_share_and_says_what_it_costs() {
         let state = state_of(&["a", "b", "c"], 3, 2);
-        let seen = look(&state, &join("d"));
+        let seen = preview_change(&state, &join("d"));
         assert_eq!((seen.from.0, seen.to.0), (1, 2));
         let new = seen
             .nodes
@@ -62,13 +62,13 @@ mod slow {
     #[test]
     fn a_drain_moves_what_the_node_owned_to_the_others() {
         let state = state_of(&["a", "a", "b", "c"], 3, 2);
-        let seen = look(&state, &Change::Drain(node(1)));
+        let seen = preview_change(&state, &Change::Drain(node(1)));
         let gone = seen.nodes.iter().find(|move_| move_.id == node(1)).unwrap();
         assert!(gone.slots_before > 0);
         assert_eq!((gone.slots_after, gone.bytes_after), (0, 0));
         assert!(seen.moved >= gone.slots_before);
         assert_eq!(seen.copies, (3, 3));
-        let seen = look(&state_of(&["a", "b", "c"], 3, 2), &Change::Remove(node(1)));
+        let seen = preview_change(&state_of(&["a", "b", "c"], 3, 2), &Change::Remove(node(1)));
         assert_eq!(
             (seen.moved, seen.copies),
             (0, (3, 2)),
@@ -81,7 +81,7 @@ mod slow {
         let state = state_of(&["a"], 1, 1);
         let rejection = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
         assert!(
-            matches!(&rejection, Error::Invalid(why) if why.contains("last one that owns blobs"))
+            matches!(&rejection, Error::Invalid(reason) if reason.contains("last one that owns blobs"))
         );
         let unknown = preview(&state, &Change::Remove(node(9)), &BTreeMap::new()).unwrap_err();
         assert!(unknown.to_string().contains("not a member"));
@@ -95,10 +95,10 @@ mod slow {
         }
         let mut settings = state.settings.clone();
         settings.set("lease", "1h").unwrap();
-        let seen = look(&state, &Change::Settle(settings.clone()));
+        let seen = preview_change(&state, &Change::Settle(settings.clone()));
         assert_eq!((seen.from, seen.moved), (seen.to, 0));
         settings.set("replicas", "4").unwrap();
-        let seen = look(&state, &Change::Settle(settings));
+        let seen = preview_change(&state, &Change::Settle(settings));
         assert_eq!((seen.copies, seen.moved), ((3, 4), SLOTS as u64));
         let member = &state.members[&node(4)];
         let heavier = Change::Relabel {
@@ -107,16 +107,16 @@ mod slow {
             host: member.host.clone(),
             weight: 2,
         };
-        let seen = look(&state, &heavier);
+        let seen = preview_change(&state, &heavier);
         assert!(seen.moved > 0 && seen.ideal > 0, "{seen:?}");
     }
 
     #[test]
     fn no_change_shows_what_moves_now() {
         let first = state_of(&["a", "b", "c", "d"], 3, 2);
-        assert_eq!(look(&first, &Change::Nothing).moved, 0);
+        assert_eq!(preview_change(&first, &Change::Nothing).moved, 0);
         let second = epoch_of(&first, &[1, 2, 3]);
-        let seen = look(&second, &Change::Nothing);
+        let seen = preview_change(&second, &Change::Nothing);
         assert_eq!((seen.from.0, seen.to.0), (1, 2));
         assert!(seen.moved > 0);
     }
@@ -217,7 +217,7 @@ mod slow {
             let zones = ["a", "b", "c", "a", "b", "c", "d"];
             let state = state_of(&zones[..count], 3, 2);
             let id = node(1 + (drained % count) as u64);
-            let seen = look(&state, &Change::Drain(id));
+            let seen = preview_change(&state, &Change::Drain(id));
             let mut real = ClusterState::clone(&state);
             let rows = BTreeMap::new();
             apply(&mut real, &rows, 1, Command::Drain { id, on: true }).unwrap();
@@ -244,7 +244,7 @@ mod long {
             let labels: Vec<_> = labels.iter().map(String::as_str).collect();
             let state = state_of(&labels, 3, 2);
             for into in 0..=zones {
-                let seen = look(&state, &join(&format!("z{into}")));
+                let seen = preview_change(&state, &join(&format!("z{into}")));
                 assert!(seen.ideal > 0);
                 assert!(
                     seen.moved * 100 <= seen.ideal * 124,

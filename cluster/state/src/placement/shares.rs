@@ -5,19 +5,27 @@
 /// A participant that receives a share of a total in proportion to its weight, bounded by `min` and
 /// `max`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Taker {
+pub(super) struct Participant {
     pub weight: u64,
-    pub least: u64,
-    pub most: u64,
+    pub min: u64,
+    pub max: u64,
 }
 
 /// Divides `total` by water-filling: raises a common level until the shares add up to `total` or
 /// all have reached their `max`. Shares are rounded up, so their sum may exceed the total by up to
 /// one per participant.
-pub(super) fn water_fill(total: u64, takers: &[Taker]) -> Vec<u64> {
-    let held = |level: u128| -> u64 { takers.iter().map(|taker| part(level, *taker)).sum() };
+pub(super) fn water_fill(total: u64, participants: &[Participant]) -> Vec<u64> {
+    let held = |level: u128| -> u64 {
+        participants
+            .iter()
+            .map(|participant| part(level, *participant))
+            .sum()
+    };
     // At this level even the participant with the lowest weight reaches its maximum.
-    let full = takers.iter().map(|taker| u128::from(taker.most)).max();
+    let full = participants
+        .iter()
+        .map(|participant| u128::from(participant.max))
+        .max();
     let (mut low, mut high) = (0, full.unwrap_or(0) << LEVEL_BITS);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -27,39 +35,38 @@ pub(super) fn water_fill(total: u64, takers: &[Taker]) -> Vec<u64> {
             low = middle + 1;
         }
     }
-    takers.iter().map(|taker| part(low, *taker)).collect()
+    participants
+        .iter()
+        .map(|participant| part(low, *participant))
+        .collect()
 }
 
 /// Number of fractional bits in a level, which is a share per unit of weight.
 const LEVEL_BITS: u32 = 32;
 
-fn part(level: u128, taker: Taker) -> u64 {
-    let raised = (level * u128::from(taker.weight.max(1))).div_ceil(1 << LEVEL_BITS);
+fn part(level: u128, participant: Participant) -> u64 {
+    let raised = (level * u128::from(participant.weight.max(1))).div_ceil(1 << LEVEL_BITS);
     u64::try_from(raised)
         .unwrap_or(u64::MAX)
-        .min(taker.most)
-        .max(taker.least)
+        .min(participant.max)
+        .max(participant.min)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn fill(total: u64, takers: &[(u64, u64, u64)]) -> Vec<u64> {
-        let takers: Vec<_> = takers
+    fn fill(total: u64, participants: &[(u64, u64, u64)]) -> Vec<u64> {
+        let participants: Vec<_> = participants
             .iter()
-            .map(|&(weight, least, most)| Taker {
-                weight,
-                least,
-                most,
-            })
+            .map(|&(weight, min, max)| Participant { weight, min, max })
             .collect();
-        water_fill(total, &takers)
+        water_fill(total, &participants)
     }
 
     #[test]
     fn parts_follow_weights_within_their_bounds() {
-        for (total, takers, parts) in [
+        for (total, participants, parts) in [
             (300, vec![(1, 0, 1000); 3], vec![100, 100, 100]),
             (
                 300,
@@ -84,7 +91,11 @@ mod tests {
             (999, vec![(1, 0, 10), (1, 0, 20)], vec![10, 20]),
             (5, vec![], vec![]),
         ] {
-            assert_eq!(fill(total, &takers), parts, "{total} over {takers:?}");
+            assert_eq!(
+                fill(total, &participants),
+                parts,
+                "{total} over {participants:?}"
+            );
         }
     }
 }

@@ -103,8 +103,8 @@ fn five_equal_nodes_hold_the_same_within_three_percent() {
     let placement = Placement::compute(&even(3, &[1, 1, 1, 1, 1]));
     let held: Vec<_> = placement.nodes().map(|n| placement.slots_of(n)).collect();
     let mean = (3 * SLOTS) as f64 / 5.0;
-    let most = *held.iter().max().unwrap() as f64;
-    assert!(most / mean <= 1.04, "{held:?}");
+    let max_held = *held.iter().max().unwrap() as f64;
+    assert!(max_held / mean <= 1.04, "{held:?}");
 }
 
 #[test]

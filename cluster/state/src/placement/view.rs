@@ -133,7 +133,7 @@ impl View {
         // Both a missing and an empty placement yield no owners.
         let owners = self.current().map(|current| current.owners(digest.slot()));
         let count = owners.as_ref().map_or(0, ExactSizeIterator::len);
-        Counted {
+        KnownLength {
             inner: owners.into_iter().flatten(),
             count,
         }
@@ -253,12 +253,12 @@ impl View {
 
 /// An iterator adapter that adds a known length.
 #[derive(Clone)]
-struct Counted<I> {
+struct KnownLength<I> {
     inner: I,
     count: usize,
 }
 
-impl<I: Iterator> Iterator for Counted<I> {
+impl<I: Iterator> Iterator for KnownLength<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
@@ -272,4 +272,4 @@ impl<I: Iterator> Iterator for Counted<I> {
     }
 }
 
-impl<I: Iterator> ExactSizeIterator for Counted<I> {}
+impl<I: Iterator> ExactSizeIterator for KnownLength<I> {}

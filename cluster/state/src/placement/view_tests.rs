@@ -8,18 +8,18 @@ use crate::{
     testing::states::{epoch_of, node, state_of},
 };
 
-fn weaker(view: &View) -> Vec<String> {
+fn degraded_guarantees(view: &View) -> Vec<String> {
     view.degraded_promises()
         .iter()
         .map(ToString::to_string)
         .collect()
 }
 
-fn check_weaker(zones: &[&str], replicas: u32, write_quorum: u32, expected: &[&str]) {
+fn check_degraded(zones: &[&str], replicas: u32, write_quorum: u32, expected: &[&str]) {
     let state = state_of(zones, replicas, write_quorum);
     let view = View::from_state(node(1), &state, None);
     assert_eq!(
-        weaker(&view),
+        degraded_guarantees(&view),
         expected,
         "{zones:?} R={replicas} W={write_quorum}"
     );
@@ -27,22 +27,22 @@ fn check_weaker(zones: &[&str], replicas: u32, write_quorum: u32, expected: &[&s
 
 #[test]
 fn what_is_weaker_than_configured_is_named() {
-    check_weaker(&["a", "b", "c"], 3, 2, &[]);
+    check_degraded(&["a", "b", "c"], 3, 2, &[]);
     // A single-node cluster is not reported as degraded unless it once had another node.
-    check_weaker(&["a"], 3, 2, &[]);
+    check_degraded(&["a"], 3, 2, &[]);
     let state = state_of(&["a", "b"], 3, 2);
     let mut left = ClusterState::clone(&epoch_of(&state, &[1]));
     left.members.remove(&node(2));
     left.epochs.remove(0);
     let view = View::from_state(node(1), &Arc::new(left), None);
     assert_eq!(
-        weaker(&view),
+        degraded_guarantees(&view),
         [
             "blobs have 1 copy instead of 3: the cluster has 1 node (P1, P2)",
             "uploads are acknowledged at 1 copy instead of 2: the cluster has 1 node (P1)",
         ]
     );
-    check_weaker(
+    check_degraded(
         &["a", "a", "b"],
         3,
         2,
@@ -52,7 +52,7 @@ fn what_is_weaker_than_configured_is_named() {
     );
     let view = View::from_state(node(1), &Arc::default(), None);
     assert_eq!(
-        weaker(&view),
+        degraded_guarantees(&view),
         ["the cluster has no active node yet: nothing can be stored (P1, P3)"]
     );
 }

@@ -45,10 +45,10 @@ pub fn watch(
 pub async fn at_least(
     views: &mut watch::Receiver<Arc<View>>,
     epoch: Epoch,
-    patience: Duration,
+    max_wait: Duration,
 ) -> bool {
     let waiting = views.wait_for(|view| view.epoch() >= epoch);
-    matches!(tokio::time::timeout(patience, waiting).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(max_wait, waiting).await, Ok(Ok(_)))
 }
 
 #[cfg(test)]

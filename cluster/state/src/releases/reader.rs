@@ -63,7 +63,7 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
     }
 
     /// Like `expand`, but includes only the `limit` most recently created releases.
-    pub fn expand_newest(&self, key: &RefKey, found: &mut Ref, most: usize) -> Result<(), Error> {
+    pub fn expand_newest(&self, key: &RefKey, found: &mut Ref, limit: usize) -> Result<(), Error> {
         let numbers = self.numbers(key, found)?;
         found.retain_pins(&self.condition);
         mem::take(&mut found.releases);
@@ -71,7 +71,7 @@ impl<C: Deref<Target: Consensus>> ReleaseReader<C> {
             numbers
                 .iter()
                 .rev()
-                .take(most)
+                .take(limit)
                 .filter_map(|number| self.get(number)),
         );
         Ok(())

@@ -86,16 +86,16 @@ impl Transaction<'_> {
         }
         let mut pins: Vec<(NewPin, u64, ReleaseSet)> = Vec::new();
         for (new, number) in batch.new_pins().zip(numbers) {
-            let mut namesakes = self.numbers_of(&new.id)?;
-            namesakes.remove(number);
-            pins.push((new, number, namesakes));
+            let mut same_name_releases = self.numbers_of(&new.id)?;
+            same_name_releases.remove(number);
+            pins.push((new, number, same_name_releases));
         }
         for (key, indexes) in rows {
             let Some(old) = self.get(key)? else { continue };
             let (mut row, mut joined) = (old.clone(), Vec::new());
             let own = indexes.iter().filter_map(|index| pins.get(*index as usize));
-            for (new, number, namesakes) in own.filter(|(new, ..)| new.pin.holds_at(now)) {
-                if namesakes.is_empty() {
+            for (new, number, same_name_releases) in own.filter(|(new, ..)| new.pin.holds_at(now)) {
+                if same_name_releases.is_empty() {
                     joined.push((*number, new.pin.end()));
                     continue;
                 }

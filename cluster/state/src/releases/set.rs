@@ -141,9 +141,9 @@ mod tests {
 
     #[test]
     fn ten_years_of_releases_stay_small_also_when_branches_alternate() {
-        for (branches, most_runs) in [(1, 3), (2, 3), (3, 58)] {
+        for (branches, max_runs) in [(1, 3), (2, 3), (3, 58)] {
             let set = ReleaseSet::from_iter((1..=3_650).step_by(branches));
-            assert!(set.0.len() <= most_runs, "{branches} branches: {set:?}");
+            assert!(set.0.len() <= max_runs, "{branches} branches: {set:?}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// Maximum length of an entry. The list is part of the cluster state, which is always transferred
 /// whole.
-const ENTRY_BYTES: usize = 256;
+const MAX_ENTRY_BYTES: usize = 256;
 
 /// An entry of the download allow-list.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -78,7 +78,7 @@ impl FromStr for AllowEntry {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.len() > ENTRY_BYTES {
+        if text.len() > MAX_ENTRY_BYTES {
             return Err("at most 256 characters");
         }
         match text.split_once("://") {

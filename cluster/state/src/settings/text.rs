@@ -15,7 +15,7 @@ use crate::ClusterVersion;
 const YEAR_SECONDS: u32 = 365 * 86_400 + 86_400 / 4;
 
 /// Maximum length of an instance name prefix, equal to the maximum length of an instance name.
-const INSTANCE_BYTES: usize = 256;
+const MAX_INSTANCE_BYTES: usize = 256;
 
 /// Error for an invalid setting, with a description of what was expected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,75 +56,79 @@ impl Settings {
 
     /// Parses the value of a setting and sets it.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
-        let refuse = |expected| SettingError::Value {
+        let invalid_value = |expected| SettingError::Value {
             value: value.into(),
             expected,
         };
         let copies = || match value.parse() {
             Ok(number @ 1..=MAX_REPLICAS) => Ok(number),
-            _ => Err(refuse("a number from 1 to 9")),
+            _ => Err(invalid_value("a number from 1 to 9")),
         };
         match name {
             "replicas" => self.replicas = copies()?,
             "write_quorum" => self.write_quorum = copies()?,
             "lease" => match parse_seconds(value)? {
                 seconds @ 5..=YEAR_SECONDS => self.lease_seconds = seconds,
-                _ => return Err(refuse("a duration from 5s to 1y, e.g. 3h")),
+                _ => return Err(invalid_value("a duration from 5s to 1y, e.g. 3h")),
             },
             "refs.reads" => {
                 self.ref_reads = match value {
                     "available" => ReadMode::Available,
                     "linearizable" => ReadMode::Linearizable,
-                    _ => return Err(refuse("available or linearizable")),
+                    _ => return Err(invalid_value("available or linearizable")),
                 }
             }
             "refs.patience" => match u32::try_from(parse_duration_ms(value)?) {
                 Ok(ms @ 0..=MAX_REF_PATIENCE_MS) => self.ref_patience_ms = ms,
-                _ => return Err(refuse("a duration from 0s to 60s, e.g. 5s")),
+                _ => return Err(invalid_value("a duration from 0s to 60s, e.g. 5s")),
             },
             "initial_nodes" => match value.parse() {
                 Ok(number @ 1..=MAX_INITIAL_NODES) => self.initial_nodes = number,
-                _ => return Err(refuse("a number from 1 to 50")),
+                _ => return Err(invalid_value("a number from 1 to 50")),
             },
             "auto_remove_after" if value == "off" => self.auto_remove_seconds = 0,
             "auto_remove_after" => match parse_seconds(value)? {
                 seconds @ MIN_AUTO_REMOVE_SECONDS..=YEAR_SECONDS => {
                     self.auto_remove_seconds = seconds;
                 }
-                _ => return Err(refuse("off, or a duration from 10m to 1y, e.g. 24h")),
+                _ => return Err(invalid_value("off, or a duration from 10m to 1y, e.g. 24h")),
             },
             "repair.rate" if value == "off" => self.repair_bytes_per_second = 0,
             "repair.rate" => match parse_rate(value)? {
                 rate @ MIN_REPAIR_RATE.. => self.repair_bytes_per_second = rate,
-                _ => return Err(refuse("off, or bytes per second from 1MiB, e.g. 100MiB")),
+                _ => {
+                    return Err(invalid_value(
+                        "off, or bytes per second from 1MiB, e.g. 100MiB",
+                    ));
+                }
             },
             "scrub.every" => match parse_seconds(value)? {
                 seconds @ MIN_SCRUB_SECONDS..=YEAR_SECONDS => self.scrub_seconds = seconds,
-                _ => return Err(refuse("a duration from 1h to 1y, e.g. 14d")),
+                _ => return Err(invalid_value("a duration from 1h to 1y, e.g. 14d")),
             },
             "compress_between_zones" => {
                 self.compress_between_zones = match value {
                     "on" => true,
                     "off" => false,
-                    _ => return Err(refuse("on or off")),
+                    _ => return Err(invalid_value("on or off")),
                 }
             }
             "downloads.allow" => self.downloads.set_allow(value)?,
             "downloads.max_size" => match parse_bytes(value)? {
                 bytes if downloads::MAX_BYTES.contains(&bytes) => self.downloads.max_bytes = bytes,
-                _ => return Err(refuse("a size from 1B to 8GiB, e.g. 2GiB")),
+                _ => return Err(invalid_value("a size from 1B to 8GiB, e.g. 2GiB")),
             },
             "downloads.timeout" => match parse_seconds(value)? {
                 seconds if downloads::TIMEOUT_SECONDS.contains(&seconds) => {
                     self.downloads.timeout_seconds = seconds;
                 }
-                _ => return Err(refuse("a duration from 1s to 6h, e.g. 10min")),
+                _ => return Err(invalid_value("a duration from 1s to 6h, e.g. 10min")),
             },
             "refs.index_only" => match (value, prefixes(value)) {
                 ("off", _) => self.index_only = Vec::new(),
                 (_, Some(prefixes)) => self.index_only = prefixes,
                 _ => {
-                    return Err(refuse(
+                    return Err(invalid_value(
                         "off, * for every instance, or up to 32 instance names with commas \
                          between them, e.g. index,team/a",
                     ));
@@ -203,7 +207,7 @@ fn prefixes(text: &str) -> Option<Vec<String>> {
         let printable = name.bytes().all(|byte| byte.is_ascii_graphic());
         let segments = name.split('/').all(|segment| !segment.is_empty());
         name == ALL_INSTANCES
-            || (printable && segments && !name.contains('*') && name.len() <= INSTANCE_BYTES)
+            || (printable && segments && !name.contains('*') && name.len() <= MAX_INSTANCE_BYTES)
     };
     let names: Vec<_> = text.split(',').map(str::to_owned).collect();
     let fits = names.len() <= MAX_INDEX_PREFIXES && names.iter().all(|name| is_name(name));

@@ -180,7 +180,7 @@ impl Consensus for MemoryConsensus {
     async fn applied_refs(
         &self,
         after: Option<&RefKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.applied.lock();
@@ -189,7 +189,7 @@ impl Consensus for MemoryConsensus {
             .refs
             .range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
-        Ok(page.take(most).collect())
+        Ok(page.take(limit).collect())
     }
 
     fn applied_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
@@ -199,7 +199,7 @@ impl Consensus for MemoryConsensus {
     async fn applied_records(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RecordKey, Record)>, Error> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.applied.lock();
@@ -208,7 +208,7 @@ impl Consensus for MemoryConsensus {
             .records
             .range::<RecordKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, record)| (key.clone(), record.clone()));
-        Ok(page.take(most).collect())
+        Ok(page.take(limit).collect())
     }
 
     fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
