@@ -9,8 +9,8 @@ impl From<inspect::Error> for Status {
         use inspect::Error::{Missing, NotFound, Unavailable, Unreadable};
         match error {
             Missing(_) | NotFound(_) => Self::not_found(error.to_string()),
-            Unreadable(why) => Self::failed_precondition(why),
-            Unavailable(why) => Self::unavailable(why),
+            Unreadable(reason) => Self::failed_precondition(reason),
+            Unavailable(reason) => Self::unavailable(reason),
         }
     }
 }

@@ -42,8 +42,8 @@ pub async fn closest(
     let readable = Vec::from_iter(readable.filter_map(|(index, it)| Some((index, it.as_ref()?))));
     let distance = |of: &[Vec<bool>; 2], kind: usize| -> usize {
         let age = |input: usize| readable.iter().rposition(|(_, it)| !it[kind][input]);
-        let lacking = (0..of[kind].len()).filter(|input| of[kind][*input]);
-        lacking.filter_map(age).map(|age| age + 1).sum()
+        let differing = (0..of[kind].len()).filter(|input| of[kind][*input]);
+        differing.filter_map(age).map(|age| age + 1).sum()
     };
     let closest = (readable.iter()).min_by_key(|(_, it)| [distance(it, 0), distance(it, 1)]);
     Ok(closest.map_or(0, |(index, _)| *index))

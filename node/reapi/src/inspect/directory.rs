@@ -18,7 +18,7 @@ const MAX_ENTRY_BYTES: usize = 16 << 10;
 
 /// Maximum number of bytes that are decoded on the calling thread. Larger inputs use a blocking
 /// thread, so that they do not delay requests or Raft.
-const INLINE_BYTES: u64 = 128 << 10;
+const MAX_INLINE_BYTES: u64 = 128 << 10;
 
 /// Maximum length of a path, as on Linux. This also limits the depth of a tree.
 pub(super) const MAX_PATH_BYTES: usize = 4_096;
@@ -49,7 +49,7 @@ pub(super) async fn compute<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    match bytes <= INLINE_BYTES {
+    match bytes <= MAX_INLINE_BYTES {
         true => work(),
         false => (spawn_blocking(work).await).map_err(|it| Error::Unavailable(it.to_string()))?,
     }
@@ -87,7 +87,7 @@ pub(super) fn join(directory: &str, name: &str) -> String {
 }
 
 pub fn decode(blob: Digest, bytes: Bytes) -> Result<Vec<Entry>, Error> {
-    let invalid = |why: &str| Error::Unreadable(format!("directory {blob} {why}"));
+    let invalid = |reason: &str| Error::Unreadable(format!("directory {blob} {reason}"));
     let mut entries = Vec::new();
     for encoded in tree::entries(&bytes) {
         let (kind, content) = encoded.ok_or_else(|| invalid("is malformed"))?;

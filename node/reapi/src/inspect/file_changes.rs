@@ -92,10 +92,10 @@ impl FileChanges {
     pub async fn take(
         &mut self,
         source: &dyn Source,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<FileChange>, Error> {
         let mut changes = Vec::new();
-        while changes.len() < most
+        while changes.len() < limit
             && let Some(change) = self.next(source).await?
         {
             changes.push(change);

@@ -6,10 +6,10 @@ use weir_core::{Digest, types::printable::printable_lines};
 use super::{Error, Source};
 
 /// Maximum length of a log excerpt, in bytes.
-const EXCERPT_BYTES: usize = 128 << 10;
+const MAX_EXCERPT_BYTES: usize = 128 << 10;
 
 /// Maximum size of a log that is read to its end. For a longer log, the start is shown instead.
-const SCANNED_BYTES: u64 = 32 << 20;
+const MAX_SCANNED_BYTES: u64 = 32 << 20;
 
 /// The part of a build log that a web page shows.
 #[derive(PartialEq, Eq, Debug)]
@@ -21,21 +21,21 @@ pub enum Excerpt {
 }
 
 pub async fn excerpt(source: &dyn Source, log: Digest) -> Result<Excerpt, Error> {
-    let (mut content, mut kept) = (source.open(log).await?, Vec::new());
+    let (mut content, mut buffer) = (source.open(log).await?, Vec::new());
     while let Some(bytes) = content.try_next().await? {
-        kept.extend_from_slice(&bytes);
-        let excess = kept.len().saturating_sub(EXCERPT_BYTES);
-        if excess > 0 && log.size > SCANNED_BYTES {
-            return Ok(Excerpt::Start(plain_text(&kept[..EXCERPT_BYTES])));
+        buffer.extend_from_slice(&bytes);
+        let excess = buffer.len().saturating_sub(MAX_EXCERPT_BYTES);
+        if excess > 0 && log.size > MAX_SCANNED_BYTES {
+            return Ok(Excerpt::Start(plain_text(&buffer[..MAX_EXCERPT_BYTES])));
         }
-        kept.drain(..excess);
+        buffer.drain(..excess);
     }
-    if log.size <= EXCERPT_BYTES as u64 {
-        return Ok(Excerpt::Whole(plain_text(&kept)));
+    if log.size <= MAX_EXCERPT_BYTES as u64 {
+        return Ok(Excerpt::Whole(plain_text(&buffer)));
     }
-    let line = kept.iter().take(1_000).position(|byte| *byte == b'\n');
+    let line = buffer.iter().take(1_000).position(|byte| *byte == b'\n');
     let start = line.map_or(0, |end| end + 1);
-    Ok(Excerpt::End(plain_text(&kept[start..])))
+    Ok(Excerpt::End(plain_text(&buffer[start..])))
 }
 
 /// Converts a log to plain text. Removes colours and other terminal sequences, and text that a

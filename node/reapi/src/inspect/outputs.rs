@@ -28,7 +28,7 @@ const MAX_DIRECTORIES: usize = 200_000;
 /// The outputs of an action result, as a [`Source`] that also serves the blobs inlined in the
 /// result or its `Tree` messages.
 pub struct Outputs {
-    below: Arc<dyn Source>,
+    inner: Arc<dyn Source>,
     space: Keyspace,
     inline: HashMap<Digest, Bytes>,
     /// The output files, directories and symlinks, sorted by path.
@@ -39,12 +39,12 @@ pub struct Outputs {
 
 impl Outputs {
     pub async fn read(
-        below: Arc<dyn Source>,
+        inner: Arc<dyn Source>,
         space: Keyspace,
         result: ActionResult,
     ) -> Result<Self, Error> {
         let mut this = Self {
-            below,
+            inner,
             space,
             inline: HashMap::new(),
             entries: Vec::new(),
@@ -56,7 +56,7 @@ impl Outputs {
         ];
         this.streams = streams.map(|(raw, named)| match raw.is_empty() {
             true => digest::within(named.as_ref(), space).filter(|blob| blob.size > 0),
-            false => Some(this.keep(raw)),
+            false => Some(this.store_inline(raw)),
         });
         for file in result.output_files {
             let node = Node::File {
@@ -66,9 +66,9 @@ impl Outputs {
             };
             this.add(file.path, node);
         }
-        let mut allowed = MAX_TREE_BYTES;
+        let mut remaining_bytes = MAX_TREE_BYTES;
         for directory in result.output_directories {
-            let root = this.read_tree(&directory, &mut allowed).await?;
+            let root = this.read_tree(&directory, &mut remaining_bytes).await?;
             this.add(directory.path, Node::Directory(root));
         }
         #[allow(deprecated, reason = "older clients send only these lists")]
@@ -100,7 +100,7 @@ impl Outputs {
         }
         // A directory sorts before its contents, so this builds children first.
         while let Some((path, directory)) = unbuilt.pop_last() {
-            let blob = self.keep(directory.encode_to_vec().into());
+            let blob = self.store_inline(directory.encode_to_vec().into());
             if path.is_empty() {
                 return Ok(blob);
             }
@@ -119,7 +119,7 @@ impl Outputs {
         self.entries.push(Entry { name, node });
     }
 
-    fn keep(&mut self, bytes: Bytes) -> Digest {
+    fn store_inline(&mut self, bytes: Bytes) -> Digest {
         let blob = Digest::of_within(&bytes, self.space);
         self.inline.insert(blob, bytes);
         blob
@@ -138,18 +138,18 @@ impl Outputs {
     async fn read_tree(
         &mut self,
         output: &OutputDirectory,
-        allowed: &mut u64,
+        remaining_bytes: &mut u64,
     ) -> Result<Digest, Error> {
         let Some(tree) = digest::within(output.tree_digest.as_ref(), self.space) else {
             let root = digest::within(output.root_directory_digest.as_ref(), self.space);
             return root.ok_or_else(|| malformed(&output.path));
         };
-        let bytes = read_one(&*self.below, tree, "tree", *allowed).await?;
-        *allowed -= tree.size;
-        let mut root = self.keep(Bytes::new());
+        let bytes = read_one(&*self.inner, tree, "tree", *remaining_bytes).await?;
+        *remaining_bytes -= tree.size;
+        let mut root = self.store_inline(Bytes::new());
         for field in entries(&bytes) {
             let (kind, directory) = field.ok_or_else(|| malformed(&output.path))?;
-            let directory = self.keep(bytes.slice_ref(directory));
+            let directory = self.store_inline(bytes.slice_ref(directory));
             self.check_count()?;
             if kind == EntryKind::File {
                 root = directory;
@@ -192,13 +192,13 @@ fn malformed(path: &str) -> Error {
 #[async_trait]
 impl Source for Outputs {
     async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
-        self.below.find(name).await
+        self.inner.find(name).await
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
         let mut stored = blobs.to_vec();
         stored.retain(|blob| !self.inline.contains_key(blob));
-        let mut stored = self.below.read(&stored).await?.into_iter();
+        let mut stored = self.inner.read(&stored).await?.into_iter();
         let read = |blob| self.inline.get(blob).cloned().or_else(|| stored.next());
         Ok(blobs.iter().filter_map(read).collect())
     }
@@ -206,7 +206,7 @@ impl Source for Outputs {
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
         match self.inline.get(&blob) {
             Some(bytes) => Ok(stream::iter([Ok(bytes.clone())]).boxed()),
-            None => self.below.open(blob).await,
+            None => self.inner.open(blob).await,
         }
     }
 }

@@ -27,7 +27,7 @@ enum Level {
 pub(super) async fn read(source: &dyn Source, blob: Digest) -> Result<Values, Error> {
     let bytes = read_one(source, blob, "metadata", MAX_BYTES).await?;
     flatten(&String::from_utf8_lossy(&bytes))
-        .map_err(|why| Error::Unreadable(format!("metadata {blob} cannot be read: {why}")))
+        .map_err(|reason| Error::Unreadable(format!("metadata {blob} cannot be read: {reason}")))
 }
 
 /// Flattens a YAML document into values by path. Aliases are not expanded, because that could take

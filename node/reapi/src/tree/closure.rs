@@ -66,7 +66,7 @@ impl ClosureWalk {
             return Ok(None);
         }
         let entry = self.closure.entry(digest);
-        let place = entry.index() as u32;
+        let index = entry.index() as u32;
         *entry.or_default() |= parts;
         if self.closure.len() > self.limits.digests {
             return Err(Error::Invalid(format!(
@@ -74,7 +74,7 @@ impl ClosureWalk {
                 self.limits.digests
             )));
         }
-        Ok(Some(place))
+        Ok(Some(index))
     }
 
     /// Like [`Self::add_blob`], but also queues the digest to be read as a directory.
@@ -83,9 +83,9 @@ impl ClosureWalk {
         digest: Digest,
         parts: ArtifactParts,
     ) -> Result<Option<u32>, Error> {
-        let place = self.add_blob(digest, parts)?;
-        if place.is_none() || self.directories.contains_key(&digest) {
-            return Ok(place);
+        let index = self.add_blob(digest, parts)?;
+        if index.is_none() || self.directories.contains_key(&digest) {
+            return Ok(index);
         }
         self.directories.insert(digest, Vec::new());
         self.directory_bytes = self.directory_bytes.saturating_add(digest.size);
@@ -96,7 +96,7 @@ impl ClosureWalk {
             )));
         }
         self.next.push(digest);
-        Ok(place)
+        Ok(index)
     }
 
     /// Returns the directories to read next, or an empty list when the walk is complete. Pass the
@@ -120,15 +120,15 @@ impl ClosureWalk {
         let Some(named) = parse(bytes) else {
             return Ok(Taken::Opaque);
         };
-        let mut places = Vec::with_capacity(named.blobs.len() + named.directories.len());
+        let mut indices = Vec::with_capacity(named.blobs.len() + named.directories.len());
         let space = directory.space;
         for digest in named.blobs {
-            places.extend(self.add_blob(digest.within(space), ArtifactParts::empty())?);
+            indices.extend(self.add_blob(digest.within(space), ArtifactParts::empty())?);
         }
         for digest in named.directories {
-            places.extend(self.add_directory(digest.within(space), ArtifactParts::empty())?);
+            indices.extend(self.add_directory(digest.within(space), ArtifactParts::empty())?);
         }
-        self.directories.insert(directory, places);
+        self.directories.insert(directory, indices);
         Ok(Taken::Walked)
     }
 
@@ -139,8 +139,8 @@ impl ClosureWalk {
         // A directory is processed again whenever it gains another part.
         while let Some(directory) = open.pop() {
             let parts = self.closure.get(&directory).copied().unwrap_or_default();
-            for place in &self.directories[&directory] {
-                let below = self.closure.get_index_mut(*place as usize);
+            for index in &self.directories[&directory] {
+                let below = self.closure.get_index_mut(*index as usize);
                 if let Some((digest, known)) = below.filter(|(_, known)| !known.contains(parts)) {
                     *known |= parts;
                     open.extend(self.directories.contains_key(digest).then_some(*digest));
