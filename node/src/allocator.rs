@@ -8,11 +8,11 @@ use std::{
 
 /// Maximum interval between two returns of free memory to the operating system, so that resident
 /// memory reflects actual use.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
 
 /// Upper bound on how much resident memory can grow in one second.
-const GROWTH_BYTES: f64 = (1 << 30) as f64;
+const MAX_GROWTH_BYTES_PER_SECOND: f64 = (1 << 30) as f64;
 
 /// Memory limit below which freed pages are returned immediately, because sparsely used pages would
 /// take up too much of the limit.
@@ -39,13 +39,14 @@ pub(crate) fn stay_below(limit: u64) -> io::Result<()> {
     let watch = move || {
         let mut collected = Instant::now();
         loop {
-            let room = resident_bytes().map_or(limit, |used| (limit / 4 * 3).saturating_sub(used));
-            if room == 0 || collected.elapsed() >= LONGEST_PAUSE {
+            let headroom =
+                resident_bytes().map_or(limit, |used| (limit / 4 * 3).saturating_sub(used));
+            if headroom == 0 || collected.elapsed() >= MAX_PAUSE {
                 mi_collect(true);
                 collected = Instant::now();
             }
-            let pause = Duration::from_secs_f64(room as f64 / GROWTH_BYTES);
-            thread::sleep(pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+            let pause = Duration::from_secs_f64(headroom as f64 / MAX_GROWTH_BYTES_PER_SECOND);
+            thread::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE));
         }
     };
     thread::Builder::new()

@@ -34,7 +34,7 @@ use crate::store::LocalStore;
 
 /// Capacity of the queue of offered blobs that wait for the next repair round. Later rounds find
 /// any blobs that did not fit.
-const OFFERS_WAITING: usize = 64 << 10;
+const MAX_QUEUED_OFFERS: usize = 64 << 10;
 
 /// Pause before a retention pass is requested again.
 const RETRY: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub(crate) fn start(
     parts: BackgroundParts,
     replicated: &Replicated,
 ) -> (Arc<Repair>, mpsc::Sender<Digest>) {
-    let (offered, offers) = mpsc::channel(OFFERS_WAITING);
+    let (offered, offers) = mpsc::channel(MAX_QUEUED_OFFERS);
     let consensus = Arc::clone(&parts.consensus);
     let lists = purges::ChunkLists {
         blobs: replicated.clone(),

@@ -175,19 +175,19 @@ impl DataDir {
     pub fn leave_cluster(path: &Path) -> Result<NodeId, DataDirError> {
         replacement::finish(path)?;
         let Some(Identity { cluster, node, .. }) = read_identity(path)? else {
-            let left = last_left(path)?;
+            let left = last_former_node_id(path)?;
             return left.ok_or_else(|| DataDirError::Empty {
                 path: path.to_owned(),
             });
         };
         let _lock = lock(path)?;
-        let aside = path.join(LEFT).join(cluster.to_string());
-        fs::create_dir_all(&aside).map_err(|source| failed(&aside, source))?;
+        let preserved_dir = path.join(LEFT).join(cluster.to_string());
+        fs::create_dir_all(&preserved_dir).map_err(|source| failed(&preserved_dir, source))?;
         // Move the identity last, so that an interrupted run can be repeated.
         let boots = boots::BOOTS_FILE;
         for name in [RAFT, STATE, REMOVED, HISTORY, boots, CA_FILE, IDENTITY_FILE] {
             let file = path.join(name);
-            match fs::rename(&file, aside.join(name)) {
+            match fs::rename(&file, preserved_dir.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 moved => moved.map_err(|source| failed(&file, source))?,
             }
@@ -239,7 +239,7 @@ impl DataDir {
 
     /// Returns the path of a subdirectory, creating it durably if it is missing.
     pub fn subfolder(&self, name: &str) -> Result<PathBuf, DataDirError> {
-        create_subfolder(&self.path, name)
+        create_subdirectory(&self.path, name)
     }
 }
 
@@ -262,7 +262,7 @@ fn is_part_of_empty_volume(name: &str) -> bool {
     NAMES.contains(&name) || name.starts_with(".Trash")
 }
 
-fn create_subfolder(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
+fn create_subdirectory(parent: &Path, name: &str) -> Result<PathBuf, DataDirError> {
     let path = parent.join(name);
     let created = match fs::create_dir(&path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -288,11 +288,11 @@ fn lock(path: &Path) -> Result<fs::File, DataDirError> {
         .write(true)
         .open(path.join("LOCK"))
         .map_err(|source| failed(path, source))?;
-    hold(file, path)
+    acquire_lock(file, path)
 }
 
 /// Takes an exclusive lock on `file`, waiting briefly if another process holds it.
-fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
+fn acquire_lock(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
     let since = Instant::now();
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -310,7 +310,7 @@ fn hold(file: fs::File, path: &Path) -> Result<fs::File, DataDirError> {
 }
 
 /// Returns the ID that the node had in the cluster that it left most recently, if any.
-fn last_left(path: &Path) -> Result<Option<NodeId>, DataDirError> {
+fn last_former_node_id(path: &Path) -> Result<Option<NodeId>, DataDirError> {
     let left = path.join(LEFT);
     let entries = match fs::read_dir(&left) {
         Ok(entries) => entries,
@@ -319,11 +319,11 @@ fn last_left(path: &Path) -> Result<Option<NodeId>, DataDirError> {
     };
     let mut last = None;
     for entry in entries {
-        let aside = entry.map_err(|source| failed(&left, source))?.path();
-        if let Some(identity) = read_identity(&aside)? {
+        let preserved_dir = entry.map_err(|source| failed(&left, source))?.path();
+        if let Some(identity) = read_identity(&preserved_dir)? {
             // This is the time at which the node entered that cluster, since moving a file
             // preserves its modification time.
-            let file = aside.join(IDENTITY_FILE);
+            let file = preserved_dir.join(IDENTITY_FILE);
             let begun = fs::metadata(&file).and_then(|file| file.modified());
             let begun = begun.map_err(|source| failed(&file, source))?;
             last = last.max(Some((begun, identity.node)));
@@ -415,26 +415,26 @@ mod tests {
         #[test]
         fn each_wrong_directory_is_refused_with_what_to_do() {
             let dir = tempfile::tempdir().unwrap();
-            let refused = |outcome: Result<(), DataDirError>, advice: &str| {
+            let assert_rejected = |outcome: Result<(), DataDirError>, advice: &str| {
                 let error = outcome.unwrap_err().to_string();
                 assert!(error.contains(advice), "{error}");
             };
             let open = || DataDir::open(dir.path()).map(drop);
-            refused(open(), "run `weir init --secure`");
+            assert_rejected(open(), "run `weir init --secure`");
             create(dir.path()).unwrap();
-            refused(create(dir.path()), "start it with `weir serve`");
+            assert_rejected(create(dir.path()), "start it with `weir serve`");
             let held = DataDir::open(dir.path()).unwrap();
-            refused(open(), "in use by another process");
+            assert_rejected(open(), "in use by another process");
             drop(held);
             let file = dir.path().join(IDENTITY_FILE);
             let text = fs::read_to_string(&file).unwrap();
             fs::write(&file, text.replace("\"format\": 2", "\"format\": 9")).unwrap();
-            refused(open(), "start it with the weir that wrote it");
+            assert_rejected(open(), "start it with the weir that wrote it");
             fs::write(&file, "{").unwrap();
-            refused(open(), "restore the file");
+            assert_rejected(open(), "restore the file");
             fs::remove_file(&file).unwrap();
             fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
-            refused(create(dir.path()), "it has \"thesis.txt\"");
+            assert_rejected(create(dir.path()), "it has \"thesis.txt\"");
         }
     }
 }

@@ -210,13 +210,13 @@ fn resource_name(input: &[u8]) {
         let function = name
             .function
             .map(|function| format!("{}/", function.name()));
-        let usual = format!(
+        let canonical = format!(
             "{instance}/{prefix}{form}/{}{}/{}",
             function.unwrap_or_default(),
             digest.hash_hex(),
             digest.size
         );
-        assert_eq!(read(&usual), Ok(name), "{usual}");
+        assert_eq!(read(&canonical), Ok(name), "{canonical}");
     }
 }
 
@@ -257,7 +257,7 @@ fn call(input: &[u8]) {
     let Ok(request) = request else {
         return;
     };
-    let (head, trailers) = answer(request);
+    let (head, trailers) = send_request(request);
     for headers in [Some(head.headers), trailers].iter().flatten() {
         if let Some(status) = tonic::Status::from_header_map(headers) {
             let is_ours = matches!(
@@ -282,7 +282,7 @@ fn http_request(input: &[u8]) {
     let request = request.header(CONTENT_TYPE, kind).header(ACCEPT, kind);
     let body = Full::new(Bytes::copy_from_slice(body));
     if let Ok(request) = request.body(Body::new(body)) {
-        let (head, _) = answer(request);
+        let (head, _) = send_request(request);
         assert_ne!(head.status, StatusCode::INTERNAL_SERVER_ERROR);
     }
 }
@@ -295,7 +295,7 @@ fn split_line(input: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Sends a request to an in-memory client port, and returns the head and trailers of the response.
-fn answer(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
+fn send_request(mut request: Request<Body>) -> (Parts, Option<HeaderMap>) {
     static ROUTES: LazyLock<Routes> = LazyLock::new(|| RUNTIME.block_on(client_port()));
     static ACCESS: LazyLock<AccessSource> =
         LazyLock::new(|| AccessSource::fixed(Access::default()));

@@ -85,14 +85,14 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // clients.
     let counted = |callers| RequestLayer::new(node.metrics(), callers);
     let others = counted(Callers::Others);
-    let everybody = AccessSource::fixed(Access::default());
+    let open_access = AccessSource::fixed(Access::default());
     let access = node.access();
     let [peer, admin] = [listeners.peer, listeners.admin]
         .map(|listener| listener.counted(node.metrics().connections.clone()));
     let peer = peer
         .between_nodes(node.peer_tls())
         .with_window_budget(node.window_budget());
-    let peer = peer.serve(others.layer(routes.peer), everybody);
+    let peer = peer.serve(others.layer(routes.peer), open_access);
     let admin = admin.serve(others.layer(routes.admin), access.clone());
     // Operators' requests are counted separately, or scrapes and long commands would look like slow
     // clients.

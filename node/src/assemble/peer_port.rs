@@ -135,7 +135,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(7);
     /// The call was admitted. The test server has no services, so it responds with UNIMPLEMENTED.
-    const LET_IN: Option<Code> = Some(Code::Unimplemented);
+    const ADMITTED: Option<Code> = Some(Code::Unimplemented);
     /// The connection was rejected during the handshake.
     const NO_CONNECTION: Option<Code> = None;
 
@@ -148,20 +148,20 @@ mod tests {
         let settings = PortSettings::peer(([127, 0, 0, 1], 0).into());
         let listener = Listener::bind(settings).await.unwrap().between_nodes(tls);
         let address = listener.address().unwrap();
-        let everybody = AccessSource::fixed(Access::default());
+        let open_access = AccessSource::fixed(Access::default());
         let services = for_nodes(Routes::default());
-        (address, listener.serve(services, everybody))
+        (address, listener.serve(services, open_access))
     }
 
     /// Returns the status codes of two calls: a peer call made as node `from`, and a join call.
-    async fn ask(address: SocketAddr, dial: &Dial, from: u64) -> [Option<Code>; 2] {
+    async fn call_port(address: SocketAddr, dial: &Dial, from: u64) -> [Option<Code>; 2] {
         let Ok(channel) = dial(address.to_string()).await else {
             return [NO_CONNECTION; 2];
         };
-        ask_on(channel, from).await
+        call_on_channel(channel, from).await
     }
 
-    async fn ask_on(channel: dial::Channel, from: u64) -> [Option<Code>; 2] {
+    async fn call_on_channel(channel: dial::Channel, from: u64) -> [Option<Code>; 2] {
         let mut request = Request::new(ReportRequest {});
         stamp(&mut request, CLUSTER, NodeId(from), NodeId(1));
         let report = PeerClient::new(channel.clone()).report(request).await;
@@ -218,8 +218,8 @@ mod tests {
         let (plain, nobody) = (node(Off, &ca, 2).dial(), client(&ca, None));
         let client = client(&ca, Some(own));
         let cases = [
-            ("a node", &second, 2, [LET_IN, LET_IN]),
-            ("a node as another", &second, 3, [denied, LET_IN]),
+            ("a node", &second, 2, [ADMITTED, ADMITTED]),
+            ("a node as another", &second, 3, [denied, ADMITTED]),
             (
                 "a node of another cluster",
                 &stranger,
@@ -227,20 +227,24 @@ mod tests {
                 [NO_CONNECTION; 2],
             ),
             ("a client", &client, 2, [NO_CONNECTION; 2]),
-            ("no certificate", &nobody, 2, [unknown, LET_IN]),
+            ("no certificate", &nobody, 2, [unknown, ADMITTED]),
         ];
         for mode in [Required, Preferred, Off] {
             let (address, _server) = serve(node(mode, &ca, 1)).await;
             for (who, dial, from, expected) in &cases {
-                let responses = ask(address, dial, *from).await;
+                let responses = call_port(address, dial, *from).await;
                 assert_eq!(responses, *expected, "{who}, {mode:?}");
             }
             let expected = match mode {
                 // The response says that this port requires TLS.
                 Required => [denied; 2],
-                Preferred | Off => [LET_IN, unknown],
+                Preferred | Off => [ADMITTED, unknown],
             };
-            assert_eq!(ask(address, &plain, 2).await, expected, "plain, {mode:?}");
+            assert_eq!(
+                call_port(address, &plain, 2).await,
+                expected,
+                "plain, {mode:?}"
+            );
         }
     }
 
@@ -256,19 +260,22 @@ mod tests {
         let (of_member, of_former) = (connect(&member).await, connect(&former).await);
         let (former_address, _former) = serve(Arc::clone(&former)).await;
         let to_former = member.dial()(former_address.to_string()).await.unwrap();
-        assert_eq!(ask_on(to_former.clone(), 2).await, [LET_IN; 2]);
+        assert_eq!(call_on_channel(to_former.clone(), 2).await, [ADMITTED; 2]);
 
         for phase in [trusting, using, dropped] {
-            assert_eq!(ask_on(of_former.clone(), 3).await, [LET_IN; 2]);
+            assert_eq!(call_on_channel(of_former.clone(), 3).await, [ADMITTED; 2]);
             for tls in [&server, &member] {
                 tls.install(phase.clone()).unwrap();
-                assert_eq!(ask_on(of_member.clone(), 2).await, [LET_IN; 2]);
+                assert_eq!(call_on_channel(of_member.clone(), 2).await, [ADMITTED; 2]);
             }
         }
         // The second call reconnects, and offers the session of the first connection.
-        assert_eq!(ask_on(of_former, 3).await, [NO_CONNECTION; 2]);
-        assert_eq!(ask(address, &former.dial(), 3).await, [NO_CONNECTION; 2]);
-        assert_eq!(ask_on(to_former, 2).await, [NO_CONNECTION; 2]);
+        assert_eq!(call_on_channel(of_former, 3).await, [NO_CONNECTION; 2]);
+        assert_eq!(
+            call_port(address, &former.dial(), 3).await,
+            [NO_CONNECTION; 2]
+        );
+        assert_eq!(call_on_channel(to_former, 2).await, [NO_CONNECTION; 2]);
     }
 
     #[tokio::test]
@@ -292,9 +299,9 @@ mod tests {
         let ca = ClusterCa::create().unwrap();
         let (address, _server) = serve(node(PeerTlsMode::Required, &ca, 1)).await;
         let caller = node(PeerTlsMode::Off, &ca, 2);
-        for (meant, expected) in [(1, LET_IN), (3, NO_CONNECTION)] {
-            let dial = caller.dial_only(NodeId(meant));
-            assert_eq!(ask(address, &dial, 2).await, [expected; 2]);
+        for (target, expected) in [(1, ADMITTED), (3, NO_CONNECTION)] {
+            let dial = caller.dial_only(NodeId(target));
+            assert_eq!(call_port(address, &dial, 2).await, [expected; 2]);
         }
     }
 

@@ -59,8 +59,8 @@ impl RaftFiles {
     pub(super) async fn replace(&self) -> anyhow::Result<LogStore> {
         let data = self.data.clone();
         let moving = move || data_dir::set_aside(&data);
-        let aside = spawn_blocking(moving).await??;
-        tracing::warn!(to = %aside.display(), "the Raft log and the applied state were set aside");
+        let preserved_dir = spawn_blocking(moving).await??;
+        tracing::warn!(to = %preserved_dir.display(), "the Raft log and the applied state were set aside");
         let (disk, _, log) = open(&self.data.join(RAFT), &self.name).await?;
         self.disk.store(Arc::new(disk));
         self.replaced.fetch_add(1, Relaxed);

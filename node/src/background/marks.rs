@@ -47,7 +47,7 @@ const LEADER_CHECK: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// Time after which the marks of an applied push have certainly arrived, or else the node has
 /// noticed that it is disconnected.
-const SETTLING: Duration = Duration::from_secs(30);
+const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 /// The dependencies of the task that catches up with retention marks.
 pub(crate) struct MarksParts {
@@ -75,7 +75,7 @@ struct Position {
 
 /// Pins that were marked while a repair round may have been running. Repair copies blobs with the
 /// marks that they had when listed, so these pins may need to be marked again.
-struct Overtakable {
+struct PinsToRecheck {
     /// The value of `Position::pins` before these pins were marked.
     pins: Option<u64>,
     marked_at: Instant,
@@ -86,13 +86,13 @@ struct Follower {
     parts: MarksParts,
     position: Position,
     /// `true` if the node has been out of contact since it last caught up.
-    was_away: bool,
+    was_disconnected: bool,
     /// A sample of the applied log index and its time. The index becomes `position.pushes` after
-    /// [`SETTLING`].
+    /// [`SETTLE_TIME`].
     sample: (u64, Instant),
     /// Revision of the last pin that this node has marked since it started.
     latest_pin: Option<u64>,
-    overtakable: Option<Overtakable>,
+    pins_to_recheck: Option<PinsToRecheck>,
     saved: Position,
     saving: Option<JoinHandle<()>>,
 }
@@ -100,19 +100,19 @@ struct Follower {
 /// Starts the task. The returned watch holds the reason why the node cannot catch up, or an empty
 /// string.
 pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
-    let (trouble, receiver) = watch::channel(String::new());
+    let (status, receiver) = watch::channel(String::new());
     let position = load(&*parts.directory).unwrap_or_default();
     let follower = Follower {
         parts,
         position,
-        was_away: true,
+        was_disconnected: true,
         sample: (0, Instant::now()),
         latest_pin: None,
-        overtakable: None,
+        pins_to_recheck: None,
         saved: position,
         saving: None,
     };
-    background::spawn("retention-marks", |task| follower.run(trouble, task));
+    background::spawn("retention-marks", |task| follower.run(status, task));
     receiver
 }
 
@@ -123,8 +123,8 @@ fn load(directory: &dyn Disk) -> Option<Position> {
 }
 
 impl Follower {
-    async fn run(mut self, trouble: watch::Sender<String>, task: Task) {
-        let (mut states, mut looked) = (self.parts.consensus.state(), Instant::now());
+    async fn run(mut self, status: watch::Sender<String>, task: Task) {
+        let (mut states, mut last_check) = (self.parts.consensus.state(), Instant::now());
         loop {
             let (state, roles) = (
                 states.borrow_and_update().clone(),
@@ -136,12 +136,12 @@ impl Follower {
                 (self.position, self.sample.0) = (Position::default(), 0);
             }
             // A process that was frozen has missed calls too.
-            self.was_away |= roles.leader.is_none() || looked.elapsed() >= PERMIT;
+            self.was_disconnected |= roles.leader.is_none() || last_check.elapsed() >= PERMIT;
             self.recheck_after_repair();
             if self.missed(&state).is_none() {
                 self.parts.store.permit_eviction(PERMIT);
                 self.advance(roles.last_applied);
-                looked = Instant::now();
+                last_check = Instant::now();
                 if let Ok(Err(_)) = timeout(TICK, states.changed()).await {
                     return;
                 }
@@ -149,7 +149,7 @@ impl Follower {
             }
             self.parts.store.permit_eviction(Duration::ZERO);
             if roles.leader.is_none() {
-                trouble.send_replace(String::new());
+                status.send_replace(String::new());
                 sleep(LEADER_CHECK).await;
                 continue;
             }
@@ -158,8 +158,8 @@ impl Follower {
                 .await
                 .err()
                 .map(|error| error.to_string());
-            looked = Instant::now();
-            let was_failing = !trouble
+            last_check = Instant::now();
+            let was_failing = !status
                 .send_replace(failure.clone().unwrap_or_default())
                 .is_empty();
             if let Some(error) = failure {
@@ -185,8 +185,8 @@ impl Follower {
         }
         let has_new_pin =
             state.has_deletion_proofs() && position.pins != Some(state.retention.pinned);
-        (self.was_away || has_new_pin).then_some(Missed {
-            pushes_after: if self.was_away {
+        (self.was_disconnected || has_new_pin).then_some(Missed {
+            pushes_after: if self.was_disconnected {
                 position.pushes
             } else {
                 Some(u64::MAX)
@@ -224,14 +224,14 @@ impl Follower {
         // re-marking.
         if std::mem::replace(&mut self.latest_pin, pins) != pins && has_pins {
             let (pins, marked_at) = (self.position.pins, Instant::now());
-            let oldest = Overtakable {
+            let oldest = PinsToRecheck {
                 pins,
                 marked_at,
                 fetched_blobs,
             };
-            self.overtakable.get_or_insert(oldest).marked_at = marked_at;
+            self.pins_to_recheck.get_or_insert(oldest).marked_at = marked_at;
         }
-        if self.was_away && self.has_missed_pass(&state) {
+        if self.was_disconnected && self.has_missed_pass(&state) {
             self.request_pass(&state).await;
         }
         self.position = Position {
@@ -247,7 +247,7 @@ impl Follower {
         if has_pushes {
             self.sample = (applied, Instant::now());
         }
-        self.was_away = false;
+        self.was_disconnected = false;
         if missed.pushes_after.is_none() {
             self.save();
         }
@@ -274,18 +274,18 @@ impl Follower {
         let repair = self.parts.repair.report();
         let round_age = Duration::from_millis(repair.look_age_ms);
         let has_ended =
-            |it: &mut Overtakable| !round_age.is_zero() && round_age < it.marked_at.elapsed();
-        if let Some(pins) = self.overtakable.take_if(has_ended)
+            |it: &mut PinsToRecheck| !round_age.is_zero() && round_age < it.marked_at.elapsed();
+        if let Some(pins) = self.pins_to_recheck.take_if(has_ended)
             && pins.fetched_blobs != repair.fetched_blobs
         {
             self.position.pins = pins.pins;
         }
     }
 
-    /// Advances the position past the pushes that were applied at least `SETTLING` ago.
+    /// Advances the position past the pushes that were applied at least `SETTLE_TIME` ago.
     fn advance(&mut self, applied: u64) {
         let (index, at) = self.sample;
-        if at.elapsed() >= SETTLING {
+        if at.elapsed() >= SETTLE_TIME {
             self.position.pushes = Some(index);
             self.sample = (applied, Instant::now());
             self.save();
@@ -295,8 +295,8 @@ impl Follower {
     /// Saves the position in the background. An outdated file only makes the next start slower.
     fn save(&mut self) {
         let mut position = self.position;
-        if let Some(overtakable) = &self.overtakable {
-            position.pins = overtakable.pins;
+        if let Some(pins_to_recheck) = &self.pins_to_recheck {
+            position.pins = pins_to_recheck.pins;
         }
         if position == self.saved || self.saving.as_ref().is_some_and(|it| !it.is_finished()) {
             return;

@@ -68,7 +68,7 @@ pub(super) fn start(
     };
     spawn(follower.run(consensus.state(), due));
     background::spawn("purge-lists", |task| {
-        keep_up(Arc::clone(&consensus), lists, task)
+        maintain_lists(Arc::clone(&consensus), lists, task)
     });
     background::spawn("purge-removals", |task| {
         follow_removals(me, search.clone(), task)
@@ -147,7 +147,7 @@ impl Follower {
 }
 
 /// Protects the lists of purged chunks from eviction, and ends a chunk search whose node has died.
-async fn keep_up(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
+async fn maintain_lists(consensus: Arc<dyn Consensus>, lists: ChunkLists, task: Task) {
     let mut states = consensus.state();
     let (mut watched, mut all) = ((None, Instant::now()), None);
     loop {

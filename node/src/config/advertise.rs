@@ -32,12 +32,12 @@ impl Config {
     /// label for placement, and need not resolve.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
-        let (told, listen) = (&self.advertise, &self.listen);
+        let (advertised, listen) = (&self.advertise, &self.listen);
         let name = system_name();
         Addresses {
-            client: address(told.client.as_ref(), listen.client, &name),
-            peer: address(told.peer.as_ref(), listen.peer, &name),
-            admin: address(told.admin.as_ref(), listen.admin, &name),
+            client: address(advertised.client.as_ref(), listen.client, &name),
+            peer: address(advertised.peer.as_ref(), listen.peer, &name),
+            admin: address(advertised.admin.as_ref(), listen.admin, &name),
         }
     }
 
@@ -75,8 +75,8 @@ impl Config {
     }
 }
 
-fn address(told: Option<&String>, listen: SocketAddr, name: &str) -> String {
-    match told {
+fn address(advertised: Option<&String>, listen: SocketAddr, name: &str) -> String {
+    match advertised {
         Some(address) => address.clone(),
         None if listen.ip().is_unspecified() => format!("{name}:{}", listen.port()),
         None => listen.to_string(),
@@ -95,10 +95,10 @@ mod tests {
         config.listen.client = "0.0.0.0:81".parse().unwrap();
         config.listen.peer = "10.0.0.1:82".parse().unwrap();
         config.advertise.admin = Some("cache.example:83".into());
-        let told = config.addresses();
-        assert_eq!(told.client, format!("{}:81", system_name()));
-        assert_eq!(told.peer, "10.0.0.1:82");
-        assert_eq!(told.admin, "cache.example:83");
+        let advertised = config.addresses();
+        assert_eq!(advertised.client, format!("{}:81", system_name()));
+        assert_eq!(advertised.peer, "10.0.0.1:82");
+        assert_eq!(advertised.admin, "cache.example:83");
     }
 
     #[test]

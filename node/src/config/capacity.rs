@@ -19,8 +19,8 @@ impl Config {
 }
 
 /// Returns the size of the volume that `directory` is on, or would be on once created.
-fn volume_bytes(folder: &Path) -> io::Result<u64> {
-    let existing = folder.ancestors().find(|path| path.exists());
+fn volume_bytes(directory: &Path) -> io::Result<u64> {
+    let existing = directory.ancestors().find(|path| path.exists());
     // No ancestor of a relative path may exist, in which case the current directory is used.
     let existing = existing.filter(|path| !path.as_os_str().is_empty());
     let stat = rustix::fs::statvfs(existing.unwrap_or(Path::new(".")))?;

@@ -167,7 +167,7 @@ fn override_key(config: &Config, text: &str) -> Result<Config, String> {
         None if current.is_some_and(toml::Value::is_array) => list(),
         None => plain(),
     };
-    first.or_else(|why| plain().or_else(|_| list()).map_err(|_| why))
+    first.or_else(|first_error| plain().or_else(|_| list()).map_err(|_| first_error))
 }
 
 fn section_above(text: &str) -> Option<&str> {

@@ -20,7 +20,7 @@ pub(super) const BOOTS_FILE: &str = "boot.json";
 
 /// Maximum number of boots that are recorded. Nodes that were offline may know only an old one, and
 /// failed starts must not displace the last announced boot.
-const KEPT_BOOTS: usize = 256;
+const MAX_BOOTS: usize = 256;
 
 /// The boot log, which identifies each start of a node by a random number. Each number is written
 /// to disk before it is announced to other nodes, so a copy of the directory made before that start
@@ -28,13 +28,13 @@ const KEPT_BOOTS: usize = 256;
 #[derive(Debug)]
 pub struct Boots {
     path: PathBuf,
-    kept: KeptBoots,
+    stored: BootFile,
     start: Start,
 }
 
 /// The content of `boot.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct KeptBoots {
+struct BootFile {
     format: u32,
     /// ID of the last boot that the cluster has acknowledged, or 0 before the first.
     announced: u64,
@@ -66,35 +66,35 @@ impl DataDir {
     pub fn boot_record(&self) -> BootRecord {
         let file = self.path.join(BOOTS_FILE);
         let text = fs::read(&file).ok();
-        let kept = text.and_then(|text| read_boots(&file, &text).ok());
+        let stored = text.and_then(|text| read_boots(&file, &text).ok());
         BootRecord {
             has_started: file.exists(),
-            may_vote: kept.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
+            may_vote: stored.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
         }
     }
 
     /// Records a new boot of the node. Its ID is on disk when this returns.
     pub fn begin_boot(&self) -> Result<Boots, DataDirError> {
         let file = self.path.join(BOOTS_FILE);
-        let mut kept = match fs::read(&file) {
+        let mut stored = match fs::read(&file) {
             Ok(text) => read_boots(&file, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => KeptBoots::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BootFile::default(),
             Err(source) => return Err(failed_in(&self.path, &file, source)),
         };
-        if let Some(successor) = kept.recovered_as {
+        if let Some(successor) = stored.recovered_as {
             let path = self.path.clone();
             return Err(DataDirError::Recovered { path, successor });
         }
-        kept.format = FORMAT;
-        let known_boots = kept.known();
+        stored.format = FORMAT;
+        let known_boots = stored.known();
         // Zero is reserved to mean "no boot yet".
         let boot = rand::random::<u64>().max(1);
-        kept.boots.push(boot);
-        let surplus = kept.boots.len().saturating_sub(KEPT_BOOTS);
-        kept.boots.drain(..surplus);
+        stored.boots.push(boot);
+        let surplus = stored.boots.len().saturating_sub(MAX_BOOTS);
+        stored.boots.drain(..surplus);
         let boots = Boots {
             path: self.path.clone(),
-            kept,
+            stored,
             start: Start {
                 boot,
                 known_boots,
@@ -115,7 +115,7 @@ impl Boots {
 
     /// Records that the cluster has acknowledged the current boot. This call blocks.
     pub fn announced(&mut self) -> Result<(), DataDirError> {
-        self.kept.announced = self.start.boot;
+        self.stored.announced = self.start.boot;
         self.write()
     }
 
@@ -123,31 +123,31 @@ impl Boots {
     /// Raft log.
     #[must_use]
     pub fn has_taken_part(&self) -> bool {
-        self.kept.announced != 0
+        self.stored.announced != 0
     }
 
     /// Records that the applied state was missing at this boot. This call blocks.
     pub(crate) fn record_lost_state(&mut self) -> Result<(), DataDirError> {
-        self.kept.state_lost_at = Some(self.start.boot);
+        self.stored.state_lost_at = Some(self.start.boot);
         self.write()
     }
 
     /// Returns the boots from the last loss of the applied state onwards, or `None` if no loss is
     /// recorded.
     pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
-        let (boots, lost_at) = (&self.kept.boots, self.kept.state_lost_at?);
+        let (boots, lost_at) = (&self.stored.boots, self.stored.state_lost_at?);
         Some(&boots[boots.iter().position(|boot| *boot == lost_at)?..])
     }
 
     /// Returns the reason why the node must catch up before it votes, if any.
     #[must_use]
     pub fn catch_up(&self) -> Option<CatchUp> {
-        self.kept.catch_up
+        self.stored.catch_up
     }
 
     /// Records or clears the reason why the node must catch up before it votes. This call blocks.
     pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
-        match std::mem::replace(&mut self.kept.catch_up, catch_up) == catch_up {
+        match std::mem::replace(&mut self.stored.catch_up, catch_up) == catch_up {
             true => Ok(()),
             false => self.write(),
         }
@@ -156,7 +156,7 @@ impl Boots {
     /// Records that the cluster was recovered without this node, and returns the corresponding
     /// error. This call blocks.
     pub fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
-        self.kept.recovered_as = Some(successor);
+        self.stored.recovered_as = Some(successor);
         if let Err(error) = self.write() {
             tracing::error!(%error, "cannot record the recovery; do not start this node again");
         }
@@ -166,13 +166,13 @@ impl Boots {
 
     fn write(&self) -> Result<(), DataDirError> {
         let fail = |source| failed_in(&self.path, &self.path.join(BOOTS_FILE), source);
-        let mut text = serde_json::to_vec(&self.kept).map_err(|error| fail(error.into()))?;
+        let mut text = serde_json::to_vec(&self.stored).map_err(|error| fail(error.into()))?;
         text.push(b'\n');
         replace_file(&RealDisk::new(&self.path), Path::new(BOOTS_FILE), &text).map_err(fail)
     }
 }
 
-impl KeptBoots {
+impl BootFile {
     fn known(&self) -> Vec<u64> {
         let mut known = self.boots.clone();
         if self.announced != 0 && !known.contains(&self.announced) {
@@ -182,20 +182,20 @@ impl KeptBoots {
     }
 }
 
-fn read_boots(file: &Path, text: &[u8]) -> Result<KeptBoots, DataDirError> {
+fn read_boots(file: &Path, text: &[u8]) -> Result<BootFile, DataDirError> {
     let unreadable = |cause: String| DataDirError::UnreadableBoots {
         path: file.to_owned(),
         cause,
     };
-    let kept: KeptBoots =
+    let stored: BootFile =
         serde_json::from_slice(text).map_err(|error| unreadable(error.to_string()))?;
-    if kept.format != FORMAT {
+    if stored.format != FORMAT {
         return Err(DataDirError::OtherFormat {
             path: file.to_owned(),
-            found: kept.format,
+            found: stored.format,
         });
     }
-    Ok(kept)
+    Ok(stored)
 }
 
 #[cfg(test)]
@@ -223,11 +223,11 @@ mod tests {
             assert_eq!(second.start().known_boots, [first.start().boot]);
             second.announced().unwrap();
             // The announced boot is retained, however many unannounced boots follow.
-            for _ in 0..2 * KEPT_BOOTS {
+            for _ in 0..2 * MAX_BOOTS {
                 begin();
             }
             let last = begin();
-            assert!(last.start().known_boots.len() <= KEPT_BOOTS + 1);
+            assert!(last.start().known_boots.len() <= MAX_BOOTS + 1);
             assert!(last.start().known_boots.contains(&second.start().boot));
             // An outdated copy of the directory does not know that boot.
             fs::write(&file, copy).unwrap();

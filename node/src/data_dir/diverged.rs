@@ -10,7 +10,7 @@ use weir_core::{
     journal::reserve,
 };
 
-use super::{DataDirError, LEFT, RAFT, STATE, create_subfolder, failed, remove_tree};
+use super::{DataDirError, LEFT, RAFT, STATE, create_subdirectory, failed, remove_tree};
 
 /// Subdirectory of [`LEFT`] that receives the diverged files.
 const DIVERGED: &str = "diverged";
@@ -21,19 +21,19 @@ const DIVERGED: &str = "diverged";
 /// After a crash between the two moves, the next start discards an applied state that is ahead of
 /// its log.
 pub fn set_aside(data: &Path) -> Result<PathBuf, DataDirError> {
-    let left = create_subfolder(data, LEFT)?;
+    let left = create_subdirectory(data, LEFT)?;
     remove_tree(&left.join(DIVERGED)).map_err(|source| failed(&left, source))?;
-    let aside = create_subfolder(&left, DIVERGED)?;
+    let preserved_dir = create_subdirectory(&left, DIVERGED)?;
     for name in [RAFT, STATE] {
         let from = data.join(name);
-        let moved = fs::rename(&from, aside.join(name));
-        let synced = moved.and_then(|()| RealDisk::new(&aside).sync_dir(Path::new("")));
+        let moved = fs::rename(&from, preserved_dir.join(name));
+        let synced = moved.and_then(|()| RealDisk::new(&preserved_dir).sync_dir(Path::new("")));
         synced.map_err(|source| failed(&from, source))?;
-        create_subfolder(data, name)?;
+        create_subdirectory(data, name)?;
     }
     // Move the reserve back, because a full disk has no space for a second one. If this fails, the
     // next start of Raft creates one.
     let reserve = Path::new(RAFT).join(reserve::FILE);
-    let _ = fs::rename(aside.join(&reserve), data.join(&reserve));
-    Ok(aside)
+    let _ = fs::rename(preserved_dir.join(&reserve), data.join(&reserve));
+    Ok(preserved_dir)
 }

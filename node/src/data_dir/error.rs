@@ -95,10 +95,10 @@ pub(super) fn failed(path: &Path, source: io::Error) -> DataDirError {
 
 /// Converts an I/O error for `path` inside the data directory `directory`, explaining a permission
 /// error that is caused by ownership.
-pub(super) fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDirError {
+pub(super) fn failed_in(directory: &Path, path: &Path, source: io::Error) -> DataDirError {
     let user = rustix::process::geteuid().as_raw();
     if source.kind() == io::ErrorKind::PermissionDenied
-        && let Some(error) = other_owner(folder, path, user)
+        && let Some(error) = other_owner(directory, path, user)
     {
         return error;
     }
@@ -110,7 +110,7 @@ pub(super) fn failed_in(folder: &Path, path: &Path, source: io::Error) -> DataDi
 
 /// Returns an ownership error if `path` belongs to another user, or `None` if it belongs to `user`
 /// or does not exist.
-pub(super) fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataDirError> {
+pub(super) fn other_owner(directory: &Path, path: &Path, user: u32) -> Option<DataDirError> {
     // A file cannot be inspected if only the owner may search its directory.
     let is_hidden = |path: &&Path| {
         let error = fs::metadata(path).err().map(|error| error.kind());
@@ -119,14 +119,14 @@ pub(super) fn other_owner(folder: &Path, path: &Path, user: u32) -> Option<DataD
     let path = path.ancestors().find(|path| !is_hidden(path))?;
     let owner = fs::metadata(path).ok()?.uid();
     // The inaccessible ancestor may be above the data directory.
-    let folder = if path.starts_with(folder) {
-        folder
+    let directory = if path.starts_with(directory) {
+        directory
     } else {
         path
     };
     (owner != user).then(|| DataDirError::OtherOwner {
         path: path.to_owned(),
-        folder: folder.to_owned(),
+        folder: directory.to_owned(),
         owner,
         user,
     })

@@ -22,7 +22,7 @@ use weir_core::{
 
 use super::{
     CA_FILE, DataDir, DataDirError, IDENTITY_FILE, Identity, LEFT, RAFT, STATE, boots::BOOTS_FILE,
-    ca_error, create_subfolder, failed, lock, read_identity,
+    ca_error, create_subdirectory, failed, lock, read_identity,
 };
 
 pub(super) const UNFINISHED: &str = "recovering.new";
@@ -76,7 +76,7 @@ fn stage(
 ) -> Result<(), DataDirError> {
     let unfinished = path.join(UNFINISHED);
     if_present(fs::remove_dir_all(&unfinished), &unfinished)?;
-    let raft = create_subfolder(&create_subfolder(path, UNFINISHED)?, RAFT)?;
+    let raft = create_subdirectory(&create_subdirectory(path, UNFINISHED)?, RAFT)?;
     if let Err(source) = fill(Arc::new(RealDisk::new(&raft))) {
         let _ = fs::remove_dir_all(&unfinished);
         return Err(failed(&raft, source));
@@ -90,11 +90,11 @@ fn move_in(path: &Path) -> Result<(), DataDirError> {
     let new = path.join(COMPLETE);
     if new.join(RAFT).exists() {
         if let Some(old) = read_identity(path)? {
-            let left = create_subfolder(path, LEFT)?;
-            let aside = create_subfolder(&left, &old.cluster.to_string())?;
-            old.write(&aside)?;
+            let left = create_subdirectory(path, LEFT)?;
+            let preserved_dir = create_subdirectory(&left, &old.cluster.to_string())?;
+            old.write(&preserved_dir)?;
             for name in [RAFT, BOOTS_FILE] {
-                rename(&path.join(name), &aside.join(name))?;
+                rename(&path.join(name), &preserved_dir.join(name))?;
             }
         }
         let state = path.join(STATE);

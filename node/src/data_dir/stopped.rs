@@ -12,7 +12,7 @@ use weir_cluster::raft::recovery::{NodeFiles, Salvage};
 use weir_core::disk::RealDisk;
 
 use super::{
-    DataDir, DataDirError, LEFT, RAFT, STATE, failed, hold, read_identity, remove_tree,
+    DataDir, DataDirError, LEFT, RAFT, STATE, acquire_lock, failed, read_identity, remove_tree,
     replacement::COMPLETE,
 };
 
@@ -45,7 +45,7 @@ impl DataDir {
         Ok(Self {
             path: path.to_owned(),
             identity,
-            _lock: hold(file.map_err(|source| failed(path, source))?, path)?,
+            _lock: acquire_lock(file.map_err(|source| failed(path, source))?, path)?,
         })
     }
 
@@ -71,9 +71,9 @@ impl DataDir {
     /// Preserves the applied state for [`Self::salvage`] using hard links. Raft discards that state
     /// when the log is gone, although it may be the last copy of the refs.
     pub fn keep_state_without_log(&self) -> io::Result<()> {
-        let kept = self.state_without_log();
-        remove_tree(&kept)?;
-        link_tree(&self.path.join(STATE), &kept)
+        let preserved_dir = self.state_without_log();
+        remove_tree(&preserved_dir)?;
+        link_tree(&self.path.join(STATE), &preserved_dir)
     }
 
     fn state_without_log(&self) -> PathBuf {

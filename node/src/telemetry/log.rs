@@ -34,7 +34,7 @@ use super::{
 use crate::config::{LogConfig, LogFormat, log_filter};
 
 /// `true` once Raft is being stopped.
-static RAFT_ENDS: AtomicBool = AtomicBool::new(false);
+static RAFT_IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 static QUEUE: LogQueue = LogQueue::new();
 
@@ -106,7 +106,7 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
         .and_then(|text| parse(&log_filter(&text).0))
         .or_else(|| parse(&config.filter))
         .unwrap_or_else(|| EnvFilter::new("info"))
-        .and(but_the_end_of_raft(&RAFT_ENDS));
+        .and(without_raft_shutdown_errors(&RAFT_IS_STOPPING));
     let layer = fmt::layer().with_writer(|| &QUEUE);
     match config.format {
         LogFormat::Text => layer
@@ -125,11 +125,11 @@ pub(super) fn layer(config: &LogConfig) -> BoxedLayer {
 /// Suppresses openraft's errors from now on, because Raft is being stopped. Its tasks do not wait
 /// for each other, and the last ones would log errors because the others are gone.
 pub fn raft_ends() {
-    RAFT_ENDS.store(true, Ordering::Relaxed);
+    RAFT_IS_STOPPING.store(true, Ordering::Relaxed);
 }
 
 /// Returns a filter that drops openraft's errors once `ended` is set, and passes all other events.
-fn but_the_end_of_raft(ended: &'static AtomicBool) -> impl Filter<Registry> {
+fn without_raft_shutdown_errors(ended: &'static AtomicBool) -> impl Filter<Registry> {
     let is_its_error = |event: &Metadata<'_>| {
         *event.level() == Level::ERROR && event.target().starts_with("openraft")
     };
@@ -171,26 +171,27 @@ mod tests {
         static ENDED: AtomicBool = AtomicBool::new(false);
         let lines = Lines::default();
         let writer = lines.clone();
-        let filter = EnvFilter::new("info,openraft=error").and(but_the_end_of_raft(&ENDED));
+        let filter =
+            EnvFilter::new("info,openraft=error").and(without_raft_shutdown_errors(&ENDED));
         let subscriber = tracing_subscriber::registry().with(
             fmt::layer()
                 .with_writer(move || writer.clone())
                 .with_filter(filter),
         );
         tracing::subscriber::with_default(subscriber, || {
-            let tell = |when| {
+            let log_events = |when| {
                 tracing::error!(target: "openraft::core", "core {when}");
                 tracing::warn!(target: "openraft::core", "unasked {when}");
                 tracing::error!("ours {when}");
                 tracing::info!("news {when}");
             };
-            tell("before");
+            log_events("before");
             ENDED.store(true, Ordering::Relaxed);
-            tell("after");
+            log_events("after");
         });
         let bytes = lines.0.lock().unwrap().clone();
         let text = String::from_utf8(bytes).unwrap();
-        let told = |what: &str| text.contains(what);
+        let is_logged = |what: &str| text.contains(what);
         for wanted in [
             "core before",
             "ours before",
@@ -198,8 +199,8 @@ mod tests {
             "news before",
             "news after",
         ] {
-            assert!(told(wanted), "{wanted}: {text}");
+            assert!(is_logged(wanted), "{wanted}: {text}");
         }
-        assert!(!told("core after") && !told("unasked"), "{text}");
+        assert!(!is_logged("core after") && !is_logged("unasked"), "{text}");
     }
 }

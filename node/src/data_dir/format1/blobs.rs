@@ -32,7 +32,7 @@ const ALIGN: usize = 8;
 const RECORD_PREFIX: &[u8; 12] = b"WrRc\x01\x01\0\0\0\0\0\0";
 const RECORD_FIXED: usize = 56;
 const SMALL_BLOB_BYTES: usize = 1 << 20;
-const LONGEST_RECORD: usize = header_len(SMALL_BLOB_BYTES) + SMALL_BLOB_BYTES;
+const MAX_RECORD_BYTES: usize = header_len(SMALL_BLOB_BYTES) + SMALL_BLOB_BYTES;
 /// Number of bytes of a segment that are read at a time.
 const WINDOW: usize = 8 << 20;
 
@@ -169,7 +169,7 @@ impl Segment {
         (&self.file).take(WINDOW as u64).read_to_end(&mut window)?;
         let is_last = window.len() < WINDOW;
         // A record that begins later may end beyond the window.
-        let end = window.len() - if is_last { 0 } else { LONGEST_RECORD };
+        let end = window.len() - if is_last { 0 } else { MAX_RECORD_BYTES };
         let window = Bytes::from(window);
         let (mut records, mut at) = (Records::default(), 0);
         while at < end {

@@ -32,7 +32,7 @@ use crate::data_dir::{RAFT, STATE};
 const SNAPSHOT_PREFIX: &[u8; 12] = b"WEIRSNAP\x01\0\0\0";
 
 /// Maximum size of a snapshot frame in format 1.
-const FRAME_LIMIT_BYTES: u32 = 64 << 20;
+const MAX_FRAME_BYTES: u32 = 64 << 20;
 
 /// The contents of a format 1 `raft/` directory.
 pub(crate) struct RaftFiles {
@@ -202,7 +202,7 @@ impl Snapshot {
 fn frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut prefix = [0; 8];
     file.read_exact(&mut prefix)?;
-    if u32_at(&prefix, 0) > FRAME_LIMIT_BYTES {
+    if u32_at(&prefix, 0) > MAX_FRAME_BYTES {
         return Err(damaged("a frame of the snapshot is too long"));
     }
     let mut content = vec![0; u32_at(&prefix, 0) as usize];

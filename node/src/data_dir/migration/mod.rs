@@ -32,7 +32,7 @@ use self::progress::Progress;
 use super::{
     BLOBS, CA_FILE, DataDirError, IDENTITY_FILE, Origin, RAFT, STATE,
     boots::BOOTS_FILE,
-    create_subfolder,
+    create_subdirectory,
     format1::{self, raft::RaftFiles},
     lock, read_identity, remove_tree,
 };
@@ -114,18 +114,18 @@ async fn stage(config: &Config) -> anyhow::Result<()> {
     if !is_alone {
         check_peer_address(config)?;
     }
-    let work = create_subfolder(data, WORK)?;
+    let work = create_subdirectory(data, WORK)?;
     provide_ca(data, is_alone)?;
 
-    create_subfolder(&work, OLD)?;
-    let new = create_subfolder(&work, NEW)?;
+    create_subdirectory(&work, OLD)?;
+    let new = create_subdirectory(&work, NEW)?;
     // Convert the Raft files from scratch, since the old version may have run after an earlier
     // attempt.
     remove_tree(&new.join(RAFT))?;
-    let copied = copy_raft(&raft, &create_subfolder(&new, RAFT)?).await;
+    let copied = copy_raft(&raft, &create_subdirectory(&new, RAFT)?).await;
     copied.context(RAFT_ADVICE)?;
-    create_subfolder(&new, STATE)?;
-    blobs::copy(&store, &create_subfolder(&new, BLOBS)?, &config.store).await?;
+    create_subdirectory(&new, STATE)?;
+    blobs::copy(&store, &create_subdirectory(&new, BLOBS)?, &config.store).await?;
     if let Some(boots) = boots {
         write_json(&new, BOOTS_FILE, &boots)?;
     }

@@ -54,7 +54,7 @@ fn directory_of(files: &Files) -> TempDir {
     dir
 }
 
-fn assert_kept(before: &Files, now: &Files) {
+fn assert_preserved(before: &Files, now: &Files) {
     for (name, content) in before {
         assert!(now.get(name) == Some(content), "{} changed", name.display());
     }
@@ -87,7 +87,7 @@ mod slow {
         let old = files(dir.path());
         stage(&config(&dir)).await.unwrap();
         let staged = files(dir.path());
-        assert_kept(&old, &staged);
+        assert_preserved(&old, &staged);
 
         let steps = switch::steps();
         steps.iter().for_each(|step| step.run(dir.path()).unwrap());
@@ -167,13 +167,13 @@ mod slow {
                 std::os::unix::fs::symlink("elsewhere", data.join(STATE)).unwrap();
             }),
         ];
-        for (why, prepare) in cases {
+        for (expected_error, prepare) in cases {
             let dir = old_directory();
             prepare(dir.path());
             let before = files(dir.path());
             let error = format!("{:#}", migrate(&config(&dir)).await.unwrap_err());
-            assert!(error.contains(why), "{error}");
-            assert_kept(&before, &files(dir.path()));
+            assert!(error.contains(expected_error), "{error}");
+            assert_preserved(&before, &files(dir.path()));
         }
     }
 
