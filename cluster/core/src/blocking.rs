@@ -124,7 +124,9 @@ impl<T: Send + 'static> BackgroundDrop<T> {
     }
 
     pub fn into_inner(mut self) -> T {
-        self.0.take().expect("taken by the last who has it")
+        self.0
+            .take()
+            .expect("the value is present until `self` is consumed")
     }
 }
 
@@ -132,13 +134,17 @@ impl<T: Send + 'static> Deref for BackgroundDrop<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("taken by the last who has it")
+        self.0
+            .as_ref()
+            .expect("the value is present until `self` is consumed")
     }
 }
 
 impl<T: Send + 'static> DerefMut for BackgroundDrop<T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_mut().expect("taken by the last who has it")
+        self.0
+            .as_mut()
+            .expect("the value is present until `self` is consumed")
     }
 }
 

@@ -304,8 +304,13 @@ impl Journal {
             let segments = shared.segments.read();
             segments.get(&position.segment).cloned()
         };
-        let file =
-            file.ok_or_else(|| shared.io("read removed", &path, io::ErrorKind::NotFound.into()))?;
+        let file = file.ok_or_else(|| {
+            shared.io(
+                "read the removed segment",
+                &path,
+                io::ErrorKind::NotFound.into(),
+            )
+        })?;
         let bytes = disk::read_exact_at(&*file, position.stored_len(), position.offset.into())
             .map_err(|error| shared.io("read", &path, error))?;
         let payload = record::check(position.segment, position.offset, &bytes)

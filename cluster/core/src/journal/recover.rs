@@ -101,7 +101,11 @@ impl Recovery<'_> {
         let len = file.len();
         let len = len.map_err(|error| self.io("open", path.clone(), error))?;
         if len > MAX_SEGMENT_BYTES {
-            return Err(self.damaged(sequence, MAX_SEGMENT_BYTES as usize, "it is too long"));
+            return Err(self.damaged(
+                sequence,
+                MAX_SEGMENT_BYTES as usize,
+                "the segment is too large",
+            ));
         }
         let bytes = read_exact_at(&*file, len as usize, 0);
         let bytes = bytes.map_err(|error| self.io("read", path.clone(), error))?;
@@ -136,7 +140,7 @@ impl Recovery<'_> {
     /// Checks that the segment's header matches its file name and the end of the previous segment.
     fn check_sequence(&self, header: &Header, sequence: u64) -> Result<(), JournalError> {
         if header.sequence != sequence {
-            let what = format!("it says that it is segment {:016x}", header.sequence);
+            let what = format!("its header belongs to segment {:016x}", header.sequence);
             return Err(self.damaged(sequence, 0, what));
         }
         match &self.last {

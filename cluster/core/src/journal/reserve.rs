@@ -94,10 +94,10 @@ impl ReservedDisk {
         if this.free_bytes()? < STEP_BYTES {
             this.reserve.release_step();
         }
-        let lacking = this.lacking();
-        if lacking > 0 {
+        let missing_bytes = this.lacking();
+        if missing_bytes > 0 {
             tracing::warn!(
-                lacking,
+                missing_bytes,
                 "the disk has too little free space for raft's whole reserve"
             );
         }
@@ -121,7 +121,7 @@ impl ReservedDisk {
             ..
         } = &*self.reserve;
         if let Err(error) = reserve_inodes(&**disk) {
-            tracing::debug!(%error, "no spare inodes yet");
+            tracing::debug!(%error, "cannot reserve spare inodes yet");
         }
         let file = self.reserve.file.lock();
         let lacking = self.lacking();
@@ -380,9 +380,9 @@ mod tests {
                 assert!(append(&journal, 1 << 20).await, "it is fenced");
             }
             let lacking = reserved.lacking();
-            assert!(lacking > 0 && lacking < FULL, "{lacking} given up");
+            assert!(lacking > 0 && lacking < FULL, "{lacking} bytes released");
             reserved.refill();
-            assert_eq!(reserved.lacking(), lacking, "there is no room yet");
+            assert_eq!(reserved.lacking(), lacking, "there is no free space yet");
             // Once space is free again the reserve is refilled, and it survives a restart.
             blobs.set_len(0).unwrap();
             reserved.refill();

@@ -76,11 +76,11 @@ impl fmt::Display for Operation {
                 write!(f, "rename {} to {}", from.display(), to.display())
             }
             Self::Remove { path } => write!(f, "remove {}", path.display()),
-            Self::CreateDir { path } => write!(f, "create folder {}", path.display()),
+            Self::CreateDir { path } => write!(f, "create directory {}", path.display()),
             Self::SyncDir { dir, failed: bad } => {
                 write!(
                     f,
-                    "sync folder {:?}{}",
+                    "sync directory {:?}{}",
                     dir.display().to_string(),
                     failed(bad)
                 )

@@ -49,15 +49,15 @@ fn names_are_sure_after_a_sync_of_their_folder() {
         let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
         content(&cut, "a/b/f").is_some()
     };
-    assert!(!survives(), "the folders are not synced");
+    assert!(!survives(), "the directories are not synced");
     disk.sync_dir(Path::new("a")).unwrap();
-    assert!(!survives(), "the upper folder is not synced");
+    assert!(!survives(), "the parent directory is not synced");
     disk.sync_dir(Path::new("")).unwrap();
     assert!(survives());
 
     disk.rename(&dir.join("f"), Path::new("g")).unwrap();
     disk.sync_dir(dir).unwrap();
-    assert!(survives(), "the folder it moved to is not synced");
+    assert!(survives(), "the target directory is not synced");
     disk.sync_dir(Path::new("")).unwrap();
     assert!(!survives());
     let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
