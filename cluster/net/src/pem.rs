@@ -151,7 +151,7 @@ impl PemFile {
         let expected = "a private key";
         let first = self.all(&KEYS, expected)?.swap_remove(0);
         PrivateKeyDer::try_from(first)
-            .map_err(|_| self.malformed(expected, "it is none of PKCS#8, PKCS#1 and SEC1"))
+            .map_err(|_| self.malformed(expected, "its format is not PKCS#8, PKCS#1 or SEC1"))
     }
 
     pub fn malformed(&self, expected: &'static str, cause: impl ToString) -> TlsError {

@@ -52,7 +52,7 @@ pub(super) async fn send(
 ) -> Result<(), h2::Error> {
     let sent = send_frames(body, &mut stream, frame_bytes, link).await;
     if let Err(Stop::Failed(cause)) = &sent {
-        tracing::debug!(cause, "a body failed while it was sent");
+        tracing::debug!(cause, "cannot send a body; resetting the stream");
         stream.send_reset(Reason::INTERNAL_ERROR);
     }
     match sent {

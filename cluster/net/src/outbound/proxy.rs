@@ -117,7 +117,7 @@ impl Proxy {
         let target = address::authority(host, port);
         let explain = |error| {
             io::Error::other(format!(
-                "the proxy {self} opens no tunnel to {target}: {error}"
+                "the proxy {self} did not open a tunnel to {target}: {error}"
             ))
         };
         self.request_tunnel(&target).await.map_err(explain)
@@ -140,7 +140,7 @@ impl Proxy {
             _ => "",
         };
         Err(io::Error::other(format!(
-            "its response is {status}{advice}"
+            "it responded with {status}{advice}"
         )))
     }
 }
@@ -148,7 +148,7 @@ impl Proxy {
 /// Reads the response's status line and headers without reading past them, because an HTTP/2 server
 /// sends its first bytes immediately.
 async fn read_status(stream: &mut TcpStream) -> io::Result<StatusCode> {
-    let not_http = || io::Error::other("it does not respond with HTTP");
+    let not_http = || io::Error::other("its response is not HTTP");
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         head.push(stream.read_u8().await?);
