@@ -221,7 +221,10 @@ fn a_start_that_does_not_go_on_from_the_last_is_refused() {
         known_boots: known.to_vec(),
     };
     machine.done(announce(10, &[]));
-    assert!(!machine.done(announce(10, &[])).changed, "asked again");
+    assert!(
+        !machine.done(announce(10, &[])).changed,
+        "a repeated request"
+    );
     machine.done(announce(11, &[10]));
     let reason = machine.rejected(announce(12, &[10]));
     assert!(reason.contains("older copy"), "{reason}");
@@ -250,10 +253,10 @@ fn a_join_token_admits_as_many_nodes_as_it_says() {
     machine.rejected(spend(5, 2));
     machine.done(create(5, 99));
     machine.done(spend(5, 2));
-    assert!(!machine.done(create(5, 99)).changed, "asked again");
+    assert!(!machine.done(create(5, 99)).changed, "a repeated request");
     // If the response is lost, the node can repeat its request until it has started.
     machine.add(2, "n2", "b");
-    assert!(!machine.done(spend(5, 2)).changed, "asked again");
+    assert!(!machine.done(spend(5, 2)).changed, "a repeated request");
     machine.done(Command::Announce {
         id: id(2),
         peer_address: "n2:1".into(),

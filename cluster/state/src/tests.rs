@@ -90,11 +90,11 @@ impl Machine {
     pub(super) fn rejected(&mut self, command: Command) -> String {
         let before = self.state.clone();
         let effects = self.apply(command.clone());
-        assert_eq!(self.state, before, "a refusal changed the state");
+        assert_eq!(self.state, before, "a rejected command changed the state");
         assert!(effects.rows.is_empty() && effects.records.is_empty() && !effects.changed);
         match effects.response {
             Response::Refused { reason } => reason,
-            Response::Done { .. } => panic!("{command:?} was not refused"),
+            Response::Done { .. } => panic!("{command:?} was not rejected"),
         }
     }
 
@@ -133,7 +133,10 @@ fn a_name_belongs_to_one_member_and_an_id_to_one_name() {
         id: NodeId(1),
         member: member("one", "a"),
     };
-    assert!(!machine.done(again).changed, "the same node asked again");
+    assert!(
+        !machine.done(again).changed,
+        "the same node repeated its request"
+    );
     for (id, name, why) in [(2, "one", "is taken"), (1, "two", "belongs to")] {
         let reason = machine.rejected(Command::AddMember {
             id: NodeId(id),

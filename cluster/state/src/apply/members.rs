@@ -73,7 +73,8 @@ pub(super) fn announce(
     };
     if !is_next_boot(member.boot, boot, known_boots) {
         return Err(format!(
-            "node {id} comes from an older copy of its data directory: it has started since"
+            "node {id} runs from an older copy of its data directory: it has started since \
+             that copy was made"
         ));
     }
     // The address may be another member's old one, since machines can swap addresses. That member

@@ -30,7 +30,9 @@ pub(super) fn end_pass(
 ) -> Result<Change, Rejection> {
     let rows = [&usage.rules, &usage.instances, &usage.parts];
     if rows.iter().any(|rows| rows.len() > MAX_USAGE_ROWS) {
-        return Err(format!("more than {MAX_USAGE_ROWS} rows of one kind"));
+        return Err(format!(
+            "a list in the retention usage has more than {MAX_USAGE_ROWS} rows"
+        ));
     }
     let is_whole = !state.has_lost_owner() && state.members.keys().all(|id| nodes.contains(id));
     let retention = &mut state.retention;

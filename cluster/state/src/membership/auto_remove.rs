@@ -212,6 +212,6 @@ mod tests {
         silence.observe(&dead, Duration::from_secs(3_600));
         assert_eq!(silence.of(NodeId(2)), MAX_PER_OBSERVATION);
         silence.observe(&BTreeSet::new(), Duration::from_secs(1));
-        assert_eq!(silence, Silence::default(), "it answered");
+        assert_eq!(silence, Silence::default(), "it responded");
     }
 }

@@ -156,7 +156,7 @@ impl View {
         let departed = current.nodes().filter(|node| self.member(*node).is_none());
         let departed = departed.count();
         let what = format!(
-            "{} of epoch {} left: blobs have fewer than {}",
+            "{} of epoch {} left the cluster: blobs have fewer than {}",
             plural(departed, "owner"),
             self.epoch(),
             plural(current.width(), "copy"),

@@ -132,5 +132,5 @@ pub fn ref_of_row(row: RefRow, revision: u64) -> Result<(RefKey, Ref), String> {
 
 pub fn digest(key: &str) -> Result<Digest, String> {
     let digest = Digest::parse_key(key).map_err(|error| error.to_string())?;
-    digest.ok_or_else(|| format!("{key:?} names no blob"))
+    digest.ok_or_else(|| format!("{key:?} is not a valid blob key"))
 }

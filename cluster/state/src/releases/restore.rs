@@ -29,7 +29,7 @@ impl PinBatch {
         let count = self.pins.len();
         if count > MAX_BATCH_PINS || self.refs.len() > MAX_BATCH_REFS {
             return Err(format!(
-                "expected at most {MAX_BATCH_PINS} pins and {MAX_BATCH_REFS} refs at once"
+                "expected at most {MAX_BATCH_PINS} pins and {MAX_BATCH_REFS} refs in one batch"
             ));
         }
         for (.., indexes) in &self.refs {

@@ -262,7 +262,7 @@ mod tests {
             },
         };
         let Response::Done { revision } = consensus.propose(set.clone()).await.unwrap() else {
-            panic!("a push was refused");
+            panic!("a push was rejected");
         };
         consensus.set_quorum(false);
         let error = consensus.propose(set).await.unwrap_err();
