@@ -283,7 +283,9 @@ impl Client {
         let chunks: Option<Vec<_>> = chunks.iter().map(chunk).collect();
         let size = |chunks: &[Digest]| chunks.iter().map(|it| u128::from(it.size)).sum::<u128>();
         let chunks = chunks.filter(|chunks| size(chunks) == u128::from(blob.size));
-        chunks.ok_or_else(|| Status::data_loss("malformed response: chunks of another blob"))
+        chunks.ok_or_else(|| {
+            Status::data_loss("malformed response: the chunks do not add up to the blob")
+        })
     }
 
     /// Uploads a blob as a stream. This is not retried, because only the caller can replay the
@@ -410,7 +412,7 @@ fn for_each<T>(
     match blobs.iter().all(|blob| entries.contains_key(blob)) {
         true => Ok(entries),
         false => Err(Status::data_loss(
-            "malformed response: a requested blob is left out",
+            "malformed response: it has no entry for a requested blob",
         )),
     }
 }

@@ -24,7 +24,7 @@ pub fn check_empty(digest: Digest) -> Result<Digest, InvalidDigest> {
     let is_of_nothing = |function: &DigestFunction| function.hash_of_nothing() == digest.hash;
     if digest.size == 0 && !DigestFunction::ALL.iter().any(is_of_nothing) {
         return Err(InvalidDigest(format!(
-            "digest {digest} names no blob: its size is 0, but its hash is not that of 0 bytes"
+            "digest {digest} is invalid: its size is 0, but its hash is not that of the empty blob"
         )));
     }
     Ok(digest)

@@ -143,7 +143,9 @@ impl Changed {
                 "No recorded input differs, so its sources, commands or plugin options changed"
                     .into(),
             ),
-            None if self.files_differ => Some("The same key gave different files".into()),
+            None if self.files_differ => {
+                Some("Both builds have the same key, but produced different files".into())
+            }
             None => Some("Both have the same key and the same files".into()),
         }
     }

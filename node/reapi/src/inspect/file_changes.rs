@@ -119,7 +119,7 @@ impl FileChanges {
         names.retain(|_, [old, new]| old != new);
         let each = size_of::<FileChange>() + path.len();
         if (self.unvisited.len() + names.len()) * each > MAX_UNVISITED_BYTES {
-            let text = "the trees have too many differences in too few directories";
+            let text = "the trees have too many differences to compare within the memory limit";
             return Err(Error::Unreadable(text.into()));
         }
         self.unvisited.extend(
