@@ -203,7 +203,7 @@ async fn follow_settings(me: NodeId, store: Arc<LocalStore>, consensus: Arc<dyn 
         if store.lacks_retention() && state.retention.changed == state.retention.covered {
             tracing::warn!("retention marks were lost in a crash: requesting a new pass");
             if let Err(error) = consensus.propose(Command::RequestPass).await {
-                tracing::info!(%error, "repeating the request");
+                tracing::info!(%error, "cannot request a retention pass; will retry");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

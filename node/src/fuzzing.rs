@@ -351,8 +351,12 @@ fn store(input: &[u8]) {
         let store = open(&disk).expect("the disk is empty");
         let (small, large) = (sample(1, 100), sample(2, (1 << 20) + 9));
         let digest = RUNTIME.block_on(async {
-            put_bytes(&*store, small).await.expect("there is room");
-            put_bytes(&*store, large).await.expect("there is room")
+            put_bytes(&*store, small)
+                .await
+                .expect("the store has free space");
+            put_bytes(&*store, large)
+                .await
+                .expect("the store has free space")
         });
         store.close();
         let directory = format!("files/{}", &digest.hash_hex()[..2]);

@@ -85,7 +85,7 @@ fn authorize(request: &Request) -> Result<(), Status> {
                 return Ok(());
             }
             Err(Status::permission_denied(format!(
-                "the call names another node than its certificate, which is of node {node}"
+                "the caller's node ID does not match its certificate, which belongs to node {node}"
             )))
         }
         // Plain-text calls, which arrive only if `tls.peer` allows them.

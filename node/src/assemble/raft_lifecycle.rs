@@ -246,7 +246,9 @@ async fn announce(
         match consensus.propose(command.clone()).await {
             Ok(Response::Done { .. }) => break None,
             Ok(Response::Refused { reason }) => break Some(reason),
-            Err(error) => info!(%error, "the cluster does not know of this start yet"),
+            Err(error) => {
+                info!(%error, "cannot announce this start to the cluster yet; will retry")
+            }
         }
         tokio::time::sleep(ANNOUNCE_RETRY).await;
     };

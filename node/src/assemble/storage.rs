@@ -51,7 +51,7 @@ fn begin_boot(data: &DataDir, log: &LogStore) -> Result<Boots, DataDirError> {
         if boots.catch_up() != Some(CatchUp::LogLost)
             && let Err(error) = data.keep_state_without_log()
         {
-            warn!(%error, "cannot keep the applied state for `weir recover`");
+            warn!(%error, "cannot preserve the applied state for `weir recover`");
         }
         boots.set_catch_up(Some(CatchUp::LogLost))?;
     }

@@ -306,7 +306,7 @@ impl Follower {
         self.saving = Some(spawn_blocking(move || {
             let json = serde_json::to_vec(&position).unwrap_or_default();
             if let Err(error) = replace_file(&*directory, Path::new(FILE), &json) {
-                tracing::debug!(%error, "the position of the retention marks is not saved");
+                tracing::debug!(%error, "cannot save the position of the retention marks");
             }
         }));
     }

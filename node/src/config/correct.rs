@@ -102,7 +102,8 @@ fn oversubscription(limit: u64, requests: u64) -> Option<String> {
     let total = MemoryShares::of(limit, requests).total();
     (total > limit && requests > memory::default_request_bytes(limit)).then(|| {
         format!(
-            "with it, the node may use {} under a memory limit of {}; leave it out, or raise the limit",
+            "with this value, the node may use {} under a memory limit of {}; remove the key, or \
+             raise the limit",
             bytes_text(total),
             bytes_text(limit)
         )

@@ -72,7 +72,7 @@ impl Store {
         if let Err(error) = read_checkpoint(&dir.join("index.checkpoint"), &mut idle)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "cannot read the old index; some blobs count as used just now");
+            tracing::warn!(%error, "cannot read the old index; some blobs are treated as recently used");
         }
         Ok(Self {
             segments,
