@@ -34,7 +34,7 @@ pub enum Lane {
     ClientPins,
     /// Pushes that replaced a successful artifact that was retained by a rule or archived.
     Retained,
-    /// Pushes that replaced a value that was neither retained nor archived.
+    /// Pushes that replaced a value, other than those in the `Retained` lane.
     Pushes,
     /// Pushes that were acknowledged but not applied.
     Dropped,
