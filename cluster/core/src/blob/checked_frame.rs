@@ -14,7 +14,8 @@ const LEVEL: i32 = 1;
 /// best.
 pub const MIN_COMPRESSED_BYTES: usize = 256;
 
-/// The compressibility test takes a sample of `SAMPLE_BYTES` from every `SAMPLE_INTERVAL_BYTES` of input.
+/// The compressibility test takes a sample of `SAMPLE_BYTES` from every `SAMPLE_INTERVAL_BYTES` of
+/// input.
 const SAMPLE_BYTES: usize = 1 << 10;
 const SAMPLE_INTERVAL_BYTES: usize = 64 << 10;
 

@@ -60,8 +60,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass. `on_stage_ready`
-    /// receives the stage as soon as it is ready for the next bytes.
+    /// Like [`Self::update`], but also computes the digests of `chunks` in the same pass.
+    /// `on_stage_ready` receives the stage as soon as it is ready for the next bytes.
     #[doc(hidden)]
     pub fn update_with_chunks(
         mut self,

@@ -183,8 +183,8 @@ impl Reserve {
         true
     }
 
-    /// Runs `operation`. While it fails because the disk is full, releases a step of the reserve and
-    /// retries.
+    /// Runs `operation`. While it fails because the disk is full, releases a step of the reserve
+    /// and retries.
     fn retry_while_full<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
             match retry_open_limit(&operation) {
@@ -195,9 +195,9 @@ impl Reserve {
     }
 }
 
-/// Retries `operation` for as long as the process is at its open file limit. Writes are delayed in the
-/// meantime, which clients see as a slow node. Returning the error instead would fence the journal
-/// until the next restart.
+/// Retries `operation` for as long as the process is at its open file limit. Writes are delayed in
+/// the meantime, which clients see as a slow node. Returning the error instead would fence the
+/// journal until the next restart.
 fn retry_open_limit<T>(operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut warned = false;
     loop {

@@ -5,8 +5,8 @@
 //!
 //! - Silence is counted only while this node is the leader, on its monotonic clock and in small
 //!   steps, because a leader that was suspended has not heard from anyone either.
-//! - If members in two zones became silent at about the same time ([`CORRELATION_WINDOW`]), neither is
-//!   removed: a network partition or a fault of this node is more likely. Members that became
+//! - If members in two zones became silent at about the same time ([`CORRELATION_WINDOW`]), neither
+//!   is removed: a network partition or a fault of this node is more likely. Members that became
 //!   silent far apart are assumed to have failed independently.
 //! - A member with the last copy of a slot is never removed. In each live epoch, every slot must
 //!   have another responding owner with a working volume.

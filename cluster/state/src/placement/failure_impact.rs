@@ -106,8 +106,8 @@ fn impact_by<K: Ord + Clone>(
 }
 
 /// Counts the slots whose last copy may be on `node`: slots that it owns in a live epoch in which
-/// all their other owners are in `unavailable`. Older epochs count too, because blobs may not have been
-/// handed off yet.
+/// all their other owners are in `unavailable`. Older epochs count too, because blobs may not have
+/// been handed off yet.
 #[must_use]
 pub fn last_copies(
     placements: &[Arc<Placement>],
