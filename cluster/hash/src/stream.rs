@@ -1,4 +1,4 @@
-//! The hash of one message that comes in pieces.
+//! Incremental hashing of a single message.
 
 use std::slice;
 
@@ -6,21 +6,22 @@ use aws_lc_rs::digest::{Context, SHA256};
 use sha2::block_api::compress256;
 
 use crate::{
-    BLOCK_BYTES, Backend, Batch, Block, INITIAL_STATE, State, Tail, backend::Single, hash_of,
+    BLOCK_BYTES, Backend, Batch, Block, INITIAL_STATE, State, Tail, backend::SingleHasher, hash_of,
 };
 
-/// A hash that is being computed.
+/// An incremental SHA-256 computation.
 pub struct Sha256(Stream);
 
 enum Stream {
-    /// Its state is accessible, so it can take a lane beside other messages.
+    /// An implementation with accessible state, so that the message can share a kernel with a
+    /// batch.
     Blocks(Blocks),
     AwsLc(Box<Context>),
 }
 
 struct Blocks {
     state: State,
-    /// Begins with the bytes that fill no block yet.
+    /// Holds the received bytes that do not yet fill a block.
     buffer: Block,
     received: u64,
 }
@@ -35,12 +36,12 @@ impl Sha256 {
     #[must_use]
     pub fn with(backend: Backend) -> Self {
         Self(match backend.single {
-            Single::Sha2 => Stream::Blocks(Blocks {
+            SingleHasher::Sha2 => Stream::Blocks(Blocks {
                 state: INITIAL_STATE,
                 buffer: [0; BLOCK_BYTES],
                 received: 0,
             }),
-            Single::AwsLc => Stream::AwsLc(Box::new(Context::new(&SHA256))),
+            SingleHasher::AwsLc => Stream::AwsLc(Box::new(Context::new(&SHA256))),
         })
     }
 
@@ -58,10 +59,13 @@ impl Sha256 {
         }
     }
 
-    /// As [`Self::update`], and hashes as much of a batch as the processor can in the same time.
+    /// Like [`Self::update`], but also hashes as much of `batch` as the processor can in the same
+    /// time.
     pub fn update_beside(&mut self, bytes: &[u8], batch: &mut Batch<'_>) {
         match &mut self.0 {
-            Stream::Blocks(blocks) => blocks.update(bytes, |state, it| batch.accompany(state, it)),
+            Stream::Blocks(blocks) => {
+                blocks.update(bytes, |state, it| batch.hash_alongside(state, it))
+            }
             Stream::AwsLc(context) => context.update(bytes),
         }
     }

@@ -1,4 +1,4 @@
-//! Protects: the records on which deletions rest, and that none is written before `weir finalize`.
+//! Tests the records that make deletions safe, and that none is written before `weir finalize`.
 
 use std::collections::BTreeSet;
 
@@ -140,7 +140,7 @@ fn a_search_for_chunks_does_not_count_after_a_pin_that_it_has_not_seen() {
         }),
     };
     machine.release("a");
-    assert!(machine.refused(purge(0)).contains("pinned meanwhile"));
+    assert!(machine.rejected(purge(0)).contains("pinned meanwhile"));
     machine.done(purge(machine.state.retention.pinned));
 }
 

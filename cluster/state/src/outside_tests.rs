@@ -1,5 +1,5 @@
-//! Protects: a copy from an upstream replaces no push and no pin, and no ref is recorded as archived
-//! by a round that may rely on a retired pack.
+//! Tests that a copy from an upstream never replaces a pushed or pinned ref, and that a round which
+//! may rely on a retired pack cannot mark refs as archived.
 
 use super::{
     archive::{ArchiveId, ArchiveStep, CredentialSource, MAX_RETIRED_PACKS, PackId},
@@ -28,7 +28,7 @@ impl Machine {
         self.done(Command::PinRefs { refs, pin });
     }
 
-    /// Returns the number of the round.
+    /// Starts an archiving round and returns its number.
     fn begin_round(&mut self) -> u64 {
         self.done(step(ArchiveStep::Begin));
         self.state.archive.as_ref().unwrap().round
@@ -70,7 +70,7 @@ fn retire(round: Option<u64>, packs: std::ops::Range<u64>, at: u64) -> Command {
     step(ArchiveStep::Retire { round, packs, at })
 }
 
-/// A cluster with archive 1 and the ref `a`.
+/// Creates a cluster with archive 1 and the ref `a`.
 fn with_archive() -> Machine {
     let mut machine = Machine::founded();
     machine.done(set_archive(archive_config(1)));
@@ -95,8 +95,8 @@ fn a_mirrored_ref_replaces_only_an_unpinned_mirrored_one() {
 fn upstreams_have_limits() {
     let mut machine = Machine::founded();
     let small = || Upstream::new("grpc://a.example");
-    machine.refused(set_upstream("a b", small()));
-    machine.refused(set_upstream(
+    machine.rejected(set_upstream("a b", small()));
+    machine.rejected(set_upstream(
         "a",
         Upstream::new("x".repeat(MAX_CONFIG_BYTES + 1)),
     ));
@@ -105,7 +105,7 @@ fn upstreams_have_limits() {
     }
     assert!(
         machine
-            .refused(set_upstream("a", small()))
+            .rejected(set_upstream("a", small()))
             .contains("limit")
     );
     machine.done(set_upstream("0", small()));
@@ -143,9 +143,9 @@ fn a_round_decides_nothing_once_it_is_superseded() {
         let mut machine = with_archive();
         let (round, refs) = (machine.begin_round(), machine.selected("a"));
         machine.done(command);
-        machine.refused(archive(refs.clone(), round));
-        machine.refused(retire(Some(round), 1..2, 5));
-        machine.refused(Command::UnarchiveRefs {
+        machine.rejected(archive(refs.clone(), round));
+        machine.rejected(retire(Some(round), 1..2, 5));
+        machine.rejected(Command::UnarchiveRefs {
             refs: refs.clone(),
             round,
             now: 0,
@@ -195,5 +195,5 @@ fn retired_packs_are_bounded_and_their_grace_period_never_restarts() {
     machine.done(retire(round, 0..1, 9));
     let retired = &machine.state.archive.as_ref().unwrap().retired;
     assert_eq!(retired[&PackId(0)], 5);
-    machine.refused(retire(round, u64::MAX - 1..u64::MAX, 9));
+    machine.rejected(retire(round, u64::MAX - 1..u64::MAX, 9));
 }

@@ -1,4 +1,4 @@
-//! Composition of the peer port: its services, and the check that nodes alone call them.
+//! Composition of the peer port: its services, and the check that only nodes call them.
 
 use axum::{
     extract::{Request, State},
@@ -12,20 +12,22 @@ use weir_core::NodeId;
 use weir_replication::peer::identity::{self, CLUSTER_KEY, FROM_KEY};
 use weir_server::listen::caller::Connection;
 
-/// The one service for machines that are no nodes yet.
+/// Path prefix of the only service that machines may call before they are nodes.
 const JOINING: &str = "/weir.cluster.v1.Joining/";
 
-/// A service whose responses contain private keys.
+/// Path prefix of the ACME service, whose responses contain private keys.
 const ACME: &str = "/weir.cluster.v1.Acme/";
 
-/// Lets only nodes call these services, and each in its own name.
+/// Restricts `services` to cluster nodes, and checks that each caller's stated ID matches its
+/// certificate.
 pub(super) fn for_nodes(services: Routes) -> Routes {
     let router = services.into_axum_router();
     let joins = Joins::default();
     Routes::from(router.layer(middleware::from_fn_with_state(joins, check_node))).prepare()
 }
 
-/// Tells members of the clusters from which this node has recovered its own, so that they stop.
+/// Rejects calls from members of the former clusters from which this one was recovered, with a
+/// notice that makes them stop.
 pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services: Routes) -> Routes {
     if own.former.is_empty() {
         return services;
@@ -46,7 +48,8 @@ pub(super) fn with_notice_of_recovery(own: &crate::data_dir::Identity, services:
     Routes::from(router.layer(middleware::from_fn(notice))).prepare()
 }
 
-/// Records the calls of other clusters that arrive without TLS. The handshake records the others.
+/// Records the cluster IDs of calls that arrive without TLS, to detect callers from other clusters.
+/// For TLS calls the handshake records them.
 pub(super) fn with_claims(tls: &NodeTls, services: Routes) -> Routes {
     if !tls.accepts_plain() {
         return services;
@@ -82,10 +85,10 @@ fn authorize(request: &Request) -> Result<(), Status> {
                 return Ok(());
             }
             Err(Status::permission_denied(format!(
-                "the call names another node than its certificate, which is of node {node}"
+                "the caller's node ID does not match its certificate, which belongs to node {node}"
             )))
         }
-        // Plain text, where tls.peer allows it.
+        // Plain-text calls, which arrive only if `tls.peer` allows them.
         Some(Identity::Anonymous) if joins => {
             Err(Status::unauthenticated("a node can join only over TLS"))
         }
@@ -131,9 +134,9 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    /// Let in: no service is there that could answer.
-    const LET_IN: Option<Code> = Some(Code::Unimplemented);
-    /// Rejected by the handshake.
+    /// The call was admitted. The test server has no services, so it responds with UNIMPLEMENTED.
+    const ADMITTED: Option<Code> = Some(Code::Unimplemented);
+    /// The connection was rejected during the handshake.
     const NO_CONNECTION: Option<Code> = None;
 
     fn node(mode: PeerTlsMode, ca: &ClusterCa, id: u64) -> Arc<NodeTls> {
@@ -145,20 +148,20 @@ mod tests {
         let settings = PortSettings::peer(([127, 0, 0, 1], 0).into());
         let listener = Listener::bind(settings).await.unwrap().between_nodes(tls);
         let address = listener.address().unwrap();
-        let everybody = AccessSource::fixed(Access::default());
+        let open_access = AccessSource::fixed(Access::default());
         let services = for_nodes(Routes::default());
-        (address, listener.serve(services, everybody))
+        (address, listener.serve(services, open_access))
     }
 
-    /// The answers to a call between nodes, in the name of a node, and to one that joins.
-    async fn ask(address: SocketAddr, dial: &Dial, from: u64) -> [Option<Code>; 2] {
+    /// Returns the status codes of two calls: a peer call made as node `from`, and a join call.
+    async fn call_port(address: SocketAddr, dial: &Dial, from: u64) -> [Option<Code>; 2] {
         let Ok(channel) = dial(address.to_string()).await else {
             return [NO_CONNECTION; 2];
         };
-        ask_on(channel, from).await
+        call_on_channel(channel, from).await
     }
 
-    async fn ask_on(channel: dial::Channel, from: u64) -> [Option<Code>; 2] {
+    async fn call_on_channel(channel: dial::Channel, from: u64) -> [Option<Code>; 2] {
         let mut request = Request::new(ReportRequest {});
         stamp(&mut request, CLUSTER, NodeId(from), NodeId(1));
         let report = PeerClient::new(channel.clone()).report(request).await;
@@ -173,7 +176,8 @@ mod tests {
         [code(report.unwrap_err()), code(join.unwrap_err())]
     }
 
-    /// A client of the cluster's CA, with a certificate of another one or none.
+    /// Returns a client that trusts the cluster CA, and presents the certificate `own` if there is
+    /// one.
     fn client(ca: &ClusterCa, own: Option<Issued>) -> Dial {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(ca.pem().as_bytes());
@@ -214,8 +218,8 @@ mod tests {
         let (plain, nobody) = (node(Off, &ca, 2).dial(), client(&ca, None));
         let client = client(&ca, Some(own));
         let cases = [
-            ("a node", &second, 2, [LET_IN, LET_IN]),
-            ("a node as another", &second, 3, [denied, LET_IN]),
+            ("a node", &second, 2, [ADMITTED, ADMITTED]),
+            ("a node as another", &second, 3, [denied, ADMITTED]),
             (
                 "a node of another cluster",
                 &stranger,
@@ -223,20 +227,24 @@ mod tests {
                 [NO_CONNECTION; 2],
             ),
             ("a client", &client, 2, [NO_CONNECTION; 2]),
-            ("no certificate", &nobody, 2, [unknown, LET_IN]),
+            ("no certificate", &nobody, 2, [unknown, ADMITTED]),
         ];
         for mode in [Required, Preferred, Off] {
             let (address, _server) = serve(node(mode, &ca, 1)).await;
             for (who, dial, from, expected) in &cases {
-                let responses = ask(address, dial, *from).await;
+                let responses = call_port(address, dial, *from).await;
                 assert_eq!(responses, *expected, "{who}, {mode:?}");
             }
             let expected = match mode {
-                // The answer says that this port speaks TLS.
+                // The response says that this port requires TLS.
                 Required => [denied; 2],
-                Preferred | Off => [LET_IN, unknown],
+                Preferred | Off => [ADMITTED, unknown],
             };
-            assert_eq!(ask(address, &plain, 2).await, expected, "plain, {mode:?}");
+            assert_eq!(
+                call_port(address, &plain, 2).await,
+                expected,
+                "plain, {mode:?}"
+            );
         }
     }
 
@@ -246,25 +254,28 @@ mod tests {
         let [server, member, former] = [1, 2, 3].map(|id| node(PeerTlsMode::Required, &old, id));
         let (address, _server) = serve(Arc::clone(&server)).await;
         let [trusting, using, dropped] = phases(&old, &new);
-        // It accepts both CAs, so that it is the server that has to reject it.
+        // The client accepts both CAs, so any rejection comes from the server.
         former.install(trusting.clone()).unwrap();
         let connect = async |tls: &NodeTls| tls.dial()(address.to_string()).await.unwrap();
         let (of_member, of_former) = (connect(&member).await, connect(&former).await);
         let (former_address, _former) = serve(Arc::clone(&former)).await;
         let to_former = member.dial()(former_address.to_string()).await.unwrap();
-        assert_eq!(ask_on(to_former.clone(), 2).await, [LET_IN; 2]);
+        assert_eq!(call_on_channel(to_former.clone(), 2).await, [ADMITTED; 2]);
 
         for phase in [trusting, using, dropped] {
-            assert_eq!(ask_on(of_former.clone(), 3).await, [LET_IN; 2]);
+            assert_eq!(call_on_channel(of_former.clone(), 3).await, [ADMITTED; 2]);
             for tls in [&server, &member] {
                 tls.install(phase.clone()).unwrap();
-                assert_eq!(ask_on(of_member.clone(), 2).await, [LET_IN; 2]);
+                assert_eq!(call_on_channel(of_member.clone(), 2).await, [ADMITTED; 2]);
             }
         }
         // The second call reconnects, and offers the session of the first connection.
-        assert_eq!(ask_on(of_former, 3).await, [NO_CONNECTION; 2]);
-        assert_eq!(ask(address, &former.dial(), 3).await, [NO_CONNECTION; 2]);
-        assert_eq!(ask_on(to_former, 2).await, [NO_CONNECTION; 2]);
+        assert_eq!(call_on_channel(of_former, 3).await, [NO_CONNECTION; 2]);
+        assert_eq!(
+            call_port(address, &former.dial(), 3).await,
+            [NO_CONNECTION; 2]
+        );
+        assert_eq!(call_on_channel(to_former, 2).await, [NO_CONNECTION; 2]);
     }
 
     #[tokio::test]
@@ -288,9 +299,9 @@ mod tests {
         let ca = ClusterCa::create().unwrap();
         let (address, _server) = serve(node(PeerTlsMode::Required, &ca, 1)).await;
         let caller = node(PeerTlsMode::Off, &ca, 2);
-        for (meant, expected) in [(1, LET_IN), (3, NO_CONNECTION)] {
-            let dial = caller.dial_only(NodeId(meant));
-            assert_eq!(ask(address, &dial, 2).await, [expected; 2]);
+        for (target, expected) in [(1, ADMITTED), (3, NO_CONNECTION)] {
+            let dial = caller.dial_only(NodeId(target));
+            assert_eq!(call_port(address, &dial, 2).await, [expected; 2]);
         }
     }
 

@@ -5,8 +5,9 @@
 //!        ─► no eviction ─► read barrier ─► mark what was missed ─► eviction
 //! ```
 //!
-//! A node that follows a leader is taken to receive the marks of pushes, since reading each manifest
-//! again on each node would double their cost. Pins are rare, so every node marks them itself.
+//! A node that follows a leader is assumed to receive the marks of pushes, since having every node
+//! read each manifest again would double the cost of a push. Pins are rare, so every node marks
+//! their blobs itself.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -33,21 +34,22 @@ use weir_state::{
 
 use crate::store::LocalStore;
 
-/// The saved [`Position`]. It is among the Raft files, so that it is set aside with them.
+/// Name of the file that stores the [`Position`]. It is among the Raft files, so that it is moved
+/// aside with them.
 const FILE: &str = "marks.json";
 const MAX_FILE_BYTES: u64 = 4 << 10;
 
-/// Length of a permit, and the interval at which it is renewed.
+/// Duration of an eviction permit. It is renewed every `TICK`.
 const PERMIT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(500);
-/// Pause while there is no leader, and after a failure.
+/// Pause between checks while there is no leader. `RETRY` is the pause after a failure.
 const LEADER_CHECK: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
-/// Time after which the marks of an applied push have certainly arrived, or the node has noticed
-/// that it is cut off.
-const SETTLING: Duration = Duration::from_secs(30);
+/// Time after which the marks of an applied push have certainly arrived, or else the node has
+/// noticed that it is disconnected.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
 
-/// Handles that the task works with.
+/// The dependencies of the task that catches up with retention marks.
 pub(crate) struct MarksParts {
     pub(crate) me: NodeId,
     pub(crate) store: Arc<LocalStore>,
@@ -57,22 +59,24 @@ pub(crate) struct MarksParts {
     pub(crate) directory: Arc<dyn Disk>,
 }
 
-/// The marks that this node has. The default is none.
+/// How far this node has caught up with the retention marks. The default means that it has none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Position {
     cluster: Option<ClusterId>,
-    /// Those of pushes up to this revision.
+    /// Revision up to which the node has the marks of all pushes.
     pushes: Option<u64>,
-    /// Those of pins up to this revision; none if the cluster version did not record it.
+    /// Revision up to which the node has the marks of all pins, or `None` if the cluster version
+    /// did not record it.
     pins: Option<u64>,
-    /// Those of retention passes up to this one.
+    /// The last retention pass whose marks the node has.
     pass: u32,
 }
 
-/// Pins whose marks a running round of repair may overtake: it copies blobs as they were listed.
-struct Overtakable {
-    /// The position before them.
+/// Pins that were marked while a repair round may have been running. Repair copies blobs with the
+/// marks that they had when listed, so these pins may need to be marked again.
+struct PinsToRecheck {
+    /// The value of `Position::pins` before these pins were marked.
     pins: Option<u64>,
     marked_at: Instant,
     fetched_blobs: u64,
@@ -82,31 +86,33 @@ struct Follower {
     parts: MarksParts,
     position: Position,
     /// `true` if the node has been out of contact since it last caught up.
-    was_away: bool,
-    /// The applied index at a moment; it becomes `position.pushes` after [`SETTLING`].
+    was_disconnected: bool,
+    /// A sample of the applied log index and its time. The index becomes `position.pushes` after
+    /// [`SETTLE_TIME`].
     sample: (u64, Instant),
-    /// The last pin that it has marked since its start.
+    /// Revision of the last pin that this node has marked since it started.
     latest_pin: Option<u64>,
-    overtakable: Option<Overtakable>,
+    pins_to_recheck: Option<PinsToRecheck>,
     saved: Position,
     saving: Option<JoinHandle<()>>,
 }
 
-/// Starts the task. The result has the reason why the node cannot catch up, if it cannot.
+/// Starts the task. The returned watch holds the reason why the node cannot catch up, or an empty
+/// string.
 pub(crate) fn start(parts: MarksParts) -> watch::Receiver<String> {
-    let (trouble, receiver) = watch::channel(String::new());
+    let (status, receiver) = watch::channel(String::new());
     let position = load(&*parts.directory).unwrap_or_default();
     let follower = Follower {
         parts,
         position,
-        was_away: true,
+        was_disconnected: true,
         sample: (0, Instant::now()),
         latest_pin: None,
-        overtakable: None,
+        pins_to_recheck: None,
         saved: position,
         saving: None,
     };
-    background::spawn("retention-marks", |task| follower.run(trouble, task));
+    background::spawn("retention-marks", |task| follower.run(status, task));
     receiver
 }
 
@@ -117,24 +123,25 @@ fn load(directory: &dyn Disk) -> Option<Position> {
 }
 
 impl Follower {
-    async fn run(mut self, trouble: watch::Sender<String>, task: Task) {
-        let (mut states, mut looked) = (self.parts.consensus.state(), Instant::now());
+    async fn run(mut self, status: watch::Sender<String>, task: Task) {
+        let (mut states, mut last_check) = (self.parts.consensus.state(), Instant::now());
         loop {
             let (state, roles) = (
                 states.borrow_and_update().clone(),
                 self.parts.consensus.roles(),
             );
             if roles.last_applied < self.sample.0 {
-                // The state is being loaded from the leader, and revisions may mean other refs.
+                // The state is being reloaded from the leader, so the saved revisions may refer to
+                // other refs.
                 (self.position, self.sample.0) = (Position::default(), 0);
             }
             // A process that was frozen has missed calls too.
-            self.was_away |= roles.leader.is_none() || looked.elapsed() >= PERMIT;
+            self.was_disconnected |= roles.leader.is_none() || last_check.elapsed() >= PERMIT;
             self.recheck_after_repair();
             if self.missed(&state).is_none() {
                 self.parts.store.permit_eviction(PERMIT);
                 self.advance(roles.last_applied);
-                looked = Instant::now();
+                last_check = Instant::now();
                 if let Ok(Err(_)) = timeout(TICK, states.changed()).await {
                     return;
                 }
@@ -142,7 +149,7 @@ impl Follower {
             }
             self.parts.store.permit_eviction(Duration::ZERO);
             if roles.leader.is_none() {
-                trouble.send_replace(String::new());
+                status.send_replace(String::new());
                 sleep(LEADER_CHECK).await;
                 continue;
             }
@@ -151,8 +158,8 @@ impl Follower {
                 .await
                 .err()
                 .map(|error| error.to_string());
-            looked = Instant::now();
-            let was_failing = !trouble
+            last_check = Instant::now();
+            let was_failing = !status
                 .send_replace(failure.clone().unwrap_or_default())
                 .is_empty();
             if let Some(error) = failure {
@@ -167,7 +174,7 @@ impl Follower {
         }
     }
 
-    /// The refs whose marks this node may lack; none if it has all.
+    /// Returns the refs whose marks this node may be missing, or `None` if it has all marks.
     fn missed(&self, state: &ClusterState) -> Option<Missed> {
         let position = self.position;
         if position.cluster != state.cluster || self.has_missed_pass(state) {
@@ -178,8 +185,8 @@ impl Follower {
         }
         let has_new_pin =
             state.has_deletion_proofs() && position.pins != Some(state.retention.pinned);
-        (self.was_away || has_new_pin).then_some(Missed {
-            pushes_after: if self.was_away {
+        (self.was_disconnected || has_new_pin).then_some(Missed {
+            pushes_after: if self.was_disconnected {
                 position.pushes
             } else {
                 Some(u64::MAX)
@@ -213,17 +220,18 @@ impl Follower {
         if has_pins || (has_pushes && !state.retention.rules.text.is_empty()) {
             self.parts.catch_up.run(missed).await?;
         }
-        // Not when they are marked again, or a steady trickle of repair would never end that.
+        // Track only newly marked pins. Otherwise a steady trickle of repair would cause endless
+        // re-marking.
         if std::mem::replace(&mut self.latest_pin, pins) != pins && has_pins {
             let (pins, marked_at) = (self.position.pins, Instant::now());
-            let oldest = Overtakable {
+            let oldest = PinsToRecheck {
                 pins,
                 marked_at,
                 fetched_blobs,
             };
-            self.overtakable.get_or_insert(oldest).marked_at = marked_at;
+            self.pins_to_recheck.get_or_insert(oldest).marked_at = marked_at;
         }
-        if self.was_away && self.has_missed_pass(&state) {
+        if self.was_disconnected && self.has_missed_pass(&state) {
             self.request_pass(&state).await;
         }
         self.position = Position {
@@ -239,14 +247,15 @@ impl Follower {
         if has_pushes {
             self.sample = (applied, Instant::now());
         }
-        self.was_away = false;
+        self.was_disconnected = false;
         if missed.pushes_after.is_none() {
             self.save();
         }
         Ok(())
     }
 
-    /// Only a pass that reaches this node releases its old marks, and can confirm damage.
+    /// Requests a retention pass if this node needs one. Only a pass that reaches the node releases
+    /// its old marks and can confirm damage.
     async fn request_pass(&self, state: &ClusterState) {
         let (consensus, retention) = (&*self.parts.consensus, &state.retention);
         let is_urgent = retention.damaged.is_unchecked && !retention.is_pass_pending();
@@ -260,34 +269,34 @@ impl Follower {
         }
     }
 
-    /// Marks pins again if the round of repair that ran beside them has copied anything.
+    /// Schedules pins to be marked again if a concurrent repair round has copied any blobs.
     fn recheck_after_repair(&mut self) {
         let repair = self.parts.repair.report();
         let round_age = Duration::from_millis(repair.look_age_ms);
         let has_ended =
-            |it: &mut Overtakable| !round_age.is_zero() && round_age < it.marked_at.elapsed();
-        if let Some(pins) = self.overtakable.take_if(has_ended)
+            |it: &mut PinsToRecheck| !round_age.is_zero() && round_age < it.marked_at.elapsed();
+        if let Some(pins) = self.pins_to_recheck.take_if(has_ended)
             && pins.fetched_blobs != repair.fetched_blobs
         {
             self.position.pins = pins.pins;
         }
     }
 
-    /// Moves on with the pushes that were applied long enough ago.
+    /// Advances the position past the pushes that were applied at least `SETTLE_TIME` ago.
     fn advance(&mut self, applied: u64) {
         let (index, at) = self.sample;
-        if at.elapsed() >= SETTLING {
+        if at.elapsed() >= SETTLE_TIME {
             self.position.pushes = Some(index);
             self.sample = (applied, Instant::now());
             self.save();
         }
     }
 
-    /// Saves the position in the background. An older file only makes the next start slower.
+    /// Saves the position in the background. An outdated file only makes the next start slower.
     fn save(&mut self) {
         let mut position = self.position;
-        if let Some(overtakable) = &self.overtakable {
-            position.pins = overtakable.pins;
+        if let Some(pins_to_recheck) = &self.pins_to_recheck {
+            position.pins = pins_to_recheck.pins;
         }
         if position == self.saved || self.saving.as_ref().is_some_and(|it| !it.is_finished()) {
             return;
@@ -297,7 +306,7 @@ impl Follower {
         self.saving = Some(spawn_blocking(move || {
             let json = serde_json::to_vec(&position).unwrap_or_default();
             if let Err(error) = replace_file(&*directory, Path::new(FILE), &json) {
-                tracing::debug!(%error, "the position of the retention marks is not saved");
+                tracing::debug!(%error, "cannot save the position of the retention marks");
             }
         }));
     }

@@ -1,5 +1,5 @@
-//! Boot log of a node (`boot.json`): tells its data directory from an older copy of
-//! it.
+//! The boot log of a node (`boot.json`), which distinguishes its data directory from an outdated
+//! copy.
 
 use std::{
     fs, io,
@@ -18,40 +18,42 @@ use super::{DataDir, DataDirError, FORMAT, failed_in};
 
 pub(super) const BOOTS_FILE: &str = "boot.json";
 
-/// Most starts that are remembered. Nodes that were away may know an old one, and
-/// the one announced last must not be forgotten over starts that found nobody.
-const KEPT_BOOTS: usize = 256;
+/// Maximum number of boots that are recorded. Nodes that were offline may know only an old one, and
+/// failed starts must not displace the last announced boot.
+const MAX_BOOTS: usize = 256;
 
-/// Boot log: the starts of a node, by random numbers. Each is on disk before it is
-/// announced to other nodes: so a copy of the directory that was made before a
-/// start can be told from the directory that started.
+/// The boot log, which identifies each start of a node by a random number. Each number is written
+/// to disk before it is announced to other nodes, so a copy of the directory made before that start
+/// can be recognized as outdated.
 #[derive(Debug)]
 pub struct Boots {
     path: PathBuf,
-    kept: KeptBoots,
+    stored: BootFile,
     start: Start,
 }
 
-/// Content of the file.
+/// The content of `boot.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct KeptBoots {
+struct BootFile {
     format: u32,
-    /// Last start that the cluster has acknowledged; 0 before the first.
+    /// ID of the last boot that the cluster has acknowledged, or 0 before the first.
     announced: u64,
-    /// All starts, oldest first.
+    /// IDs of the recent boots, oldest first.
     boots: Vec<u64>,
-    /// Set while the node may not vote. It is kept here, so that deleting `raft/` does not clear it.
+    /// Set while the node must not vote. It is stored here so that deleting `raft/` does not clear
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     catch_up: Option<CatchUp>,
-    /// Set once the node has heard that its cluster was recovered without it. It starts no more.
+    /// The successor cluster, once the node has learned that its cluster was recovered without it.
+    /// The node then no longer starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovered_as: Option<ClusterId>,
-    /// The last start that found the state lost.
+    /// ID of the last boot at which the applied state was found to be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     state_lost_at: Option<u64>,
 }
 
-/// What the boot log says about a stopped node.
+/// A summary of the boot log of a stopped node.
 #[derive(Clone, Copy)]
 pub struct BootRecord {
     pub has_started: bool,
@@ -59,40 +61,40 @@ pub struct BootRecord {
 }
 
 impl DataDir {
-    /// Reads the boot log. A node with a damaged one may not vote.
+    /// Reads the boot log. A node whose boot log is damaged must not vote.
     #[must_use]
     pub fn boot_record(&self) -> BootRecord {
         let file = self.path.join(BOOTS_FILE);
         let text = fs::read(&file).ok();
-        let kept = text.and_then(|text| read_boots(&file, &text).ok());
+        let stored = text.and_then(|text| read_boots(&file, &text).ok());
         BootRecord {
             has_started: file.exists(),
-            may_vote: kept.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
+            may_vote: stored.is_some_and(|it| it.catch_up.is_none() && it.recovered_as.is_none()),
         }
     }
 
-    /// Begins a start of the node: its number is on disk when this returns.
+    /// Records a new boot of the node. Its ID is on disk when this returns.
     pub fn begin_boot(&self) -> Result<Boots, DataDirError> {
         let file = self.path.join(BOOTS_FILE);
-        let mut kept = match fs::read(&file) {
+        let mut stored = match fs::read(&file) {
             Ok(text) => read_boots(&file, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => KeptBoots::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BootFile::default(),
             Err(source) => return Err(failed_in(&self.path, &file, source)),
         };
-        if let Some(successor) = kept.recovered_as {
+        if let Some(successor) = stored.recovered_as {
             let path = self.path.clone();
             return Err(DataDirError::Recovered { path, successor });
         }
-        kept.format = FORMAT;
-        let known_boots = kept.known();
-        // Zero means that there was no start yet.
+        stored.format = FORMAT;
+        let known_boots = stored.known();
+        // Zero is reserved to mean "no boot yet".
         let boot = rand::random::<u64>().max(1);
-        kept.boots.push(boot);
-        let surplus = kept.boots.len().saturating_sub(KEPT_BOOTS);
-        kept.boots.drain(..surplus);
+        stored.boots.push(boot);
+        let surplus = stored.boots.len().saturating_sub(MAX_BOOTS);
+        stored.boots.drain(..surplus);
         let boots = Boots {
             path: self.path.clone(),
-            kept,
+            stored,
             start: Start {
                 boot,
                 known_boots,
@@ -105,54 +107,56 @@ impl DataDir {
 }
 
 impl Boots {
-    /// This start, as it is announced to the cluster.
+    /// Returns the current boot, as it is announced to the cluster.
     #[must_use]
     pub fn start(&self) -> &Start {
         &self.start
     }
 
-    /// Records that the cluster knows of this start. Blocks.
+    /// Records that the cluster has acknowledged the current boot. This call blocks.
     pub fn announced(&mut self) -> Result<(), DataDirError> {
-        self.kept.announced = self.start.boot;
+        self.stored.announced = self.start.boot;
         self.write()
     }
 
-    /// `true` if the cluster has acknowledged some start: the node has had a log.
+    /// Returns `true` if the cluster has acknowledged any boot, which means that the node has had a
+    /// Raft log.
     #[must_use]
     pub fn has_taken_part(&self) -> bool {
-        self.kept.announced != 0
+        self.stored.announced != 0
     }
 
-    /// Records that this start found the state lost. Blocks.
+    /// Records that the applied state was missing at this boot. This call blocks.
     pub(crate) fn record_lost_state(&mut self) -> Result<(), DataDirError> {
-        self.kept.state_lost_at = Some(self.start.boot);
+        self.stored.state_lost_at = Some(self.start.boot);
         self.write()
     }
 
-    /// The starts from the last loss of the state on; `None` if no loss is remembered.
+    /// Returns the boots from the last loss of the applied state onwards, or `None` if no loss is
+    /// recorded.
     pub(crate) fn since_lost_state(&self) -> Option<&[u64]> {
-        let (boots, lost_at) = (&self.kept.boots, self.kept.state_lost_at?);
+        let (boots, lost_at) = (&self.stored.boots, self.stored.state_lost_at?);
         Some(&boots[boots.iter().position(|boot| *boot == lost_at)?..])
     }
 
-    /// The reason why the node has to catch up before it votes, if it has to.
+    /// Returns the reason why the node must catch up before it votes, if any.
     #[must_use]
     pub fn catch_up(&self) -> Option<CatchUp> {
-        self.kept.catch_up
+        self.stored.catch_up
     }
 
-    /// Records that reason, or that there is none any more. Blocks.
+    /// Records or clears the reason why the node must catch up before it votes. This call blocks.
     pub fn set_catch_up(&mut self, catch_up: Option<CatchUp>) -> Result<(), DataDirError> {
-        match std::mem::replace(&mut self.kept.catch_up, catch_up) == catch_up {
+        match std::mem::replace(&mut self.stored.catch_up, catch_up) == catch_up {
             true => Ok(()),
             false => self.write(),
         }
     }
 
-    /// Records that the cluster was recovered without this node, and returns the error that says
-    /// so. Blocks.
+    /// Records that the cluster was recovered without this node, and returns the corresponding
+    /// error. This call blocks.
     pub fn recovered_as(&mut self, successor: ClusterId) -> DataDirError {
-        self.kept.recovered_as = Some(successor);
+        self.stored.recovered_as = Some(successor);
         if let Err(error) = self.write() {
             tracing::error!(%error, "cannot record the recovery; do not start this node again");
         }
@@ -162,13 +166,13 @@ impl Boots {
 
     fn write(&self) -> Result<(), DataDirError> {
         let fail = |source| failed_in(&self.path, &self.path.join(BOOTS_FILE), source);
-        let mut text = serde_json::to_vec(&self.kept).map_err(|error| fail(error.into()))?;
+        let mut text = serde_json::to_vec(&self.stored).map_err(|error| fail(error.into()))?;
         text.push(b'\n');
         replace_file(&RealDisk::new(&self.path), Path::new(BOOTS_FILE), &text).map_err(fail)
     }
 }
 
-impl KeptBoots {
+impl BootFile {
     fn known(&self) -> Vec<u64> {
         let mut known = self.boots.clone();
         if self.announced != 0 && !known.contains(&self.announced) {
@@ -178,20 +182,20 @@ impl KeptBoots {
     }
 }
 
-fn read_boots(file: &Path, text: &[u8]) -> Result<KeptBoots, DataDirError> {
+fn read_boots(file: &Path, text: &[u8]) -> Result<BootFile, DataDirError> {
     let unreadable = |cause: String| DataDirError::UnreadableBoots {
         path: file.to_owned(),
         cause,
     };
-    let kept: KeptBoots =
+    let stored: BootFile =
         serde_json::from_slice(text).map_err(|error| unreadable(error.to_string()))?;
-    if kept.format != FORMAT {
+    if stored.format != FORMAT {
         return Err(DataDirError::OtherFormat {
             path: file.to_owned(),
-            found: kept.format,
+            found: stored.format,
         });
     }
-    Ok(kept)
+    Ok(stored)
 }
 
 #[cfg(test)]
@@ -218,14 +222,14 @@ mod tests {
             let mut second = begin();
             assert_eq!(second.start().known_boots, [first.start().boot]);
             second.announced().unwrap();
-            // However many starts find nobody, the one that was announced is known.
-            for _ in 0..2 * KEPT_BOOTS {
+            // The announced boot is retained, however many unannounced boots follow.
+            for _ in 0..2 * MAX_BOOTS {
                 begin();
             }
             let last = begin();
-            assert!(last.start().known_boots.len() <= KEPT_BOOTS + 1);
+            assert!(last.start().known_boots.len() <= MAX_BOOTS + 1);
             assert!(last.start().known_boots.contains(&second.start().boot));
-            // An older copy of the directory does not know it.
+            // An outdated copy of the directory does not know that boot.
             fs::write(&file, copy).unwrap();
             let old = begin();
             assert!(!old.start().known_boots.contains(&second.start().boot));

@@ -1,4 +1,4 @@
-//! Read-only access to the cluster state of a stopped node, also on a read-only mount.
+//! Read-only access to the cluster state of a stopped node. It also works on a read-only mount.
 
 use std::{
     fs, io,
@@ -12,11 +12,12 @@ use weir_cluster::raft::recovery::{NodeFiles, Salvage};
 use weir_core::disk::RealDisk;
 
 use super::{
-    DataDir, DataDirError, LEFT, RAFT, STATE, failed, hold, read_identity, remove_tree,
+    DataDir, DataDirError, LEFT, RAFT, STATE, acquire_lock, failed, read_identity, remove_tree,
     replacement::COMPLETE,
 };
 
-/// Directory below [`LEFT`] with the applied state that a start found without a log.
+/// Subdirectory of [`LEFT`] that preserves an applied state that was found without a Raft log at
+/// startup.
 const WITHOUT_LOG: &str = "state-without-log";
 
 /// The state of a stopped node, and the temporary files that it is read from.
@@ -44,11 +45,11 @@ impl DataDir {
         Ok(Self {
             path: path.to_owned(),
             identity,
-            _lock: hold(file.map_err(|source| failed(path, source))?, path)?,
+            _lock: acquire_lock(file.map_err(|source| failed(path, source))?, path)?,
         })
     }
 
-    /// Reads the newest state that the files still have. Blocks.
+    /// Reads the newest cluster state that can be recovered from the files. This call blocks.
     pub fn salvage(&self) -> anyhow::Result<Salvaged> {
         let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let files = NodeFiles {
@@ -67,12 +68,12 @@ impl DataDir {
         Ok(Salvaged { salvage, scratch })
     }
 
-    /// Keeps the applied state for [`Self::salvage`], by hard links. Raft discards it when the log
-    /// is gone, although it may be the last copy of the refs.
+    /// Preserves the applied state for [`Self::salvage`] using hard links. Raft discards that state
+    /// when the log is gone, although it may be the last copy of the refs.
     pub fn keep_state_without_log(&self) -> io::Result<()> {
-        let kept = self.state_without_log();
-        remove_tree(&kept)?;
-        link_tree(&self.path.join(STATE), &kept)
+        let preserved_dir = self.state_without_log();
+        remove_tree(&preserved_dir)?;
+        link_tree(&self.path.join(STATE), &preserved_dir)
     }
 
     fn state_without_log(&self) -> PathBuf {

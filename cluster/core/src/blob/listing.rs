@@ -1,88 +1,95 @@
-//! Differences between two inventories of a slot, found by comparing its parts.
+//! Finds the differences between two nodes' inventories of a slot by comparing parts of the slot.
 //!
-//! Two owners hold nearly the same of a slot. The asker sends a summary of each
-//! part of what it has; the other node lists the parts in which it has anything
-//! else. So a list costs as much as what differs. The tempting way, to list the
-//! whole slot, takes 10 MB for one blob among 200,000.
+//! Two owners of a slot hold nearly the same blobs. The requesting node sends a summary of each
+//! part, and the other node lists only the parts whose summaries differ from its own. The cost is
+//! therefore proportional to the difference. Listing the whole slot instead would take 10 MB to
+//! find one blob among 200,000.
 //!
-//! Pure.
+//! This module does no I/O.
 
 use std::collections::HashMap;
 
 use super::{Held, Summary};
 use crate::{Digest, Slot};
 
-/// Number of parts of a slot. Their summaries take 3 KiB; of 200,000 blobs, 800 are
-/// listed for one that differs, which takes 38 KB.
+/// Number of parts into which a slot is divided. Their summaries take 3 KiB. If one of 200,000
+/// blobs differs, about 800 are listed, which takes 38 KB.
 pub const PARTS: usize = 256;
-/// Largest number of blobs, 6 KiB, for which a slot is listed whole.
-const LISTED_WHOLE: usize = 128;
+/// Maximum number of blobs for which a slot is listed in full, without comparing parts. Such a list
+/// takes 6 KiB.
+const MAX_BLOBS_LISTED_IN_FULL: usize = 128;
 
-/// Request for the blobs of a slot that differ.
+/// A request to list the blobs in those parts of a slot that differ from the requester's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlotQuery {
     pub slot: Slot,
-    /// Summaries of the asker's blobs in each of the [`PARTS`]; empty to have all
-    /// listed.
+    /// Summaries of the requesting node's blobs in each of the [`PARTS`]. If empty, the whole slot
+    /// is listed.
     pub parts: Vec<Summary>,
 }
 
-/// Answer to some slot queries.
+/// The response to a set of slot queries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     /// Summary of each slot that was queried.
     pub summaries: Vec<Summary>,
-    /// The blobs of parts that differ, in no order.
+    /// The blobs in the parts that differ, in no particular order.
     pub blobs: Vec<Held>,
 }
 
-/// Makes the queries for these slots, given the asker's own blobs in them.
+/// Builds the queries for `slots` from the requesting node's own blobs in them.
 #[must_use]
 pub fn queries(slots: &[Slot], own: &[Held]) -> Vec<SlotQuery> {
     let mut counts: HashMap<Slot, usize> = HashMap::new();
     for blob in own {
         *counts.entry(blob.digest.slot()).or_default() += 1;
     }
-    let is_large = |slot: &Slot| counts.get(slot).is_some_and(|count| *count > LISTED_WHOLE);
+    let is_large = |slot: &Slot| {
+        counts
+            .get(slot)
+            .is_some_and(|count| *count > MAX_BLOBS_LISTED_IN_FULL)
+    };
     let parts = |slot: &Slot| match is_large(slot) {
         true => vec![Summary::default(); PARTS],
         false => Vec::new(),
     };
-    let asked = slots.iter().map(|slot| SlotQuery {
+    let queries = slots.iter().map(|slot| SlotQuery {
         slot: *slot,
         parts: parts(slot),
     });
-    let mut asked: Vec<_> = asked.collect();
-    let places = places(&asked);
+    let mut queries: Vec<_> = queries.collect();
+    let index_by_slot = index_by_slot(&queries);
     for Held { digest, .. } in own {
-        let asked = places.get(&digest.slot()).map(|place| &mut asked[*place]);
-        if let Some(part) = asked.and_then(|asked| asked.parts.get_mut(part_of(digest))) {
+        let query = index_by_slot
+            .get(&digest.slot())
+            .map(|index| &mut queries[*index]);
+        if let Some(part) = query.and_then(|query| query.parts.get_mut(part_of(digest))) {
             part.add(digest);
         }
     }
-    asked
+    queries
 }
 
-/// Answers queries, given the blobs that this node holds in the slots.
+/// Builds the response to slot queries from the blobs that this node holds in those slots.
 #[must_use]
-pub fn answer(asked: &[SlotQuery], mut held: Vec<Held>) -> Listing {
-    let places = places(asked);
-    let mut summaries = vec![Summary::default(); asked.len()];
-    let parts = |asked: &SlotQuery| vec![Summary::default(); asked.parts.len()];
-    let mut ours: Vec<Vec<Summary>> = asked.iter().map(parts).collect();
+pub fn answer(queries: &[SlotQuery], mut held: Vec<Held>) -> Listing {
+    let index_by_slot = index_by_slot(queries);
+    let mut summaries = vec![Summary::default(); queries.len()];
+    let parts = |query: &SlotQuery| vec![Summary::default(); query.parts.len()];
+    let mut ours: Vec<Vec<Summary>> = queries.iter().map(parts).collect();
     for Held { digest, .. } in &held {
-        if let Some(place) = places.get(&digest.slot()) {
-            summaries[*place].add(digest);
-            if let Some(part) = ours[*place].get_mut(part_of(digest)) {
+        if let Some(index) = index_by_slot.get(&digest.slot()) {
+            summaries[*index].add(digest);
+            if let Some(part) = ours[*index].get_mut(part_of(digest)) {
                 part.add(digest);
             }
         }
     }
     held.retain(|Held { digest, .. }| {
         let part = part_of(digest);
-        places.get(&digest.slot()).is_some_and(|place| {
-            let theirs = asked[*place].parts.get(part);
-            theirs.is_none() || theirs != ours[*place].get(part)
+        index_by_slot.get(&digest.slot()).is_some_and(|index| {
+            let theirs = queries[*index].parts.get(part);
+            theirs.is_none() || theirs != ours[*index].get(part)
         })
     });
     Listing {
@@ -91,12 +98,12 @@ pub fn answer(asked: &[SlotQuery], mut held: Vec<Held>) -> Listing {
     }
 }
 
-fn places(asked: &[SlotQuery]) -> HashMap<Slot, usize> {
-    let slots = asked.iter().map(|asked| asked.slot);
+fn index_by_slot(queries: &[SlotQuery]) -> HashMap<Slot, usize> {
+    let slots = queries.iter().map(|query| query.slot);
     slots.zip(0..).collect()
 }
 
-/// Part of a digest: the eight bits of the hash behind those of the slot.
+/// Returns the index of the part that a digest belongs to: the eight hash bits after the slot bits.
 fn part_of(digest: &Digest) -> usize {
     usize::from(digest.hash[1] & 3) << 6 | usize::from(digest.hash[2] >> 2)
 }
@@ -105,7 +112,7 @@ fn part_of(digest: &Digest) -> usize {
 mod tests {
     use super::*;
 
-    /// Blobs of the first two slots.
+    /// Returns test blobs that all fall into the first two slots.
     fn held(numbers: std::ops::Range<u32>) -> Vec<Held> {
         let digest = |number: u32| {
             let mut digest = Digest::of(&number.to_be_bytes());
@@ -126,15 +133,15 @@ mod tests {
     fn a_list_is_as_long_as_what_differs() {
         let slots: Vec<_> = Slot::all().take(3).collect();
         let theirs = held(0..20_000);
-        for lacking in [0, 1, 2] {
-            let ours = &theirs[lacking..];
+        for missing in [0, 1, 2] {
+            let ours = &theirs[missing..];
             let listing = answer(&queries(&slots, ours), theirs.clone());
-            for blob in &theirs[..lacking] {
+            for blob in &theirs[..missing] {
                 assert!(listing.blobs.contains(blob));
             }
             // Two slots of 256 parts.
-            let most = lacking * 20_000 / 512 * 2;
-            assert!(listing.blobs.len() <= most, "{}", listing.blobs.len());
+            let max_listed = missing * 20_000 / 512 * 2;
+            assert!(listing.blobs.len() <= max_listed, "{}", listing.blobs.len());
             let sum: u32 = listing.summaries.iter().map(|summary| summary.blobs).sum();
             assert_eq!(sum, 20_000);
             assert_eq!(listing.summaries[2], Summary::default());

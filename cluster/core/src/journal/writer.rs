@@ -18,21 +18,21 @@ use crate::disk::{DiskFile, ZEROS, is_shortage};
 #[cfg(feature = "testing")]
 use crate::entropy;
 
-/// Bytes at which a batch is written, so that its first records do not wait for long.
+/// Size at which a batch is flushed, so that its first records do not wait too long.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Bytes added to a full segment when there is no room for another file, before that is
-/// tried again.
-const OVERLONG_BYTES: u64 = 4 << 20;
+/// Number of bytes by which a full segment may grow after creating the next segment has failed,
+/// before that is retried.
+const SEGMENT_OVERFLOW_BYTES: u64 = 4 << 20;
 
-/// Most commands taken from the queue at once.
+/// Maximum number of commands taken from the queue at a time.
 const COMMAND_BATCH_SIZE: usize = 1024;
 
 pub(super) enum Command {
     Append {
         records: Vec<Record>,
         done: Done,
-        _room: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     RemoveBefore {
         segment: u64,
@@ -40,7 +40,7 @@ pub(super) enum Command {
     },
 }
 
-/// A batch being put together.
+/// The records that the next write and sync will cover.
 #[derive(Default)]
 struct Batch {
     records: Vec<([u8; record::HEADER_BYTES], Vec<u8>)>,
@@ -118,25 +118,25 @@ impl Writer {
             Command::Append {
                 records,
                 done,
-                _room: room,
+                _permit: permit,
             } => {
                 let positions = records
                     .into_iter()
                     .map(|record| self.push(record))
                     .collect();
-                self.batch.finished.push((done, positions, room));
+                self.batch.finished.push((done, positions, permit));
             }
             Command::RemoveBefore { segment, done } => {
                 self.flush();
                 let removed =
-                    self.guarded("remove a segment", |writer| writer.remove_before(segment));
+                    self.fence_on_error("remove a segment", |writer| writer.remove_before(segment));
                 done(removed.map(|()| Vec::new()));
             }
         }
     }
 
-    /// Puts a record in the batch; its position holds only if the journal is not
-    /// fenced.
+    /// Adds a record to the batch and returns its position. The position is only valid if the
+    /// journal is not fenced.
     fn push(&mut self, record: Record) -> Position {
         let stored = record::stored_len(record.payload.len());
         let end = self.tail.end + (self.batch.bytes + stored) as u64;
@@ -147,7 +147,7 @@ impl Writer {
         // Even a record larger than a segment fits a fresh one.
         if is_full && !self.tail.is_fresh() {
             // On an error the journal is fenced; the record is then not written.
-            let _ = self.guarded("begin a segment", Self::begin_segment);
+            let _ = self.fence_on_error("begin a segment", Self::begin_segment);
         }
         let batch = self.tail.end as u32;
         let offset = batch + self.batch.bytes as u32;
@@ -165,17 +165,17 @@ impl Writer {
         position
     }
 
-    /// Writes and syncs the batch, and calls back those who wait for it.
+    /// Writes and syncs the batch, then runs the callbacks of its appends.
     fn flush(&mut self) {
         let batch = std::mem::take(&mut self.batch);
         let mut written = Ok(());
         if !batch.records.is_empty() {
-            written = self.guarded("write", |writer| writer.write(&batch));
+            written = self.fence_on_error("write", |writer| writer.write(&batch));
         } else if let Some(error) = self.shared.fenced.get() {
             written = Err(error.clone());
         }
-        for (done, positions, room) in batch.finished {
-            drop(room);
+        for (done, positions, permit) in batch.finished {
+            drop(permit);
             done(written.clone().map(|()| positions));
         }
     }
@@ -197,8 +197,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins a segment. Where another file cannot be created or opened, the current one
-    /// goes on, up to the largest allowed size.
+    /// Starts a new segment. If the file cannot be created for lack of resources, continues with
+    /// the current segment, up to the maximum segment size.
     fn begin_segment(&mut self) -> io::Result<()> {
         let sequence = self.tail.sequence + 1;
         let shared = &self.shared;
@@ -206,13 +206,14 @@ impl Writer {
             .disk
             .create(&segment::path(&shared.config.dir, sequence))
         {
-            // Only if no file was created: one with half a header would be in the
-            // way of the next attempt, and of recovery.
+            // Continue only if no file was created. A file with a partial header would obstruct the
+            // next attempt and recovery.
             Err(error)
-                if is_shortage(&error) && self.tail.end + OVERLONG_BYTES < MAX_SEGMENT_BYTES =>
+                if is_shortage(&error)
+                    && self.tail.end + SEGMENT_OVERFLOW_BYTES < MAX_SEGMENT_BYTES =>
             {
                 tracing::warn!(%error, sequence, "cannot create another segment; continuing with the last one");
-                self.roll_at = self.tail.end + OVERLONG_BYTES;
+                self.roll_at = self.tail.end + SEGMENT_OVERFLOW_BYTES;
                 return Ok(());
             }
             created => created?,
@@ -261,16 +262,16 @@ impl Writer {
         file.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Runs `act` unless the journal is fenced, and fences it on the first error.
-    fn guarded(
+    /// Runs `operation` unless the journal is fenced, and fences it on the first error.
+    fn fence_on_error(
         &mut self,
         doing: &'static str,
-        act: impl FnOnce(&mut Self) -> io::Result<()>,
+        operation: impl FnOnce(&mut Self) -> io::Result<()>,
     ) -> Result<(), JournalError> {
         if let Some(error) = self.shared.fenced.get() {
             return Err(error.clone());
         }
-        act(self).map_err(|error| {
+        operation(self).map_err(|error| {
             tracing::error!(%error, doing, "journal is unusable after an i/o error");
             let error = JournalError::Fenced {
                 doing,

@@ -1,12 +1,14 @@
-//! Batched writes: the frames of requests that end at about the same time leave in one packet.
+//! Write batching, which sends the frames of requests that finish at about the same time in one
+//! packet.
 //!
-//! `h2` flushes after each frame, and a write to a socket costs more than the whole rest of a small
-//! request. So a flush only asks for the next turn of the connection's task. Until then other
-//! requests add their frames, and all are written when the task is polled again. That is at once
-//! where no other task waits, so a lone request is not delayed.
+//! `h2` flushes after each frame, and a socket write costs more than everything else in a small
+//! request. A flush therefore only schedules another poll of the connection's task. Other requests
+//! add their frames in the meantime, and all of them are written on that poll. If no other task is
+//! waiting the poll happens immediately, so a single request is not delayed.
 //!
-//! A turn is also limited in bytes. `h2` reads for as long as data arrive, and only then writes; so a
-//! fast upload would delay the responses on its connection, and the other tasks of its thread.
+//! The task also yields after a limited number of bytes. `h2` keeps reading as long as data arrives
+//! and only then writes, so a fast upload would otherwise delay the responses on its connection and
+//! the other tasks on its thread.
 
 use std::{
     io::{self, IoSlice},
@@ -23,39 +25,40 @@ use tokio::{
 
 use super::{ClientLink, receiving::Receiving};
 
-/// Bytes that are read or written in one turn. They stay in the CPU's cache until they are used.
-const TURN_BYTES: usize = 512 << 10;
+/// Number of bytes that the connection's task reads or writes before it yields. This is small
+/// enough for the data to stay in the CPU cache until it is used.
+const YIELD_AFTER_BYTES: usize = 512 << 10;
 
-/// Most bytes that wait for the next turn.
+/// Maximum number of bytes buffered in one batch.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// Memory of a batch of short responses.
+/// Initial capacity of a batch that starts with a small write.
 const SHORT_BATCH_BYTES: usize = 16 << 10;
 
-/// Longest write that is copied into the batch: a frame of the length that most clients take. To
-/// copy seven of them costs less than as many calls to the socket. A longer one goes out at once,
-/// behind the batch and without being copied.
-const COPIED_BYTES: usize = 17 << 10;
+/// Maximum size of a write that is copied into the batch. It fits a frame of the size that most
+/// clients accept, and copying seven such frames is cheaper than seven socket calls. A larger write
+/// is sent immediately after the batch, without copying.
+const MAX_COPIED_WRITE_BYTES: usize = 17 << 10;
 
-/// Bytes that are left out at the beginning of a long batch: half a page. The buffers of blobs and
-/// of TLS records begin near the start of one. A copy to a place that is a few bytes further on in
-/// its page takes several times as long on AMD's EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
+/// Unused bytes at the start of a large batch buffer: half a page. Blob and TLS record buffers
+/// start near a page boundary, and copying to a slightly higher offset within a page is several
+/// times slower on AMD EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
 const SKEW_BYTES: usize = 2 << 10;
 
-/// A connection that gathers small writes.
+/// A connection wrapper that coalesces small writes.
 ///
-/// Unlike others it may hold bytes after a flush. They are written when it is used next, which its
-/// task does by itself, since it was woken for that; or when it is shut down.
+/// Unlike most writers, it may still hold bytes after a flush. The flush wakes the connection's
+/// task, and the bytes are written when that task next uses the connection, or on shutdown.
 pub(super) struct BatchedWrites<T> {
     inner: T,
-    /// Bytes that were read, and written, since that last had to wait.
-    turn: [usize; 2],
-    /// Without memory while nothing waits, as most connections are idle.
+    /// Bytes read and bytes written since the task last yielded or had to wait for input.
+    bytes_since_yield: [usize; 2],
+    /// The pending writes. The buffer is freed when it is empty, because most connections are idle.
     batch: BytesMut,
     /// `true` if the task was woken to write the batch.
     is_woken: bool,
     batch_bytes: usize,
-    /// Says how much may be read; none for no limit.
+    /// Shared state that limits how much may be read, or `None` if reads are unlimited.
     receiving: Option<Arc<Receiving>>,
 }
 
@@ -63,7 +66,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     pub(super) fn new(inner: T) -> Self {
         Self {
             inner,
-            turn: [0; 2],
+            bytes_since_yield: [0; 2],
             batch: BytesMut::new(),
             is_woken: false,
             batch_bytes: BATCH_BYTES,
@@ -71,8 +74,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// For the connection of a client.
-    pub(super) fn on(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
+    /// Applies the buffer size and read limit of a client connection.
+    pub(super) fn for_client(self, link: &ClientLink, receiving: &Arc<Receiving>) -> Self {
         Self {
             batch_bytes: link.buffer_bytes(BATCH_BYTES),
             receiving: link.unread.as_ref().map(|_| Arc::clone(receiving)),
@@ -80,7 +83,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// Writes the batch, and returns how many bytes of `pieces` went with it.
+    /// Writes the batch followed by `pieces`, and returns how many bytes of `pieces` were written.
     fn poll_write_through(
         &mut self,
         context: &mut Context<'_>,
@@ -109,7 +112,7 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
         }
     }
 
-    /// Writes the batch now.
+    /// Writes and flushes the batch immediately.
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.batch.is_empty() {
             ready!(self.poll_write_through(context, &[]))?;
@@ -118,7 +121,8 @@ impl<T: AsyncWrite + Unpin> BatchedWrites<T> {
     }
 }
 
-/// A batch with these bytes, and capacity for `more`.
+/// Allocates a batch buffer that contains `bytes` and has capacity for at least `more` further
+/// bytes.
 fn with_capacity(bytes: &[u8], more: usize, limit: usize) -> BytesMut {
     if bytes.is_empty() && more <= SHORT_BATCH_BYTES / 4 {
         return BytesMut::with_capacity(SHORT_BATCH_BYTES);
@@ -131,7 +135,8 @@ fn with_capacity(bytes: &[u8], more: usize, limit: usize) -> BytesMut {
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
-    /// Writes the batch first: the task of a connection begins each turn by reading.
+    /// Writes any pending batch before reading, because the connection's task starts each poll with
+    /// a read.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -144,33 +149,33 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedWrites<T> {
         }
         let Self {
             inner,
-            turn,
+            bytes_since_yield,
             receiving,
             ..
         } = &mut *self;
-        let may_read = receiving.as_ref().map(|it| &it.may_read);
-        if may_read.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
+        let read_allowance = receiving.as_ref().map(|it| &it.read_allowance);
+        if read_allowance.is_some_and(|bytes| bytes.load(SeqCst) == 0) {
             // `Unread` wakes the task.
             return Poll::Pending;
         }
-        ready!(poll_turn(&mut turn[0], context));
+        ready!(poll_yield(&mut bytes_since_yield[0], context));
         let before = buffer.filled().len();
         let read = Pin::new(inner).poll_read(context, buffer);
         let len = buffer.filled().len() - before;
-        if let Some(may_read) = may_read {
-            may_read.store(may_read.load(SeqCst).saturating_sub(len), SeqCst);
+        if let Some(read_allowance) = read_allowance {
+            read_allowance.store(read_allowance.load(SeqCst).saturating_sub(len), SeqCst);
         }
         match read {
-            Poll::Ready(_) => turn[0] += len,
-            Poll::Pending => *turn = [0; 2],
+            Poll::Ready(_) => bytes_since_yield[0] += len,
+            Poll::Pending => *bytes_since_yield = [0; 2],
         }
         read
     }
 }
 
-/// Ends the turn if so many bytes are enough for one.
-fn poll_turn(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
-    if *bytes < TURN_BYTES {
+/// Yields to other tasks once the counter `bytes` has reached the per-poll limit.
+fn poll_yield(bytes: &mut usize, context: &mut Context<'_>) -> Poll<()> {
+    if *bytes < YIELD_AFTER_BYTES {
         return Poll::Ready(());
     }
     *bytes = 0;
@@ -194,9 +199,10 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<T> {
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
-        let is_long = length > COPIED_BYTES || self.batch.len() + length > self.batch_bytes;
-        ready!(poll_turn(&mut self.turn[1], context));
-        self.turn[1] += length;
+        let is_long =
+            length > MAX_COPIED_WRITE_BYTES || self.batch.len() + length > self.batch_bytes;
+        ready!(poll_yield(&mut self.bytes_since_yield[1], context));
+        self.bytes_since_yield[1] += length;
         if is_long {
             return self.poll_write_through(context, pieces);
         }
@@ -240,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    /// A socket that takes some of what it is given, or nothing for a while.
+    /// A mock socket that accepts partial writes, and can block temporarily.
     struct Socket {
         written: Vec<Vec<u8>>,
         rng: StdRng,
@@ -294,8 +300,8 @@ mod tests {
         }
     }
 
-    /// One turn of the connection's task, which finds nothing to read.
-    fn turn(connection: &mut BatchedWrites<Socket>) {
+    /// Simulates one poll of the connection's task, with nothing to read.
+    fn poll_once(connection: &mut BatchedWrites<Socket>) {
         let mut buffer = [0; 8];
         let mut buffer = ReadBuf::new(&mut buffer);
         let context = &mut Context::from_waker(noop_waker_ref());
@@ -314,7 +320,7 @@ mod tests {
             connection.flush().await.unwrap();
         }
         assert!(connection.inner.written.is_empty());
-        turn(&mut connection);
+        poll_once(&mut connection);
         assert_eq!(connection.inner.written, [b"onetwo"]);
         assert_eq!(
             connection.batch.capacity(),
@@ -326,7 +332,8 @@ mod tests {
     #[test]
     fn endless_input_does_not_keep_the_turn() {
         let endless = tokio::io::join(tokio::io::repeat(7), tokio::io::sink());
-        let (mut connection, mut buffer) = (BatchedWrites::new(endless), vec![0; TURN_BYTES / 2]);
+        let (mut connection, mut buffer) =
+            (BatchedWrites::new(endless), vec![0; YIELD_AFTER_BYTES / 2]);
         let reads = [(); 4].map(|()| connection.read(&mut buffer).now_or_never().is_some());
         assert_eq!(reads, [true, true, false, true]);
     }
@@ -343,7 +350,7 @@ mod tests {
                 assert!(Pin::new(&mut connection).poll_flush(context).is_ready());
                 return Poll::Pending;
             }
-            turn(&mut connection);
+            poll_once(&mut connection);
             Poll::Ready(())
         });
         responding.await;
@@ -369,7 +376,7 @@ mod tests {
                     sent.extend(piece);
                     match rng.random_range(0..3) {
                         0 => connection.flush().await.unwrap(),
-                        1 => turn(&mut connection),
+                        1 => poll_once(&mut connection),
                         _ => {}
                     }
                 }

@@ -13,43 +13,50 @@ use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use tonic::{Status, body::Body};
 
-/// A byte of flags, and the length in four.
+/// Size of a gRPC message prefix: one byte of flags and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 
-/// To copy a shorter message costs less than another frame.
-const LONG_BYTES: u64 = 32 << 10;
+/// Minimum size of a message whose prefix is delivered separately. Copying a shorter message is
+/// cheaper than an extra frame.
+const LONG_MESSAGE_BYTES: u64 = 32 << 10;
 
-/// The same bytes, in frames that end after the prefix of each long message.
+/// Splits the frames of `body` so that a frame ends after the prefix of each long message. The
+/// bytes are unchanged.
 #[must_use]
 pub fn prefixes_apart(body: Body) -> Body {
-    if body.size_hint().upper().is_some_and(|it| it <= LONG_BYTES) {
+    if body
+        .size_hint()
+        .upper()
+        .is_some_and(|it| it <= LONG_MESSAGE_BYTES)
+    {
         return body;
     }
-    Body::new(Apart {
+    Body::new(SplitPrefixes {
         body,
         rest: Bytes::new(),
         position: Position::default(),
     })
 }
 
-struct Apart {
+struct SplitPrefixes {
     body: Body,
-    /// What is left of the last frame.
+    /// The part of the last frame that has not been returned yet.
     rest: Bytes,
     position: Position,
 }
 
-/// The place in a sequence of messages.
+/// The parser's position in a sequence of length-prefixed messages.
 #[derive(Default)]
 struct Position {
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
-    /// Bytes before the next prefix.
+    /// Number of bytes remaining before the next prefix.
     left: usize,
 }
 
 impl Position {
-    /// Advances to the end of the next prefix of a long message, or else of `bytes`. Returns how far.
+    /// Advances to the end of the next long message's prefix, or to the end of `bytes` if there is
+    /// none. Returns the number of bytes consumed.
     fn advance(&mut self, bytes: &[u8]) -> usize {
         let mut done = 0;
         loop {
@@ -65,7 +72,7 @@ impl Position {
             if self.prefix_len == PREFIX_BYTES {
                 let [_flags, length @ ..] = mem::take(self).prefix;
                 self.left = u32::from_be_bytes(length) as usize;
-                if self.left as u64 >= LONG_BYTES {
+                if self.left as u64 >= LONG_MESSAGE_BYTES {
                     return done;
                 }
             }
@@ -73,7 +80,7 @@ impl Position {
     }
 }
 
-impl http_body::Body for Apart {
+impl http_body::Body for SplitPrefixes {
     type Data = Bytes;
     type Error = Status;
 
@@ -123,7 +130,7 @@ mod tests {
         for len in [0, 100_000, 3, 0, 40_000, 40_000, 9] {
             sent.push(0);
             sent.extend((len as u32).to_be_bytes());
-            prefix_ends.extend((len as u64 >= LONG_BYTES).then_some(sent.len()));
+            prefix_ends.extend((len as u64 >= LONG_MESSAGE_BYTES).then_some(sent.len()));
             sent.extend(sample(1, len));
         }
         let sent = Bytes::from(sent);

@@ -1,4 +1,4 @@
-//! State that the bodies received on a connection share with its task.
+//! State shared between a connection's task and its incoming bodies.
 
 use std::{
     collections::BTreeMap,
@@ -13,43 +13,44 @@ use futures::task::AtomicWaker;
 use h2::FlowControl;
 use parking_lot::Mutex;
 
-/// Round-trip time that is assumed at least: on a busy machine, the two ends take that long to
-/// get a CPU.
+/// Lower bound of the assumed round-trip time. On a busy machine, the two ends take this long just
+/// to be scheduled.
 const MIN_ROUND_TRIP_MICROS: u32 = 1_000;
 
 pub(super) struct Receiving {
     pub(super) window: AtomicU32,
-    /// The widest window that a body has asked for since the task looked.
+    /// The largest window that a body has requested since the connection's task last checked.
     pub(super) demand: AtomicU32,
-    /// `true` if the task has to look at the window.
+    /// `true` if the connection's task needs to recompute the window.
     pub(super) is_changed: AtomicBool,
     /// `true` if a frame has arrived since the last ping.
-    pub(super) is_heard: AtomicBool,
-    /// Shortest so far, since longer ones include queues; 0 before the first.
+    pub(super) has_received_frame: AtomicBool,
+    /// The shortest measured round-trip time, or 0 before the first measurement. Longer samples
+    /// include queueing delay.
     round_trip_micros: AtomicU32,
-    /// The bodies that may still get bytes, by stream ID.
+    /// The incoming bodies that may still receive data, by stream ID.
     // A blocking mutex: held for map operations, and to read their windows.
     pub(super) bodies: Mutex<BTreeMap<u32, FlowControl>>,
-    /// Bytes that requests have taken from their streams and may not have passed on yet.
+    /// Number of bytes that requests have read from their streams but may not have forwarded yet.
     taken: AtomicUsize,
-    /// Bytes that may be read from the socket before those that wait are counted again.
-    pub(super) may_read: AtomicUsize,
-    pub(super) least_window: u32,
+    /// Number of bytes that may be read from the socket before the unread bytes are counted again.
+    pub(super) read_allowance: AtomicUsize,
+    pub(super) min_window: u32,
     pub(super) task: AtomicWaker,
 }
 
 impl Receiving {
-    pub(super) fn new(least_window: u32) -> Self {
+    pub(super) fn new(min_window: u32) -> Self {
         Self {
-            window: AtomicU32::new(least_window),
+            window: AtomicU32::new(min_window),
             demand: AtomicU32::new(0),
             is_changed: AtomicBool::new(false),
-            is_heard: AtomicBool::new(false),
+            has_received_frame: AtomicBool::new(false),
             round_trip_micros: AtomicU32::new(0),
             bodies: Mutex::default(),
             taken: AtomicUsize::new(0),
-            may_read: AtomicUsize::new(usize::MAX),
-            least_window,
+            read_allowance: AtomicUsize::new(usize::MAX),
+            min_window,
             task: AtomicWaker::new(),
         }
     }
@@ -69,13 +70,13 @@ impl Receiving {
         let _ = (self.round_trip_micros).fetch_update(Relaxed, Relaxed, shorter);
     }
 
-    pub(super) fn heard(&self) {
-        self.is_heard.store(true, Relaxed);
+    pub(super) fn record_activity(&self) {
+        self.has_received_frame.store(true, Relaxed);
     }
 
     pub(super) fn open(&self, body: FlowControl) {
         self.bodies.lock().insert(body.stream_id().into(), body);
-        if self.window() > self.least_window {
+        if self.window() > self.min_window {
             self.wake();
         }
     }
@@ -84,15 +85,16 @@ impl Receiving {
         self.bodies.lock().remove(&stream);
     }
 
-    /// Notes that a request has taken bytes, and has passed on those that it took before.
+    /// Records that a request has forwarded the `before` bytes that it held, and now holds `now`
+    /// bytes.
     pub(super) fn replace_taken(&self, before: usize, now: usize) {
         self.taken.fetch_add(now.wrapping_sub(before), SeqCst);
-        if self.may_read.load(SeqCst) == 0 {
+        if self.read_allowance.load(SeqCst) == 0 {
             self.task.wake();
         }
     }
 
-    /// Bytes that were received and not passed on.
+    /// Returns the number of bytes that were received but not yet forwarded.
     pub(super) fn waiting_bytes(&self) -> u64 {
         let unread: usize = self
             .bodies
@@ -103,7 +105,7 @@ impl Receiving {
         (unread + self.taken.load(SeqCst)) as u64
     }
 
-    pub(super) fn ask_for(&self, window: u32) {
+    pub(super) fn request_window(&self, window: u32) {
         if self.demand.fetch_max(window, Relaxed) < window && window / 2 >= self.window() {
             self.wake();
         }

@@ -1,8 +1,9 @@
-//! Backpressure on a client whose bytes wait for their requests.
+//! Backpressure on clients that send data faster than their requests consume it.
 //!
-//! Flow control alone would let each stream of each connection hold a whole window. So a connection
-//! pays for the bytes that really wait, and is not read while it holds more than the others have
-//! left. That cannot deadlock, because no request waits for memory that a client holds.
+//! Flow control alone would let every stream of every connection hold a full window. Instead, each
+//! connection's unread bytes are charged to a shared budget, and the connection is not read while
+//! it holds more than remains free. This cannot deadlock, because no request waits for memory that
+//! a client holds.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -11,22 +12,24 @@ use std::{
 
 use super::{ClientLink, WindowBudget, receiving::Receiving};
 
-/// Bytes that may wait whatever the others hold.
-const FREE_BYTES: u64 = 16 << 10;
+/// Number of unread bytes that a connection may always hold, even if the budget is exhausted.
+const MIN_ALLOWANCE_BYTES: u64 = 16 << 10;
 
-/// The part of the budget that one connection holds.
+/// Tracks one connection's unread bytes, and charges them to the shared budget.
 pub(super) struct Unread {
     budget: WindowBudget,
     receiving: Arc<Receiving>,
     held: u64,
-    /// Most bytes between two counts.
+    /// Maximum number of bytes that may be read before the unread bytes are counted again.
     step: u64,
 }
 
 impl Unread {
     pub(super) fn new(link: &ClientLink, receiving: &Arc<Receiving>) -> Option<Self> {
         let budget = link.unread.clone()?;
-        receiving.may_read.store(FREE_BYTES as usize, SeqCst);
+        receiving
+            .read_allowance
+            .store(MIN_ALLOWANCE_BYTES as usize, SeqCst);
         Some(Self {
             budget,
             receiving: Arc::clone(receiving),
@@ -35,20 +38,23 @@ impl Unread {
         })
     }
 
-    /// Counts the waiting bytes, and decides how many more may be read. Call it each time after
-    /// polling the connection.
+    /// Counts the unread bytes, and decides how many more may be read. Must be called after every
+    /// poll of the connection.
     pub(super) fn count(&mut self, context: &mut Context<'_>) {
         let receiving = &self.receiving;
         receiving.task.register(context.waker());
-        let was_stopped = receiving.may_read.load(SeqCst) == 0;
+        let was_stopped = receiving.read_allowance.load(SeqCst) == 0;
         let waiting = receiving.waiting_bytes();
         let free = self.budget.replace(self.held, waiting);
         self.held = waiting;
-        let may_read = (free.saturating_sub(waiting) / 2).clamp(0, self.step);
-        let may_read = may_read.max(FREE_BYTES.saturating_sub(waiting));
-        receiving.may_read.store(may_read as usize, SeqCst);
-        // A request that takes bytes wakes the task only once it is stopped, so it looks again.
-        if was_stopped != (may_read == 0) {
+        let read_allowance = (free.saturating_sub(waiting) / 2).clamp(0, self.step);
+        let read_allowance = read_allowance.max(MIN_ALLOWANCE_BYTES.saturating_sub(waiting));
+        receiving
+            .read_allowance
+            .store(read_allowance as usize, SeqCst);
+        // Requests wake the task only while reading is stopped, so poll again whenever that state
+        // changes.
+        if was_stopped != (read_allowance == 0) {
             context.waker().wake_by_ref();
         }
     }

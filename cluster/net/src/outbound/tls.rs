@@ -12,11 +12,12 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{Outbound, self_signed::OrSelfSigned};
 
-/// A client certificate with its issuers, and its key.
+/// A client certificate chain and its private key.
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Verifies servers against given CAs or self-signed certificates. If none is given, it trusts the
-/// CAs of the system and of `outbound.ca`, and its constructors block to read them.
+/// A TLS client that verifies servers against the given CAs or self-signed certificates. If none
+/// are given, it trusts the system's CAs and `outbound.ca`, and its constructors block while
+/// reading them.
 #[derive(Clone)]
 pub struct TlsClient {
     config: Arc<ClientConfig>,
@@ -40,7 +41,7 @@ impl TlsClient {
         identity: Option<Identity>,
         protocols: Vec<Vec<u8>>,
     ) -> anyhow::Result<Self> {
-        let named = cas.clone();
+        let configured = cas.clone();
         if cas.is_empty() {
             cas = rustls_native_certs::load_native_certs().certs;
             cas.extend_from_slice(&Outbound::current().cas);
@@ -50,12 +51,15 @@ impl TlsClient {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let builder = if named.is_empty() || usable == 0 {
+        let builder = if configured.is_empty() || usable == 0 {
             builder.with_root_certificates(roots)
         } else {
-            let usual =
+            let standard =
                 WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
-            let verifier = Arc::new(OrSelfSigned { named, usual });
+            let verifier = Arc::new(OrSelfSigned {
+                configured,
+                standard,
+            });
             builder
                 .dangerous()
                 .with_custom_certificate_verifier(verifier)
@@ -71,7 +75,8 @@ impl TlsClient {
         })
     }
 
-    /// For callers that explain a failed handshake themselves.
+    /// Returns the rustls configuration, for callers that perform the handshake and report its
+    /// errors themselves.
     pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
     }

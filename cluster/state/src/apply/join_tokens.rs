@@ -1,12 +1,12 @@
-//! Commands on join tokens: create one, spend it for a new node, revoke all.
+//! Commands that create, spend and revoke join tokens.
 //!
-//! A token is spent for the id that the new node has chosen. So a node that has lost the
-//! answer may ask again, until it starts: from then on the token is of no use.
+//! A token is spent on the ID that the new node has chosen. If the response is lost, the node can
+//! therefore repeat its request. Once the node has started, the token no longer admits it.
 
 use super::{CHANGED, Change, MAX_JOIN_TOKENS, NodeId, Rejection, UNCHANGED};
 use crate::{ClusterState, JoinToken};
 
-/// Adds a token, and forgets those that have expired.
+/// Adds a join token, and removes expired ones.
 pub(super) fn create(
     state: &mut ClusterState,
     name: u64,
@@ -28,7 +28,7 @@ pub(super) fn create(
 
 pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<Change, Rejection> {
     let has_started = state.members.get(&id).is_some_and(|row| row.boot != 0);
-    let is_over = has_started || state.removed.contains(&id);
+    let has_joined = has_started || state.removed.contains(&id);
     let Some(token) = state.join_tokens.get_mut(&name) else {
         return Err("this join token is not known, or has expired".into());
     };
@@ -37,17 +37,18 @@ pub(super) fn spend(state: &mut ClusterState, name: u64, id: NodeId) -> Result<C
             "this join token was revoked; create another one: weir join-token create".into(),
         );
     }
-    if token.nodes.contains(&id) && !is_over {
+    if token.nodes.contains(&id) && !has_joined {
         return Ok(UNCHANGED);
     }
-    if is_over || token.nodes.len() >= token.uses as usize {
+    if has_joined || token.nodes.len() >= token.uses as usize {
         return Err("this join token was used already".into());
     }
     token.nodes.insert(id);
     Ok(CHANGED)
 }
 
-/// Revokes all tokens, also for nodes that have spent one and may still ask again.
+/// Revokes all join tokens, including for nodes that have spent one and could still repeat their
+/// request.
 pub(super) fn revoke(state: &mut ClusterState) -> Change {
     let mut change = UNCHANGED;
     for token in state

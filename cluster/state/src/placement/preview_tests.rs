@@ -18,14 +18,14 @@ use crate::{
 
 const KIB: u64 = 1 << 10;
 
-/// Each node holds one KiB for each slot that it owns.
+/// Returns storage usage of one KiB for each slot that a node owns.
 fn bytes(state: &ClusterState) -> BTreeMap<NodeId, u64> {
     let placement = Placement::compute(state.epochs.last().unwrap());
     let held = |id| (id, placement.slots_of(id) as u64 * KIB);
     placement.nodes().map(held).collect()
 }
 
-fn look(state: &ClusterState, change: &Change) -> Preview {
+fn preview_change(state: &ClusterState, change: &Change) -> Preview {
     preview(state, change, &bytes(state)).unwrap()
 }
 
@@ -42,7 +42,7 @@ mod slow {
     #[test]
     fn a_join_gives_the_newcomer_its_share_and_says_what_it_costs() {
         let state = state_of(&["a", "b", "c"], 3, 2);
-        let seen = look(&state, &join("d"));
+        let seen = preview_change(&state, &join("d"));
         assert_eq!((seen.from.0, seen.to.0), (1, 2));
         let new = seen
             .nodes
@@ -62,13 +62,13 @@ mod slow {
     #[test]
     fn a_drain_moves_what_the_node_owned_to_the_others() {
         let state = state_of(&["a", "a", "b", "c"], 3, 2);
-        let seen = look(&state, &Change::Drain(node(1)));
+        let seen = preview_change(&state, &Change::Drain(node(1)));
         let gone = seen.nodes.iter().find(|move_| move_.id == node(1)).unwrap();
         assert!(gone.slots_before > 0);
         assert_eq!((gone.slots_after, gone.bytes_after), (0, 0));
         assert!(seen.moved >= gone.slots_before);
         assert_eq!(seen.copies, (3, 3));
-        let seen = look(&state_of(&["a", "b", "c"], 3, 2), &Change::Remove(node(1)));
+        let seen = preview_change(&state_of(&["a", "b", "c"], 3, 2), &Change::Remove(node(1)));
         assert_eq!(
             (seen.moved, seen.copies),
             (0, (3, 2)),
@@ -81,7 +81,7 @@ mod slow {
         let state = state_of(&["a"], 1, 1);
         let rejection = preview(&state, &Change::Drain(node(1)), &BTreeMap::new()).unwrap_err();
         assert!(
-            matches!(&rejection, Error::Invalid(why) if why.contains("last one that owns blobs"))
+            matches!(&rejection, Error::Invalid(reason) if reason.contains("last one that owns blobs"))
         );
         let unknown = preview(&state, &Change::Remove(node(9)), &BTreeMap::new()).unwrap_err();
         assert!(unknown.to_string().contains("not a member"));
@@ -95,10 +95,10 @@ mod slow {
         }
         let mut settings = state.settings.clone();
         settings.set("lease", "1h").unwrap();
-        let seen = look(&state, &Change::Settle(settings.clone()));
+        let seen = preview_change(&state, &Change::Settle(settings.clone()));
         assert_eq!((seen.from, seen.moved), (seen.to, 0));
         settings.set("replicas", "4").unwrap();
-        let seen = look(&state, &Change::Settle(settings));
+        let seen = preview_change(&state, &Change::Settle(settings));
         assert_eq!((seen.copies, seen.moved), ((3, 4), SLOTS as u64));
         let member = &state.members[&node(4)];
         let heavier = Change::Relabel {
@@ -107,16 +107,16 @@ mod slow {
             host: member.host.clone(),
             weight: 2,
         };
-        let seen = look(&state, &heavier);
+        let seen = preview_change(&state, &heavier);
         assert!(seen.moved > 0 && seen.ideal > 0, "{seen:?}");
     }
 
     #[test]
     fn no_change_shows_what_moves_now() {
         let first = state_of(&["a", "b", "c", "d"], 3, 2);
-        assert_eq!(look(&first, &Change::Nothing).moved, 0);
+        assert_eq!(preview_change(&first, &Change::Nothing).moved, 0);
         let second = epoch_of(&first, &[1, 2, 3]);
-        let seen = look(&second, &Change::Nothing);
+        let seen = preview_change(&second, &Change::Nothing);
         assert_eq!((seen.from.0, seen.to.0), (1, 2));
         assert!(seen.moved > 0);
     }
@@ -200,7 +200,7 @@ mod slow {
         assert_eq!(lost(&view, &[1]), 0);
         assert_eq!(lost(&view, &[1, 2]), 0);
         assert_eq!(lost(&view, &[1, 2, 3]), SLOTS as u64);
-        // What only the first node held has not moved on from the older epoch yet.
+        // The blobs that only the first node held have not been handed off yet.
         let alone = epoch_of(&first, &[1]);
         let second = epoch_of(&alone, &[1, 2, 3]);
         let view = View::from_state(node(1), &second, None);
@@ -211,13 +211,13 @@ mod slow {
         // Each case computes two tables.
         #![proptest_config(ProptestConfig::with_cases(12))]
 
-        /// The owners that are shown are those that there will be.
+        /// The preview shows the same owners as the real change produces.
         #[test]
         fn a_drain_does_what_was_shown(count in 2_usize..7, drained in 0_usize..7) {
             let zones = ["a", "b", "c", "a", "b", "c", "d"];
             let state = state_of(&zones[..count], 3, 2);
             let id = node(1 + (drained % count) as u64);
-            let seen = look(&state, &Change::Drain(id));
+            let seen = preview_change(&state, &Change::Drain(id));
             let mut real = ClusterState::clone(&state);
             let rows = BTreeMap::new();
             apply(&mut real, &rows, 1, Command::Drain { id, on: true }).unwrap();
@@ -233,8 +233,8 @@ mod slow {
 mod long {
     use super::*;
 
-    /// In clusters of up to ten nodes with zones of like size. Where one zone of
-    /// many large ones grows, as much as 1.33 of what must move was seen.
+    /// This holds in clusters of up to ten nodes with zones of similar size. When one of many large
+    /// zones grows, up to 1.33 times the minimum has been seen to move.
     #[test]
     fn a_join_moves_little_more_than_it_must() {
         for (zones, in_each) in [(3, 1), (3, 2), (3, 3), (4, 1), (4, 2), (5, 1), (5, 2)] {
@@ -244,7 +244,7 @@ mod long {
             let labels: Vec<_> = labels.iter().map(String::as_str).collect();
             let state = state_of(&labels, 3, 2);
             for into in 0..=zones {
-                let seen = look(&state, &join(&format!("z{into}")));
+                let seen = preview_change(&state, &join(&format!("z{into}")));
                 assert!(seen.ideal > 0);
                 assert!(
                     seen.moved * 100 <= seen.ideal * 124,

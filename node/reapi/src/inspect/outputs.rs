@@ -20,29 +20,31 @@ use crate::{
     tree::{EntryKind, entries},
 };
 
-/// Limits of the Tree messages of one result, and of the directories that it holds in memory.
+/// Limits on the total size of one result's `Tree` messages, and on the number of its directories
+/// held in memory.
 const MAX_TREE_BYTES: u64 = 64 << 20;
 const MAX_DIRECTORIES: usize = 200_000;
 
-/// A [`Source`] that also has the blobs which exist only inside a result or its Tree messages.
+/// The outputs of an action result, as a [`Source`] that also serves the blobs inlined in the
+/// result or its `Tree` messages.
 pub struct Outputs {
-    below: Arc<dyn Source>,
+    inner: Arc<dyn Source>,
     space: Keyspace,
     inline: HashMap<Digest, Bytes>,
-    /// Sorted by their paths.
+    /// The output files, directories and symlinks, sorted by path.
     pub entries: Vec<Entry>,
-    /// Standard output and standard error, unless they are empty.
+    /// Digests of standard output and standard error, or `None` if empty.
     pub streams: [Option<Digest>; 2],
 }
 
 impl Outputs {
     pub async fn read(
-        below: Arc<dyn Source>,
+        inner: Arc<dyn Source>,
         space: Keyspace,
         result: ActionResult,
     ) -> Result<Self, Error> {
         let mut this = Self {
-            below,
+            inner,
             space,
             inline: HashMap::new(),
             entries: Vec::new(),
@@ -54,7 +56,7 @@ impl Outputs {
         ];
         this.streams = streams.map(|(raw, named)| match raw.is_empty() {
             true => digest::within(named.as_ref(), space).filter(|blob| blob.size > 0),
-            false => Some(this.keep(raw)),
+            false => Some(this.store_inline(raw)),
         });
         for file in result.output_files {
             let node = Node::File {
@@ -64,9 +66,9 @@ impl Outputs {
             };
             this.add(file.path, node);
         }
-        let mut allowed = MAX_TREE_BYTES;
+        let mut remaining_bytes = MAX_TREE_BYTES;
         for directory in result.output_directories {
-            let root = this.read_tree(&directory, &mut allowed).await?;
+            let root = this.read_tree(&directory, &mut remaining_bytes).await?;
             this.add(directory.path, Node::Directory(root));
         }
         #[allow(deprecated, reason = "older clients send only these lists")]
@@ -82,10 +84,10 @@ impl Outputs {
         Ok(this)
     }
 
-    /// Builds the directories that lead to the outputs, and returns their root. Their names are
-    /// checked when they are read, like all others.
+    /// Builds the parent directories of all outputs, and returns the digest of the root. Their
+    /// entry names are validated when they are read, as for any directory.
     pub fn root(&mut self) -> Result<Digest, Error> {
-        // The whole working directory, as BuildStream and recc may ask for it.
+        // The only output is the whole working directory, which BuildStream and recc may request.
         if let [Entry { name, node }] = &self.entries[..]
             && let ("" | ".", Node::Directory(root)) = (&**name, node)
         {
@@ -96,9 +98,9 @@ impl Outputs {
             check_path(path)?;
             insert(&mut unbuilt, path, node)?;
         }
-        // A directory sorts before all that are in it.
+        // A directory sorts before its contents, so this builds children first.
         while let Some((path, directory)) = unbuilt.pop_last() {
-            let blob = self.keep(directory.encode_to_vec().into());
+            let blob = self.store_inline(directory.encode_to_vec().into());
             if path.is_empty() {
                 return Ok(blob);
             }
@@ -117,7 +119,7 @@ impl Outputs {
         self.entries.push(Entry { name, node });
     }
 
-    fn keep(&mut self, bytes: Bytes) -> Digest {
+    fn store_inline(&mut self, bytes: Bytes) -> Digest {
         let blob = Digest::of_within(&bytes, self.space);
         self.inline.insert(blob, bytes);
         blob
@@ -136,18 +138,18 @@ impl Outputs {
     async fn read_tree(
         &mut self,
         output: &OutputDirectory,
-        allowed: &mut u64,
+        remaining_bytes: &mut u64,
     ) -> Result<Digest, Error> {
         let Some(tree) = digest::within(output.tree_digest.as_ref(), self.space) else {
             let root = digest::within(output.root_directory_digest.as_ref(), self.space);
             return root.ok_or_else(|| malformed(&output.path));
         };
-        let bytes = read_one(&*self.below, tree, "tree", *allowed).await?;
-        *allowed -= tree.size;
-        let mut root = self.keep(Bytes::new());
+        let bytes = read_one(&*self.inner, tree, "tree", *remaining_bytes).await?;
+        *remaining_bytes -= tree.size;
+        let mut root = self.store_inline(Bytes::new());
         for field in entries(&bytes) {
             let (kind, directory) = field.ok_or_else(|| malformed(&output.path))?;
-            let directory = self.keep(bytes.slice_ref(directory));
+            let directory = self.store_inline(bytes.slice_ref(directory));
             self.check_count()?;
             if kind == EntryKind::File {
                 root = directory;
@@ -190,13 +192,13 @@ fn malformed(path: &str) -> Error {
 #[async_trait]
 impl Source for Outputs {
     async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
-        self.below.find(name).await
+        self.inner.find(name).await
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
         let mut stored = blobs.to_vec();
         stored.retain(|blob| !self.inline.contains_key(blob));
-        let mut stored = self.below.read(&stored).await?.into_iter();
+        let mut stored = self.inner.read(&stored).await?.into_iter();
         let read = |blob| self.inline.get(blob).cloned().or_else(|| stored.next());
         Ok(blobs.iter().filter_map(read).collect())
     }
@@ -204,7 +206,7 @@ impl Source for Outputs {
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
         match self.inline.get(&blob) {
             Some(bytes) => Ok(stream::iter([Ok(bytes.clone())]).boxed()),
-            None => self.below.open(blob).await,
+            None => self.inner.open(blob).await,
         }
     }
 }

@@ -24,12 +24,12 @@ fn old_directory() -> TempDir {
     let file = fs::File::open(Path::new(env!("CARGO_MANIFEST_DIR")).join(ARCHIVE)).unwrap();
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
     archive.unpack(dir.path()).unwrap();
-    // Megabytes of zeros.
+    // The reserve is megabytes of zeros, which these tests do not need.
     fs::remove_file(dir.path().join("raft/reserve")).unwrap();
     dir
 }
 
-/// All files with their contents, and all directories.
+/// Returns all directories below `root`, and all files with their contents.
 fn files(root: &Path) -> Files {
     let (mut files, mut left) = (Files::new(), vec![root.to_owned()]);
     while let Some(dir) = left.pop() {
@@ -54,7 +54,7 @@ fn directory_of(files: &Files) -> TempDir {
     dir
 }
 
-fn assert_kept(before: &Files, now: &Files) {
+fn assert_preserved(before: &Files, now: &Files) {
     for (name, content) in before {
         assert!(now.get(name) == Some(content), "{} changed", name.display());
     }
@@ -87,7 +87,7 @@ mod slow {
         let old = files(dir.path());
         stage(&config(&dir)).await.unwrap();
         let staged = files(dir.path());
-        assert_kept(&old, &staged);
+        assert_preserved(&old, &staged);
 
         let steps = switch::steps();
         steps.iter().for_each(|step| step.run(dir.path()).unwrap());
@@ -109,7 +109,7 @@ mod slow {
     async fn damage_costs_only_the_blobs_that_it_touches() {
         let all = migrated_blobs(&old_directory()).await.len();
         let dir = old_directory();
-        // The first byte of the first blob, and a large blob that is cut short.
+        // Corrupt the first byte of the first blob, and truncate a large blob.
         damage(&dir.path().join("blobs/segments"), |bytes| {
             bytes[16 + 64] ^= 1
         });
@@ -167,13 +167,13 @@ mod slow {
                 std::os::unix::fs::symlink("elsewhere", data.join(STATE)).unwrap();
             }),
         ];
-        for (why, prepare) in cases {
+        for (expected_error, prepare) in cases {
             let dir = old_directory();
             prepare(dir.path());
             let before = files(dir.path());
             let error = format!("{:#}", migrate(&config(&dir)).await.unwrap_err());
-            assert!(error.contains(why), "{error}");
-            assert_kept(&before, &files(dir.path()));
+            assert!(error.contains(expected_error), "{error}");
+            assert_preserved(&before, &files(dir.path()));
         }
     }
 

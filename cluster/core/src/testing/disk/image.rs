@@ -9,24 +9,24 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-/// Sector size: a disk writes a sector whole or not at all.
+/// Sector size in bytes. A disk writes each sector atomically.
 const SECTOR: u64 = 512;
 
-/// Unsynced data that survives a power cut. Synced data always does.
+/// Selects which unsynced data survives a power cut. Synced data always survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     Nothing,
-    /// All but what was lost to a failed sync.
+    /// All unsynced data survives, except data that was lost to a failed sync.
     Everything,
-    /// Of each unsynced write nothing, all, or some of its sectors, and of the
-    /// unsynced changes of names the first few; drawn from this seed.
+    /// A random subset survives, chosen with this seed: none, all or some sectors of each unsynced
+    /// write, and a prefix of the unsynced directory changes.
     Sampled(u64),
 }
 
-/// Identity of a file, whatever its path is.
+/// Identifies a file independently of its path.
 pub(super) type Inode = u64;
 
-/// A change of the disk, or a sync.
+/// A recorded modification or sync of the simulated disk.
 #[derive(Clone)]
 pub(super) enum Operation {
     Write {
@@ -76,11 +76,11 @@ impl fmt::Display for Operation {
                 write!(f, "rename {} to {}", from.display(), to.display())
             }
             Self::Remove { path } => write!(f, "remove {}", path.display()),
-            Self::CreateDir { path } => write!(f, "create folder {}", path.display()),
+            Self::CreateDir { path } => write!(f, "create directory {}", path.display()),
             Self::SyncDir { dir, failed: bad } => {
                 write!(
                     f,
-                    "sync folder {:?}{}",
+                    "sync directory {:?}{}",
                     dir.display().to_string(),
                     failed(bad)
                 )
@@ -89,23 +89,23 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The directory that holds a path; the root for a plain name.
+/// Returns the parent directory of a path, which is the root for a plain name.
 pub(super) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
 
-/// Everything on a disk at one moment.
+/// The complete content of a simulated disk at one moment.
 #[derive(Clone, Default)]
 pub(super) struct Image {
     pub(super) names: BTreeMap<PathBuf, Inode>,
-    /// All directories but the root, which is always there.
+    /// All directories except the root, which always exists.
     pub(super) dirs: BTreeSet<PathBuf>,
-    /// Content of files, also of those that lost their name while open.
+    /// The content of each file, including files that were unlinked while open.
     pub(super) files: BTreeMap<Inode, Vec<u8>>,
 }
 
 impl Image {
-    /// Bytes taken by files that have a name.
+    /// Returns the total size of all files that have not been unlinked.
     pub(super) fn used(&self) -> u64 {
         let lens = self.names.values().filter_map(|file| self.files.get(file));
         lens.map(|content| content.len() as u64).sum()
@@ -170,25 +170,27 @@ impl Image {
     }
 }
 
-/// Durability of an operation.
+/// Whether an operation is certain to survive a power cut.
 #[derive(Clone, Copy, PartialEq)]
-enum Fate {
+enum Durability {
     Synced,
     Unsynced,
-    /// A sync of it failed, so no later one makes it safe.
+    /// A sync of the operation failed, so no later sync can make it durable.
     Lost,
 }
 
-/// A disk that began as `base`, after `operations` and a power cut.
+/// Returns the content of a disk that started as `base`, after `operations` and then a power cut.
 pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep) -> Image {
     let mut rng = StdRng::seed_from_u64(match keep {
         Keep::Sampled(seed) => seed,
         Keep::Nothing | Keep::Everything => 0,
     });
-    let fates = fates(operations);
-    let unsynced_names = operations.iter().zip(&fates);
+    let durabilities = durabilities(operations);
+    let unsynced_names = operations.iter().zip(&durabilities);
     let unsynced_names = unsynced_names
-        .filter(|(operation, fate)| is_about_names(operation) && **fate == Fate::Unsynced)
+        .filter(|(operation, durability)| {
+            is_directory_change(operation) && **durability == Durability::Unsynced
+        })
         .count();
     let mut names_left = match keep {
         Keep::Nothing => 0,
@@ -196,16 +198,16 @@ pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep
         Keep::Sampled(_) => rng.random_range(0..=unsynced_names),
     };
     let mut image = base.clone();
-    for (operation, fate) in operations.iter().zip(fates) {
-        if fate == Fate::Synced {
+    for (operation, durability) in operations.iter().zip(durabilities) {
+        if durability == Durability::Synced {
             image.apply(operation);
-        } else if is_about_names(operation) {
-            if names_left > 0 && fate == Fate::Unsynced {
+        } else if is_directory_change(operation) {
+            if names_left > 0 && durability == Durability::Unsynced {
                 names_left -= 1;
                 image.apply(operation);
             }
         } else {
-            apply_unsynced(&mut image, operation, fate, keep, &mut rng);
+            apply_unsynced(&mut image, operation, durability, keep, &mut rng);
         }
     }
     drop_unreachable(&mut image);
@@ -215,13 +217,13 @@ pub(super) fn after_power_cut(base: &Image, operations: &[Operation], keep: Keep
 fn apply_unsynced(
     image: &mut Image,
     operation: &Operation,
-    fate: Fate,
+    durability: Durability,
     keep: Keep,
     rng: &mut StdRng,
 ) {
     match keep {
         Keep::Nothing => {}
-        Keep::Everything if fate == Fate::Lost => {}
+        Keep::Everything if durability == Durability::Lost => {}
         Keep::Everything => image.apply(operation),
         Keep::Sampled(_) => match (rng.random_range(0..3), operation) {
             (0, _) => {}
@@ -233,7 +235,7 @@ fn apply_unsynced(
     }
 }
 
-fn is_about_names(operation: &Operation) -> bool {
+fn is_directory_change(operation: &Operation) -> bool {
     match operation {
         Operation::Create { .. }
         | Operation::Rename { .. }
@@ -246,13 +248,13 @@ fn is_about_names(operation: &Operation) -> bool {
     }
 }
 
-/// Durability of each operation, by the syncs after it.
-fn fates(operations: &[Operation]) -> Vec<Fate> {
-    let mut fates = vec![Fate::Unsynced; operations.len()];
+/// Determines the durability of each operation from the syncs that follow it.
+fn durabilities(operations: &[Operation]) -> Vec<Durability> {
+    let mut durabilities = vec![Durability::Unsynced; operations.len()];
     let mut of_file: HashMap<Inode, Vec<usize>> = HashMap::new();
-    // Changes of names, each with the directories that must yet be synced.
+    // Directory changes, each with the directories that still have to be synced.
     let mut of_names: Vec<(usize, Vec<&Path>)> = Vec::new();
-    // A file system whose own journal failed makes no further name durable.
+    // Once a file system's own journal has failed, no further directory change becomes durable.
     let mut names_failed = false;
     for (index, operation) in operations.iter().enumerate() {
         match operation {
@@ -260,9 +262,13 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
                 of_file.entry(*file).or_default().push(index);
             }
             Operation::Sync { file, failed } => {
-                let fate = if *failed { Fate::Lost } else { Fate::Synced };
+                let durability = if *failed {
+                    Durability::Lost
+                } else {
+                    Durability::Synced
+                };
                 for change in of_file.remove(file).unwrap_or_default() {
-                    fates[change] = fate;
+                    durabilities[change] = durability;
                 }
             }
             Operation::Create { path, .. }
@@ -276,20 +282,20 @@ fn fates(operations: &[Operation]) -> Vec<Fate> {
             Operation::SyncDir { dir, .. } => of_names.retain_mut(|(change, waiting)| {
                 waiting.retain(|waiting| waiting != dir);
                 if waiting.is_empty() {
-                    fates[*change] = Fate::Synced;
+                    durabilities[*change] = Durability::Synced;
                 }
                 !waiting.is_empty()
             }),
         }
     }
-    fates
+    durabilities
 }
 
-/// Forgets what is in directories that are not there, and files without a name.
+/// Removes entries whose parent directory does not exist, and unlinked files.
 fn drop_unreachable(image: &mut Image) {
     let all = std::mem::take(&mut image.dirs);
     for dir in all {
-        // A directory sorts after those above it.
+        // A directory sorts after its parents.
         if image.has_dir(parent(&dir)) {
             image.dirs.insert(dir);
         }

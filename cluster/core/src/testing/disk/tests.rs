@@ -9,7 +9,7 @@ fn content(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
     Some(read_exact_at(&*file, len, 0).unwrap())
 }
 
-/// A disk with one synced file `f` of these bytes.
+/// Returns a disk with one synced file `f` that contains `bytes`.
 fn disk_with(bytes: &[u8]) -> SimDisk {
     let disk = SimDisk::new();
     let file = disk.create(Path::new("f")).unwrap();
@@ -49,15 +49,15 @@ fn names_are_sure_after_a_sync_of_their_folder() {
         let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
         content(&cut, "a/b/f").is_some()
     };
-    assert!(!survives(), "the folders are not synced");
+    assert!(!survives(), "the directories are not synced");
     disk.sync_dir(Path::new("a")).unwrap();
-    assert!(!survives(), "the upper folder is not synced");
+    assert!(!survives(), "the parent directory is not synced");
     disk.sync_dir(Path::new("")).unwrap();
     assert!(survives());
 
     disk.rename(&dir.join("f"), Path::new("g")).unwrap();
     disk.sync_dir(dir).unwrap();
-    assert!(survives(), "the folder it moved to is not synced");
+    assert!(survives(), "the target directory is not synced");
     disk.sync_dir(Path::new("")).unwrap();
     assert!(!survives());
     let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
@@ -68,7 +68,7 @@ fn names_are_sure_after_a_sync_of_their_folder() {
 fn sampled_cuts_tear_writes_at_sectors_and_differ_by_seed() {
     let disk = disk_with(&[0; 2048]);
     let file = disk.open(Path::new("f")).unwrap();
-    // Touches four sectors, the first and the last in part.
+    // This write touches four sectors, the first and last only partially.
     file.write_at(&[7; 1800], 100).unwrap();
     let mut seen = BTreeSet::new();
     for seed in 0..200 {
