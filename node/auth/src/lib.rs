@@ -1,5 +1,5 @@
-//! Who is calling and what they may do: [`tls`] has the certificates, and [`access`] the rules.
-//! Internal to Weir, except for what `weir_node` exports.
+//! Authentication and authorization: [`tls`] handles certificates, and [`access`] evaluates the
+//! access rules. Internal to Weir, except for what `weir_node` exports.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -2,20 +2,21 @@
 
 use super::{Access, Identity, Permission, document::Rule, identity::Who};
 
-/// The number of rules for single instances or ports that a summary names.
+/// Maximum number of instance-specific or port-specific rules that a summary lists.
 const MAX_NAMED_RULES: usize = 5;
 
-/// What clients without credentials may do.
+/// A summary of what clients without credentials are allowed to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AnonymousAccess {
-    /// The highest permission in any instance and on any port.
+    /// The highest permission that anonymous clients have in any instance, on any port.
     pub may: Option<Permission>,
-    /// The end of the sentence "anonymous clients may".
+    /// The text that completes the sentence "anonymous clients may ...".
     pub text: String,
 }
 
 impl AnonymousAccess {
-    /// The same permission in every instance and on every port.
+    /// Returns the summary for clients that have the same permission in every instance and on every
+    /// port.
     #[must_use]
     pub fn everywhere(may: Option<Permission>) -> Self {
         let text = verb(may).into();
@@ -27,7 +28,7 @@ impl AnonymousAccess {
     pub fn of(access: &Access) -> Self {
         let decide = |port, instance| access.decide(&Identity::Anonymous, port, instance);
         let mut specific = Vec::new();
-        // No instance has this name, and no port this number.
+        // Port 0 and the instance `*` never occur, so only general rules match them.
         let general = decide(0, "*");
         for (number, rule) in (1..).zip(&access.rules) {
             let (port, instance) = (rule.port.unwrap_or(0), rule.instance.as_deref());

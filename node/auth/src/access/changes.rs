@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Access, DocumentError, Identity, Permission, identity::Who};
 use crate::tls::CertificateNames;
 
-/// What happens when one document replaces another. Each list is sorted.
+/// The effects of replacing one access rules document with another. Each list is sorted.
 #[derive(Default, PartialEq, Eq, Debug, Serialize)]
 pub struct AccessChanges {
     /// Names of the tokens whose secrets stop working.
@@ -19,7 +19,7 @@ pub struct AccessChanges {
     pub revived_tokens: Vec<String>,
     /// Names of the `[[jwt]]` entries that are new or different, for example in their keys.
     pub revived_issuers: Vec<String>,
-    /// Callers that may do more than before in some instance, like `certificate:ci may push`.
+    /// Callers that gain a permission in some instance, in the form `certificate:ci may push`.
     pub regained_access: Vec<String>,
 }
 
@@ -62,7 +62,8 @@ fn tokens_only_in(one: &Access, other: &Access) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// Both documents are valid.
+/// Returns the names of the `[[jwt]]` entries in `one` that have no identical entry in `other`.
+/// Both documents must be valid.
 fn issuers_only_in(one: &str, other: &str) -> Vec<String> {
     let [one, other] = [one, other].map(|text| toml::from_str::<Issuers>(text).unwrap_or_default());
     let entries = one.jwt.iter().filter(|entry| !other.jwt.contains(entry));
@@ -71,7 +72,8 @@ fn issuers_only_in(one: &str, other: &str) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// Tries each caller, instance and port that either document names, and one that neither does.
+/// Describes the callers that have a higher permission under `new` than under `old`. Checks each
+/// caller, instance and port that either document mentions, and one that neither mentions.
 fn gains(old: &Access, new: &Access) -> Vec<String> {
     let rules = || old.rules.iter().chain(&new.rules);
     let places = places(old, new);
@@ -93,8 +95,8 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
     gains.collect()
 }
 
-/// Combines the ports and instances that the rules name. Port 0 and the empty name stand for all
-/// others.
+/// Returns every combination of the ports and instances that the two documents mention. Port 0 and
+/// the empty instance name represent all others.
 pub(super) fn places<'a>(old: &'a Access, new: &'a Access) -> Vec<(u16, &'a str)> {
     let rules = || old.rules.iter().chain(&new.rules);
     let instances = rules().filter_map(|rule| rule.instance.as_deref());
@@ -104,7 +106,7 @@ pub(super) fn places<'a>(old: &'a Access, new: &'a Access) -> Vec<(u16, &'a str)
     instances.into_iter().flat_map(on_each_port).collect()
 }
 
-/// A caller that matches a pattern, and as few others as possible.
+/// Returns a sample identity that matches the pattern `who`, and as few other patterns as possible.
 fn example(who: &Who) -> Identity {
     let certificate = |common: Option<&str>, issuer: Option<&str>| {
         Identity::Certificate(Arc::new(CertificateNames {

@@ -14,23 +14,23 @@ use super::{
     jwt::{self, TokenError},
 };
 
-/// With and without padding: clients do not agree.
+/// Accepts Base64 with or without padding, because clients send both.
 const ANY_PADDING: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 
-/// Nor on the alphabet.
+/// Decoders for the standard and the URL-safe Base64 alphabet, because clients use both.
 const ALPHABETS: [GeneralPurpose; 2] = [
     GeneralPurpose::new(&alphabet::STANDARD, ANY_PADDING),
     GeneralPurpose::new(&alphabet::URL_SAFE, ANY_PADDING),
 ];
 
 impl Access {
-    /// The identity behind a request. A token counts more than the identity of the
-    /// connection, which may be that of a whole machine.
+    /// Returns the identity of a request's caller. A token takes precedence over the identity of
+    /// the connection, which may represent a whole machine.
     ///
-    /// Tokens come as `Bearer`, or as the password of `Basic`, also within the URL
-    /// (`grpcs://user:password@host`). Without rules, what is no token of this cluster does
-    /// not matter: it may be for a proxy in front.
+    /// A token is sent as `Bearer` credentials or as the `Basic` password, which may also be in the
+    /// URL (`grpcs://user:password@host`). If there are no rules, credentials that are not a token
+    /// of this cluster are ignored, because they may be intended for a reverse proxy.
     #[doc(hidden)]
     pub fn identify(&self, connection: &Identity, headers: &HeaderMap, uri: &Uri) -> Identity {
         match credentials(headers, uri) {
@@ -39,7 +39,8 @@ impl Access {
         }
     }
 
-    /// The identity behind credentials: their token, or none if they cannot be read.
+    /// Returns the identity of a caller that sent credentials. `token` is `None` if the credentials
+    /// could not be parsed.
     #[doc(hidden)]
     pub fn identify_token(&self, connection: &Identity, token: Option<&str>) -> Identity {
         match token.map(|token| self.token_name(token)) {
@@ -54,15 +55,17 @@ impl Access {
         }
     }
 
-    /// For a request whose token was rejected: if its issuer may have published the key since the
-    /// last fetch, a future that ends when the request should be identified again.
+    /// Handles a rejected token whose signing key the issuer may have published since the last
+    /// fetch. Returns a future that completes when the request should be authenticated again, or
+    /// `None` if waiting would not help.
     #[doc(hidden)]
     pub fn missing_key(&self, headers: &HeaderMap, uri: &Uri) -> Option<BoxFuture<'static, ()>> {
         jwt::missing_key(&self.issuers, &credentials(headers, uri)??)
     }
 }
 
-/// None without credentials; otherwise the token, if they can be read.
+/// Extracts the token from a request. Returns `None` if there are no credentials, and `Some(None)`
+/// if they cannot be parsed.
 fn credentials(headers: &HeaderMap, uri: &Uri) -> Option<Option<String>> {
     match headers.get(AUTHORIZATION) {
         Some(value) => Some(value.to_str().ok().and_then(token_in_header)),
@@ -84,7 +87,7 @@ fn token_in_header(value: &str) -> Option<String> {
     }
 }
 
-/// The `user:password` that some clients leave in `:authority`.
+/// Returns the `user:password` part that some clients leave in `:authority`.
 fn userinfo(uri: &Uri) -> Option<&str> {
     Some(uri.authority()?.as_str().rsplit_once('@')?.0)
 }

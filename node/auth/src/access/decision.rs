@@ -1,42 +1,43 @@
-//! Decisions: what a caller may do in an instance, and the words of a rejection.
+//! Authorization decisions: what a caller may do in an instance, and the error message for a denied
+//! request.
 
 use weir_state::refs::is_within;
 
 use super::{Access, Identity, Permission, document::Rule, identity::Who};
 
-/// Verdict of the rules on a caller in an instance.
+/// The result of evaluating the access rules for one caller in one instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// None for nothing.
+    /// The caller's permission, or `None` if it has no access.
     pub may: Option<Permission>,
-    /// Number of the rule that decides, from 1 on; none if there are no rules, or none
-    /// fits.
+    /// The 1-based number of the matching rule, or `None` if there are no rules or none matches.
     pub rule: Option<usize>,
-    /// Uploads and pushes beyond the right are answered OK, and not kept.
+    /// Whether unauthorized uploads and pushes are acknowledged and discarded instead of rejected.
     pub(crate) skips: bool,
     pub limits: CallerLimits,
 }
 
-/// What a rule allows each identity that it matches, or without credentials each address.
+/// The limits that a rule applies to each matching identity. Anonymous callers are limited per IP
+/// address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CallerLimits {
-    /// On each node.
+    /// Maximum request rate, enforced separately on each node.
     pub requests_per_second: Option<u64>,
-    /// On each node, in both directions together.
+    /// Maximum combined upload and download rate, enforced separately on each node.
     pub bytes_per_second: Option<u64>,
     pub pinned_bytes: Option<u64>,
 }
 
-/// Treatment of an upload or push that is not rejected.
+/// How to handle an upload or push that is not rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Permit {
     Keep,
-    /// It is answered OK, and not kept.
+    /// Respond with success, but discard the data.
     Skip,
 }
 
-/// A call that its caller may not make. The text says what to do.
+/// The reason why a request is denied. The message tells the caller how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denied {
     /// The node does not know the rules yet, or cannot read them.
@@ -56,7 +57,7 @@ pub enum Denied {
 }
 
 impl Access {
-    /// Decides the right of a caller in an instance, on a port of the node.
+    /// Evaluates the rules for a caller that accesses `instance` through `port`.
     #[doc(hidden)]
     pub fn decide(&self, identity: &Identity, port: u16, instance: &str) -> Verdict {
         let is_excluded = self.excludes(identity);
@@ -79,7 +80,8 @@ impl Access {
         let decisive = rule.map(|index| &self.rules[index]);
         let may = decisive.and_then(|rule| rule.may);
         Verdict {
-            // A job must not gain a right by losing the rule that was meant for its token.
+            // An expired token no longer matches its own rule. It must not gain write access from a
+            // later, more general rule.
             may: match identity {
                 Identity::Expired => may.min(Some(Permission::Pull)),
                 _ => may,
@@ -90,13 +92,15 @@ impl Access {
         }
     }
 
-    /// `true` without rules, when everybody may do everything.
+    /// Returns `true` if access is unrestricted: there are no rules, and anonymous callers are
+    /// allowed.
     #[doc(hidden)]
     pub fn is_open(&self) -> bool {
         self.rules.is_empty() && !self.denies_anonymous
     }
 
-    /// `true` if the caller is denied before any rule is tried. Invalid credentials count as none.
+    /// Returns `true` if the caller is denied before any rule is evaluated. Callers with invalid
+    /// credentials are treated as anonymous.
     fn excludes(&self, identity: &Identity) -> bool {
         self.denies_anonymous
             && matches!(
@@ -105,14 +109,15 @@ impl Access {
             )
     }
 
-    /// `true` if the rule that decides for an operator is not one for anyone.
+    /// Returns `true` if the caller's rule for the default instance applies to specific callers,
+    /// not to `anyone`.
     #[doc(hidden)]
     pub fn names(&self, identity: &Identity, port: u16) -> bool {
         let rule = self.decide(identity, port, "").rule;
         rule.is_some_and(|number| !self.rules[number - 1].who.contains(&Who::Anyone))
     }
 
-    /// The highest right that a rule gives a caller, in whichever instance.
+    /// Returns the highest permission that the caller has in any instance.
     #[doc(hidden)]
     pub fn highest_right(&self, identity: &Identity, port: u16) -> Option<Permission> {
         if self.excludes(identity) {
@@ -122,7 +127,7 @@ impl Access {
         for rule in self.rules.iter().filter(|rule| rule.is_for(identity, port)) {
             highest = highest.max(rule.may);
             if rule.instance.is_none() {
-                // It fits every call, so no later one decides anything.
+                // This rule matches every instance, so later rules never apply.
                 break;
             }
         }
@@ -131,14 +136,15 @@ impl Access {
 }
 
 impl Rule {
-    /// `true` if it is for this caller, in some instance.
+    /// Returns `true` if the rule matches this caller and port, regardless of the instance.
     fn is_for(&self, identity: &Identity, port: u16) -> bool {
         self.who.iter().any(|who| who.fits(identity)) && self.port.is_none_or(|only| only == port)
     }
 }
 
 impl Verdict {
-    /// Checks a right against the verdict on a caller.
+    /// Checks that this verdict grants the required permission, and builds the error message if it
+    /// does not.
     pub fn check(
         self,
         right: Permission,
@@ -168,7 +174,8 @@ impl Verdict {
                 "the token has expired, and this needs permission to {needed}{place}: renew it \
                  during the build (`weir client-token write --help`)"
             )),
-            // Whoever may do something without credentials has not forgotten them.
+            // An anonymous caller that has some permission is probably anonymous on purpose, so
+            // only one with no permission is told to authenticate.
             (Identity::Anonymous, None) => Denied::Unauthenticated(format!(
                 "this needs permission to {needed}{place}: send a client certificate or a token"
             )),

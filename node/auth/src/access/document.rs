@@ -1,4 +1,4 @@
-//! The document of the access rules, as operators write it (TOML).
+//! Parsing of the TOML document in which operators write the access rules.
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -14,7 +14,8 @@ use super::{
     jwt::{self, Issuer, IssuerEntry, TokenError},
 };
 
-/// Longest name of a token. It is kept with each ref that is pushed with it.
+/// Maximum length of a token name in bytes. The name is stored with every ref that the token
+/// pushes.
 const NAME_BYTES: usize = 64;
 
 const LABEL: &str = "expected a name of letters, digits, - _ . and @";
@@ -24,35 +25,35 @@ const TWICE: &str = "there are two of this name";
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     pub(super) rules: Vec<Rule>,
-    /// Names of tokens by their SHA-256.
+    /// Token names, keyed by the SHA-256 of the token's secret.
     pub(super) tokens: HashMap<[u8; 32], String>,
-    /// Services that sign tokens.
+    /// The identity providers whose signed tokens (JWTs) are accepted.
     pub(super) issuers: Vec<Issuer>,
-    /// Instances that say whether their blobs are shared.
+    /// Per-instance settings, such as whether an instance's blobs are isolated.
     pub(super) instances: Vec<Instance>,
-    /// `true` on a node that denies callers without credentials, whatever the rules say.
+    /// Whether this node denies anonymous callers regardless of the rules.
     pub(super) denies_anonymous: bool,
     /// The first key or spelling that nodes before cluster version 6 would reject.
     #[doc(hidden)]
     pub newer_syntax: Option<String>,
 }
 
-/// A rule. What it leaves open fits everybody.
+/// One access rule. An unset instance or port matches every instance or port.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Rule {
     pub(super) who: Vec<Who>,
-    /// Instance name, and those below it.
+    /// The instance that the rule applies to, including the instances nested below it.
     pub(super) instance: Option<String>,
-    /// Port of the node that the caller connected to.
+    /// The node's port that the caller must have connected to.
     pub(super) port: Option<u16>,
-    /// None for nothing.
+    /// The permission that the rule grants, or `None` for no access.
     pub(super) may: Option<Permission>,
-    /// Uploads and pushes beyond the right are answered OK, and not kept.
+    /// Whether unauthorized uploads and pushes are acknowledged and discarded instead of rejected.
     pub(super) skips: bool,
     pub(super) limits: CallerLimits,
 }
 
-/// A document that cannot be read.
+/// The reason why an access rules document is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DocumentError {
     #[error("{0}")]
@@ -67,7 +68,7 @@ pub enum DocumentError {
     Instance { name: String, fault: String },
 }
 
-/// The keys and types of the document, for files that contain it as a section.
+/// The schema of the access rules document, for files that embed it as a section.
 #[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -130,12 +131,13 @@ enum DeniedEntry {
 #[serde(deny_unknown_fields)]
 pub(super) struct TokenEntry {
     pub(super) name: String,
-    /// Of the token, in hexadecimal digits.
+    /// The SHA-256 of the token's secret, in hexadecimal.
     pub(super) sha256: String,
 }
 
 impl Access {
-    /// Reads a document. An empty one has no rules: then everybody may do everything.
+    /// Parses an access rules document. An empty document has no rules, which allows everybody to
+    /// do everything.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         let document: Document = toml::from_str(text)
             .map_err(|error| DocumentError::Toml(toml_message(&error, text)))?;
@@ -193,8 +195,9 @@ impl Access {
         })
     }
 
-    /// Rejects a rule with a pattern for its instance: one that denies would do nothing. For new
-    /// rules only, since a node that cannot read the agreed ones allows nothing.
+    /// Rejects rules whose instance looks like a pattern. Such a rule never matches, so a deny rule
+    /// would silently have no effect. Call this only for new documents, because a node that cannot
+    /// parse the committed rules denies all requests.
     #[doc(hidden)]
     pub fn check_instances(self) -> Result<Self, DocumentError> {
         for (number, rule) in (1..).zip(&self.rules) {
@@ -210,7 +213,7 @@ impl Access {
         Ok(self)
     }
 
-    /// `true` if a rule limits the rates or the pins of its callers.
+    /// Returns `true` if any rule sets a rate limit or a pin quota.
     #[doc(hidden)]
     pub fn limits_callers(&self) -> bool {
         self.rules
@@ -225,21 +228,21 @@ impl Access {
             .any(|rule| rule.limits.pinned_bytes.is_some())
     }
 
-    /// The names of the tokens, in no order.
+    /// Returns the names of all tokens, in arbitrary order.
     #[doc(hidden)]
     pub fn token_names(&self) -> impl Iterator<Item = &str> {
         self.tokens.values().map(String::as_str)
     }
 
-    /// `true` if this secret is that of one of the document's tokens.
+    /// Returns `true` if `token` is the secret of one of the document's tokens.
     #[doc(hidden)]
     pub fn has_secret(&self, token: &str) -> bool {
         self.tokens.contains_key(&sha256(token))
     }
 
-    /// The name of a token; or why it is not accepted.
+    /// Authenticates a token. Returns its name, or the reason why it is rejected.
     pub(crate) fn token_name(&self, token: &str) -> Result<Cow<'_, str>, TokenError> {
-        // Found by its hash: how long it takes says nothing about the token.
+        // The lookup is by hash, so its timing reveals nothing about the stored secrets.
         match self.tokens.get(&sha256(token)) {
             Some(name) => Ok(Cow::Borrowed(name)),
             None => jwt::verify(&self.issuers, token).map(Cow::Owned),
@@ -260,7 +263,7 @@ impl Document {
 }
 
 impl RuleEntry {
-    /// The right; of a list, the highest.
+    /// Returns the permission that the rule grants. If the rule lists several, returns the highest.
     fn may(&self) -> Result<Option<Permission>, String> {
         let rights = self.may.all().iter().map(|name| Permission::parse(name));
         let rights: Vec<_> = rights
@@ -332,13 +335,13 @@ impl RuleEntry {
     }
 }
 
-/// `true` for a name that a token may have.
+/// Returns `true` if `name` is a valid token name.
 pub(crate) fn is_label(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
     (1..=NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
-/// The hash of a token, as the document has it.
+/// Returns the hexadecimal SHA-256 of a token, as stored in the access rules.
 pub fn token_hash(token: &str) -> String {
     let digits = sha256(token).map(|byte| format!("{byte:02x}"));
     digits.concat()

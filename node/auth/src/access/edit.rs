@@ -1,7 +1,8 @@
-//! Changes of the access rules that commands make: tokens, their rules, and keys.
+//! Edits that commands make to the access rules: tokens, their rules, and issuer keys.
 //!
-//! The text is spliced, so everything else keeps its comments, order and layout. Invariants: a new
-//! rule can apply; and no change alters what other callers may do, unless that was asked for.
+//! The text is edited in place, so the rest keeps its comments, order and layout. Invariants: a new
+//! rule is never shadowed by an earlier one, and no edit changes the permissions of other callers
+//! unless the operator requested it.
 
 mod splice;
 #[cfg(test)]
@@ -14,25 +15,26 @@ use toml_edit::{DocumentMut, Item, Value};
 use self::splice::Text;
 use super::{Access, Identity, Permission, identity::Who, is_label, token_hash};
 
-/// The rule for a new token.
+/// The access to grant to a new token.
 pub struct Grant {
     pub may: Permission,
     pub instance: Option<String>,
-    /// What everybody else may do, if this is the first rule. The inner `None` is nothing.
+    /// The permission for all other callers, required if this is the first rule. `Some(None)` means
+    /// no access.
     pub others: Option<Option<Permission>>,
 }
 
-/// A rule that can decide for a token.
+/// A rule that applies to a token in at least one instance.
 #[derive(Serialize, PartialEq, Eq, Debug)]
 pub struct TokenRule {
-    /// Its number, from 1 on.
+    /// The 1-based number of the rule.
     pub rule: usize,
     pub may: &'static str,
     pub instance: Option<String>,
     pub port: Option<u16>,
 }
 
-/// Adds a token, and a rule for it if there is a grant.
+/// Adds a token to the rules. If `grant` is given, also adds a rule for the token.
 pub fn add_token(
     rules: &str,
     name: &str,
@@ -57,8 +59,8 @@ pub fn add_token(
     finish(text)
 }
 
-/// Puts the rule as late as it can be and still apply. So earlier rules for single instances or
-/// ports, which may keep everybody out of them, go on deciding there.
+/// Inserts a rule for the token at the last position where it is not shadowed. Earlier rules for
+/// specific instances or ports, which may deny everybody, therefore still take precedence.
 fn add_rule(text: &mut Text, access: &Access, name: &str, grant: &Grant) -> anyhow::Result<()> {
     let who = Who::parse(&format!("token:{name}")).map_err(anyhow::Error::msg)?;
     let instance = grant.instance.as_deref();
@@ -102,7 +104,7 @@ pub fn replace_token(rules: &str, name: &str, token: &str) -> anyhow::Result<Str
     finish(text)
 }
 
-/// Removes a token, its name from all rules, and the rules that name nobody else.
+/// Removes a token, removes its name from all rules, and deletes the rules that applied only to it.
 pub fn remove_token(rules: &str, name: &str) -> anyhow::Result<String> {
     let had_rules = !Access::parse(rules)?.rules.is_empty();
     let mut text = Text::new(rules);
@@ -116,7 +118,7 @@ pub fn remove_token(rules: &str, name: &str) -> anyhow::Result<String> {
     finish(text)
 }
 
-/// Replaces the keys of an issuer that has them in the rules.
+/// Replaces the inline public keys of a JWT issuer. Fails if the issuer uses `keys_url`.
 pub fn replace_keys(rules: &str, name: &str, keys: &str) -> anyhow::Result<String> {
     let mut text = Text::new(rules);
     let index = text.find("jwt", name)?;
@@ -168,13 +170,14 @@ impl Access {
         patterns.any(|who| *who != Who::Anyone && who.fits(&token))
     }
 
-    /// `true` unless everybody may do everything.
+    /// Returns `true` if the document has at least one rule.
     #[doc(hidden)]
     pub fn has_rules(&self) -> bool {
         !self.rules.is_empty()
     }
 
-    /// The rules that decide for a token somewhere, in their order.
+    /// Returns the rules that apply to a token in some instance and on some port, in document
+    /// order.
     #[doc(hidden)]
     pub fn rules_for_token(&self, name: &str) -> Vec<TokenRule> {
         let Ok(who) = Who::parse(&format!("token:{name}")) else {

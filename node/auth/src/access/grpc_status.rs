@@ -4,8 +4,8 @@ use tonic::{Code, Status};
 
 use super::Denied;
 
-/// PERMISSION_DENIED means "you may not"; with UNAUTHENTICATED a client looks for other
-/// credentials.
+/// UNAUTHENTICATED makes a client look for other credentials, whereas PERMISSION_DENIED tells it
+/// that the operation is not allowed.
 impl From<Denied> for Status {
     fn from(error: Denied) -> Self {
         let code = match error {

@@ -1,4 +1,4 @@
-//! One GET request to an identity provider: for its public keys, or for a token.
+//! Sends a single GET request to an identity provider, to fetch its public keys or a token.
 //!
 //! Only the configured address is called: redirects are not followed.
 
@@ -18,17 +18,17 @@ use weir_net::outbound::http::Connector;
 /// Timeout of the whole request. A build may be waiting for it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Largest response. A set of keys with their certificates has some 10 KiB.
+/// Maximum size of a response. A key set with certificates is about 10 KiB.
 const MAX_BYTES: usize = 256 << 10;
 
-/// A URL whose responses nobody on the network can change: HTTPS, or HTTP on loopback.
+/// A URL whose responses cannot be tampered with in transit: HTTPS, or HTTP on loopback.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SecureUrl {
     uri: Uri,
 }
 
 impl SecureUrl {
-    /// An error says what is expected.
+    /// Parses and validates a URL. The error describes the expected form.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let expected = "expected a URL that begins with https:// (or http:// for loopback)";
         let uri: Uri = text.trim().parse().map_err(|_| expected)?;
@@ -54,8 +54,9 @@ impl SecureUrl {
         self.uri.to_string()
     }
 
-    /// The body of the response, which must have the status 200. The server's certificate has to be
-    /// issued by one of `cas`, or if there are none, by a CA that the system trusts.
+    /// Fetches the URL and returns the response body. Fails unless the status is 200. The server's
+    /// certificate must be issued by one of `cas` or, if `cas` is empty, by a CA that the system
+    /// trusts.
     pub async fn get(
         &self,
         cas: &[CertificateDer<'static>],
@@ -98,7 +99,7 @@ impl SecureUrl {
     }
 }
 
-/// Without the query, which may hold a secret.
+/// Formats the URL without its query string, which may contain a secret.
 impl fmt::Display for SecureUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let whole = self.with_query();

@@ -1,4 +1,4 @@
-//! Identities that callers have proven, and patterns for them.
+//! Authenticated caller identities, and the patterns that match them in rules.
 
 use std::{fmt, sync::Arc};
 
@@ -10,18 +10,19 @@ use crate::tls::CertificateNames;
 /// The identity of a caller.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Identity {
-    /// It has shown no credentials.
+    /// The caller presented no credentials.
     Anonymous,
-    /// By a client certificate.
+    /// The caller authenticated with a client certificate.
     Certificate(Arc<CertificateNames>),
-    /// By a token of the access rules, which has this name, or one that another service
-    /// has signed: `ISSUER:SUBJECT`.
+    /// The caller authenticated with a token. The value is the token's name in the access rules, or
+    /// `ISSUER:SUBJECT` for a JWT.
     Token(Arc<str>),
-    /// Its token has expired. It may read what anybody may read, and write nothing.
+    /// The caller's token has expired. It may read what anonymous callers may read, but cannot
+    /// write.
     Expired,
-    /// Another node, by its certificate.
+    /// The caller is another node, authenticated by its certificate.
     Node(NodeId),
-    /// Its credentials are not accepted, for this reason.
+    /// The caller's credentials were rejected for the given reason.
     Rejected(&'static str),
 }
 
@@ -43,7 +44,7 @@ impl Identity {
     }
 }
 
-/// `ci.example`, `token:laptops`, `anonymous`.
+/// Formats the identity as, for example, `certificate:ci.example`, `token:laptops` or `anonymous`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -57,19 +58,19 @@ impl fmt::Display for Identity {
     }
 }
 
-/// A pattern for identities, as in `who` of a rule.
+/// A pattern that matches identities, as written in the `who` key of a rule.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Who {
     Anyone,
-    /// Any name in a client certificate.
+    /// Matches any of the subject names in a client certificate.
     Certificate(Glob),
-    /// The common name of the CA that issued a client certificate.
+    /// Matches the common name of the CA that issued a client certificate.
     Ca(Glob),
     Token(Glob),
 }
 
 impl Who {
-    /// Reads a pattern; an error says what is expected.
+    /// Parses a pattern. The error describes the expected form.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         if text == "anyone" {
             return Ok(Self::Anyone);
@@ -109,11 +110,11 @@ impl Who {
         }
     }
 
-    /// `true` if it matches everybody whom `other` matches.
+    /// Returns `true` if this pattern matches every identity that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Anyone, _) => true,
-            // The `*` of the other pattern can only be matched by the own one.
+            // A `*` in the other pattern can only be matched by a `*` in this one.
             (Self::Certificate(own), Self::Certificate(other))
             | (Self::Ca(own), Self::Ca(other))
             | (Self::Token(own), Self::Token(other)) => own.fits(other.pattern()),
@@ -121,7 +122,8 @@ impl Who {
         }
     }
 
-    /// The name of a token, if it says which token or which issuer has to exist.
+    /// Returns the token pattern if it refers to a specific token or issuer, which the document
+    /// must then define.
     pub(super) fn token(&self) -> Option<&str> {
         let Self::Token(glob) = self else {
             return None;
@@ -132,7 +134,7 @@ impl Who {
     }
 }
 
-/// As it is written in a rule.
+/// Formats the pattern as it is written in a rule.
 impl fmt::Display for Who {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

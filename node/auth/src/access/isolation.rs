@@ -1,7 +1,8 @@
-//! Isolated instances, in whose blobs no other instance has a part, and limits of instances.
+//! Per-instance settings: blob isolation and storage limits.
 //!
-//! Their blobs are in a namespace of their own. So the same bytes are two blobs, and nobody
-//! learns from an answer, or from how long it takes, what an isolated instance has.
+//! An isolated instance stores its blobs in its own namespace, so identical content in two
+//! instances is two separate blobs. Neither a response nor its timing reveals to other instances
+//! what an isolated instance stores.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -18,23 +19,24 @@ use weir_state::refs::is_within;
 
 use super::Access;
 
-/// The instance that all spaces of the key-value cache are in: `kv/SPACE`.
+/// The parent instance of all key-value cache spaces, which are named `kv/SPACE`.
 pub const SPACES: &str = "kv";
 
-/// An instance, with those below it, and the namespace of its blobs.
+/// The settings of an instance, which also apply to the instances nested below it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Instance {
     pub(super) name: String,
     namespace: u32,
-    /// That of requests which name none.
+    /// The digest function for requests that do not specify one.
     function: DigestFunction,
-    /// Percent of each node's store; none for no limit.
+    /// The percentage of each node's store that the instance may use, or `None` for no limit.
     share: Option<u8>,
-    /// Age from which on its values are misses; none for no limit.
+    /// The age at which the instance's key-value entries become cache misses, or `None` for no
+    /// limit.
     max_age: Option<Duration>,
 }
 
-/// `[[instance]]` of the access rules.
+/// An `[[instance]]` entry of the access rules.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct InstanceEntry {
@@ -56,7 +58,7 @@ enum Cas {
 }
 
 impl InstanceEntry {
-    /// What nodes before cluster version 6 would reject in this entry.
+    /// Describes the syntax in this entry that nodes before cluster version 6 would reject, if any.
     pub(super) fn newer_syntax(&self) -> Option<String> {
         let age = self
             .max_age
@@ -67,7 +69,8 @@ impl InstanceEntry {
         ))
     }
 
-    /// Reads an entry beside those before it; an error says what is expected.
+    /// Validates this entry and checks it for conflicts with the earlier entries in `others`. The
+    /// error describes the problem.
     pub(super) fn read(self, others: &[Instance]) -> Result<Instance, String> {
         let Self {
             name,
@@ -122,24 +125,25 @@ impl InstanceEntry {
     }
 }
 
-/// Number of an isolated instance. Made from its name, it is the same on all nodes, and when
-/// the rules are written again.
+/// Returns the namespace number of an isolated instance. The number is a hash of the name, so it is
+/// the same on all nodes and does not change when the rules are rewritten.
 fn namespace(name: &str) -> u32 {
     let hash = Sha256::new_with_prefix(b"weir namespace\0").chain_update(name);
     let [a, b, c, d, ..] = <[u8; 32]>::from(hash.finalize());
-    // 0 is for what is shared.
+    // Namespace 0 is reserved for shared blobs.
     u32::from_be_bytes([a, b, c, d]).max(1)
 }
 
 impl Access {
-    /// The namespaces that instances use, the shared one included.
+    /// Returns the namespaces of all instances, including the shared namespace.
     #[doc(hidden)]
     pub fn namespaces(&self) -> BTreeSet<u32> {
         let isolated = self.instances.iter().map(|instance| instance.namespace);
         isolated.chain([0]).collect()
     }
 
-    /// The shares of isolated instances: percent of each node's store, by namespace.
+    /// Returns the percentage of each node's store that isolated instances may use, keyed by
+    /// namespace.
     #[doc(hidden)]
     pub fn shares(&self) -> HashMap<u32, u8> {
         let instances = self.instances.iter();
@@ -148,15 +152,14 @@ impl Access {
             .collect()
     }
 
-    /// `true` if an instance has a share or another limit.
+    /// Returns `true` if any instance sets `share` or `max_age`.
     #[doc(hidden)]
     pub fn has_limits(&self) -> bool {
         let mut instances = self.instances.iter();
         instances.any(|instance| instance.share.is_some() || instance.max_age.is_some())
     }
 
-    /// The keyspace of the blobs of an instance, with the digest function of requests that name
-    /// none.
+    /// Returns the keyspace of an instance's blobs, using the instance's default digest function.
     #[doc(hidden)]
     pub fn keyspace(&self, instance: &str) -> Keyspace {
         self.nearest(instance).map_or(Keyspace::SHARED, |known| {
@@ -164,7 +167,7 @@ impl Access {
         })
     }
 
-    /// The age from which on the values of a space are misses.
+    /// Returns the age at which the entries of a key-value space become cache misses.
     #[doc(hidden)]
     pub fn max_age(&self, instance: &str) -> Option<Duration> {
         self.nearest(instance)?.max_age
@@ -191,7 +194,7 @@ mod tests {
         ];
         let access = Access::parse(&[&*team, &open, &other].concat()).unwrap();
         let namespace = |instance| access.keyspace(instance).namespace;
-        // Blobs on disk have this number.
+        // This number is stored on disk with each blob, so it must not change.
         assert_eq!(namespace("team"), 3_008_636_145);
         assert_eq!(namespace("team/a/b"), namespace("team"));
         assert_ne!(namespace("other"), namespace("team"));

@@ -1,7 +1,8 @@
-//! Tokens that another service signs, as GitLab and GitHub do for each job (JWT, RFC 7519).
+//! Verification of JSON Web Tokens (RFC 7519), such as those that GitLab and GitHub issue to each
+//! CI job.
 //!
-//! The access rules hold the keys, or the URL to fetch them from: a token cannot bring its own, or
-//! say where to get them. Only signatures by a public key count, so that these keys are no secrets.
+//! The access rules contain the public keys or the URL to fetch them from. Keys and key URLs inside
+//! a token are ignored. Only asymmetric signatures are accepted, so the keys need not be secret.
 
 mod fetched;
 #[cfg(test)]
@@ -23,17 +24,18 @@ use self::{
 };
 use super::{Access, https::SecureUrl};
 
-/// Longest subject. OpenID Connect allows 255 bytes, but services put names of any length into it.
+/// Maximum length of the `sub` claim in bytes. OpenID Connect allows 255 bytes, but providers put
+/// names of any length into it.
 const SUBJECT_BYTES: usize = 4_096;
 
-/// See [`IssuerEntry::leeway_seconds`].
+/// The default for [`IssuerEntry::leeway_seconds`].
 const LEEWAY_SECONDS: u64 = 60;
 
-/// A service whose tokens are accepted.
+/// An identity provider whose tokens are accepted.
 #[derive(Clone, Debug)]
 pub(super) struct Issuer {
     pub(super) name: String,
-    /// `iss` of its tokens.
+    /// The `iss` claim of the issuer's tokens.
     pub(super) url: String,
     keys: Keys,
 }
@@ -44,40 +46,42 @@ enum Keys {
     Fetched(Arc<FetchedKeys>),
 }
 
-/// Why a token gives no identity.
+/// The reason why a token does not authenticate its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TokenError {
-    /// An issuer has signed it, and its time is over.
+    /// The token has a valid signature but has expired.
     Expired,
     Invalid(&'static str),
 }
 
 #[derive(Deserialize)]
 struct Claims {
-    /// Missing ones are rejected with the other claims.
+    /// The token's subject. It has a default so that validation reports a missing subject like any
+    /// other missing claim.
     #[serde(default)]
     sub: String,
 }
 
-/// `[[jwt]]` of the access rules.
+/// A `[[jwt]]` entry of the access rules.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct IssuerEntry {
-    /// The name in rules.
+    /// The name by which rules refer to this issuer.
     pub(super) name: String,
-    /// `iss` of its tokens.
+    /// The `iss` claim that tokens must have.
     issuer: String,
-    /// `aud` of those that are for this cluster.
+    /// The `aud` claim that marks a token as intended for this cluster.
     audience: String,
-    /// Its public keys, as a JSON Web Key Set (RFC 7517).
+    /// The issuer's public keys, as a JSON Web Key Set (RFC 7517).
     keys: Option<String>,
-    /// The URL at which it publishes them.
+    /// The URL at which the issuer publishes its public keys.
     #[serde(alias = "jwks_url", alias = "jwks_uri")]
     keys_url: Option<String>,
-    /// The CAs (PEM) that the certificate at that URL is verified with, instead of the system's.
+    /// The CA certificates (PEM) used to verify the server at `keys_url`, instead of the system's
+    /// CAs.
     keys_ca: Option<String>,
-    /// Seconds for which a token is accepted after its end, and before its beginning: clocks
-    /// differ.
+    /// The tolerated clock skew in seconds. A token is accepted for this long before and after its
+    /// validity period.
     #[serde(default = "leeway_seconds")]
     leeway_seconds: u64,
 }
@@ -87,7 +91,7 @@ fn leeway_seconds() -> u64 {
 }
 
 impl IssuerEntry {
-    /// What nodes before cluster version 6 would reject in this entry.
+    /// Describes the syntax in this entry that nodes before cluster version 6 would reject, if any.
     pub(super) fn newer_syntax(&self) -> Option<String> {
         match &self.keys {
             Some(keys) => keys
@@ -97,7 +101,7 @@ impl IssuerEntry {
         }
     }
 
-    /// Reads the keys, or their URL; an error says what is expected.
+    /// Validates the entry and parses its keys or key URL. The error describes the problem.
     pub(super) fn read(self) -> Result<Issuer, String> {
         let expected = Expected {
             issuer: self.issuer.clone(),
@@ -158,8 +162,8 @@ impl Issuer {
 }
 
 impl Access {
-    /// Starts to fetch the keys of issuers with a URL, and takes over those that `previous` has
-    /// already. Copies are kept in the directory `cache`.
+    /// Starts fetching the keys of the issuers that have a key URL, reusing the keys that
+    /// `previous` already tracks. Fetched keys are saved in the directory `cache`.
     pub(super) fn follow_keys(&mut self, previous: Option<&Self>, cache: Option<&Path>) {
         for issuer in &mut self.issuers {
             let Keys::Fetched(fetched) = &mut issuer.keys else {
@@ -172,7 +176,8 @@ impl Access {
         }
     }
 
-    /// Fetches once from each URL that `previous` does not have; returns a line for each failure.
+    /// Fetches keys once from each URL that is not in `previous`. Returns one message for each
+    /// failure.
     #[doc(hidden)]
     pub async fn try_new_key_urls(&self, previous: &Self) -> Vec<String> {
         let attempts = self.issuers.iter().map(|issuer| async move {
@@ -192,8 +197,8 @@ impl Access {
     }
 }
 
-/// The name of whoever a token was issued for, `ISSUER:SUBJECT`; or why the token is not
-/// accepted.
+/// Verifies a JWT. Returns the caller's name in the form `ISSUER:SUBJECT`, or the reason why the
+/// token is rejected.
 pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenError> {
     use TokenError::{Expired, Invalid};
     let unknown = Invalid("the token is unknown to this cluster, or was removed");
@@ -204,7 +209,8 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
     for issuer in issuers {
         let keys = issuer.keys();
         for key in keys.iter().filter(|key| key.may_be(header.kid.as_deref())) {
-            // The signature is verified first: any other reason is about a token of this key.
+            // The signature is verified first, so any other error means that this key did sign the
+            // token.
             reason = Some(match decode::<Claims>(token, &key.key, &key.validation) {
                 Ok(token) if is_valid(&token.claims.sub) => {
                     return Ok(format!("{}:{}", issuer.name, token.claims.sub));
@@ -236,8 +242,8 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
     )
 }
 
-/// If a token names a key that its issuer may have published since the last fetch: a future that
-/// ends when it is worth verifying the token again.
+/// Looks for a signing key that the token's issuer may have published since the last fetch. Returns
+/// a future that completes when the token should be verified again, or `None` if no key is missing.
 pub(super) fn missing_key(issuers: &[Issuer], token: &str) -> Option<BoxFuture<'static, ()>> {
     let id = decode_header(token).ok()?.kid;
     let fetched = claimed(issuers, token).filter_map(Issuer::fetched);
@@ -248,7 +254,7 @@ pub(super) fn missing_key(issuers: &[Issuer], token: &str) -> Option<BoxFuture<'
     (!waits.is_empty()).then(|| join_all(waits).map(drop).boxed())
 }
 
-/// The issuers that a token says it is from. Nothing has verified that.
+/// Returns the issuers that match the token's `iss` claim. The claim is not verified.
 fn claimed<'a>(issuers: &'a [Issuer], token: &str) -> impl Iterator<Item = &'a Issuer> + use<'a> {
     #[derive(Deserialize)]
     struct Origin {

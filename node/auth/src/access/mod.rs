@@ -1,12 +1,14 @@
-//! Access rules: who may do what, in which instances (promise P13).
+//! Access rules: who may do what, in which instances (guarantee P13).
 //!
-//! The rules are one document for the whole cluster, agreed through Raft, so that no node is
-//! forgotten (`weir access`). Each node reads it again when it changes. Invariants:
+//! The rules are one document for the whole cluster (`weir access`). It is replicated through Raft,
+//! so that every node enforces the same rules. Each node parses it again when it changes.
+//! Invariants:
 //!
-//! - the first rule that fits a caller decides, and where none fits, nothing is allowed;
-//! - a document that a node cannot read allows nothing on it;
-//! - arguments are checked before rights, and rights before anything is done;
-//! - an upload or push needs a connection that nobody can change on its way.
+//! - the first rule that matches a caller applies, and if none matches, nothing is allowed;
+//! - a node that cannot parse the document denies all requests;
+//! - arguments are validated before permissions are checked, and permissions are checked before any
+//!   work is done;
+//! - an upload or push requires a connection that cannot be tampered with in transit.
 
 mod anonymous;
 mod changes;
@@ -41,23 +43,24 @@ pub use source::{AccessSource, AppliedAccess};
 #[doc(hidden)]
 pub use Permission as Right;
 
-/// A permission. Each includes those before it.
+/// A permission level. Each level includes all the levels listed before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Permission {
-    /// To read blobs and refs.
+    /// Allows reading blobs and refs.
     Pull,
-    /// To upload blobs. They prove themselves by their digest, so this cannot poison the
-    /// builds of others.
+    /// Allows uploading blobs. Blobs are verified against their digests, so this cannot poison
+    /// other people's builds.
     Store,
-    /// To set refs, action results and values of keys, which others trust.
+    /// Allows writing refs, action results and key-value entries, which other clients trust.
     Push,
-    /// To change the cluster.
+    /// Allows changing the cluster.
     Admin,
 }
 
 impl Permission {
-    /// Reads the name of a right, in any case, or `nothing`. `read` is `pull`, and `write` is `push`.
+    /// Parses a permission name, ignoring case. Returns `None` for `nothing`. `read` is an alias of
+    /// `pull`, and `write` of `push`.
     #[doc(hidden)]
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
         Ok(Some(match text.trim().to_ascii_lowercase().as_str() {
@@ -75,7 +78,7 @@ impl Permission {
         }))
     }
 
-    /// The name in rules.
+    /// Returns the permission's name as it is written in rules.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

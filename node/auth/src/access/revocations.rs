@@ -12,10 +12,12 @@ use super::document::{TokenEntry, hash_of};
 
 const LINE_PREFIX: &str = "# weir:revoked-tokens ";
 
-/// The most revocations in the list. They take half of the space that the stored rules may have.
+/// Maximum number of remembered revocations. A full list takes half of the size limit of the stored
+/// rules.
 const MAX_REVOCATIONS: usize = 10_000;
 
-/// The first 48 bits of a token's hash. A new token matches a full list once in 28 billion times.
+/// The first 48 bits of a token's hash. The chance that a new token collides with an entry of a
+/// full list is one in 28 billion.
 type TokenId = u64;
 
 /// The access rules as the cluster stores them.
@@ -70,8 +72,8 @@ impl StoredRules {
         revived.map(|(_, name)| name).collect()
     }
 
-    /// Fails if `document` could bring a revoked token back. A document that `has_revision` is an
-    /// edited copy of the current rules.
+    /// Fails if `document` could restore a revoked token. `has_revision` means that the document is
+    /// an edited copy of the current rules.
     pub fn check_tokens(&self, document: &str, has_revision: bool) -> anyhow::Result<()> {
         let revived = self.revived_by(document);
         ensure!(

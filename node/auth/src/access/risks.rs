@@ -1,4 +1,5 @@
-//! Finds the changes of access rules that open the cluster to strangers, or that retain less.
+//! Detects changes to the access rules that open the cluster to the public or reduce what it
+//! retains.
 
 use std::collections::BTreeSet;
 

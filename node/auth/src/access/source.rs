@@ -1,4 +1,4 @@
-//! The access rules that this node has applied last.
+//! Provides the latest access rules that this node has applied.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,22 +13,22 @@ use weir_state::ClusterState;
 
 use super::Access;
 
-/// Longest wait of a request for the rules of a node that has just been started for the
-/// first time.
+/// Maximum time that a request waits for a newly created node to receive the access rules.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives each request the latest rules. Cheap to clone.
+/// Provides the latest access rules to each request. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AccessSource {
     rules: watch::Receiver<Rules>,
     skipped: Counter,
 }
 
-/// The access rules as they are at the start of a request.
+/// A snapshot of the access rules, taken at the start of a request.
 #[derive(Clone, Debug)]
 pub struct AppliedAccess {
     pub rules: Arc<Access>,
-    /// Counts uploads and pushes that were answered OK and not kept, as a rule says.
+    /// Counts the uploads and pushes that were acknowledged but discarded because of a `denied =
+    /// "skip"` rule.
     pub skipped: Counter,
 }
 
@@ -36,26 +36,26 @@ pub struct AppliedAccess {
 enum Rules {
     /// This node does not know the cluster's state yet.
     Unknown,
-    /// The document is not one for this version.
+    /// This version of Weir cannot parse the document.
     Unreadable,
     Known(Arc<Access>),
 }
 
 impl AccessSource {
-    /// Rules that never change.
+    /// Creates a source whose rules never change.
     #[must_use]
     pub fn fixed(access: Access) -> Self {
         Self::new(watch::Sender::new(Rules::Known(Arc::new(access))).subscribe())
     }
 
-    /// Follows the agreed state, for as long as it is published.
+    /// Creates a source that tracks the rules in the cluster state until the channel closes.
     #[must_use]
     pub fn follow(states: watch::Receiver<Arc<ClusterState>>) -> Self {
         Self::follow_with_key_cache(states, None)
     }
 
-    /// The same, and keeps the keys that it fetches from issuers of tokens in a directory, so that
-    /// they are known after a restart while an issuer is down.
+    /// Like `follow`, but also saves the keys fetched from token issuers in the directory `cache`,
+    /// so that they are available after a restart while an issuer is down.
     #[must_use]
     pub fn follow_with_key_cache(
         states: watch::Receiver<Arc<ClusterState>>,
@@ -73,7 +73,8 @@ impl AccessSource {
         is_private: bool,
     ) -> Self {
         let first = states.borrow_and_update().clone();
-        // Not its revision: after a reload from the leader, that may have another text.
+        // Compare the whole document, not its revision: after a reload from the leader, the same
+        // revision may have different text.
         let mut document = first.access.clone();
         let (sender, receiver) =
             watch::channel(read(&first, &Rules::Unknown, cache.as_deref(), is_private));
@@ -97,13 +98,14 @@ impl AccessSource {
         Self { rules, skipped }
     }
 
-    /// Counter of uploads and pushes that were answered OK and not kept.
+    /// Returns the counter of uploads and pushes that were acknowledged but discarded.
     #[doc(hidden)]
     pub fn skipped(&self) -> Counter {
         self.skipped.clone()
     }
 
-    /// The rules, if this node knows them and can read them.
+    /// Returns the current rules, or `None` if this node has not received them or cannot parse
+    /// them.
     #[doc(hidden)]
     pub fn now(&self) -> Option<AppliedAccess> {
         match &*self.rules.borrow() {
@@ -115,7 +117,8 @@ impl AccessSource {
         }
     }
 
-    /// As [`Self::now`], after a wait for a node that does not know them yet.
+    /// Like [`Self::now`], but first waits a few seconds if the node has not received the rules
+    /// yet.
     #[doc(hidden)]
     pub async fn soon(&self) -> Option<AppliedAccess> {
         let mut rules = self.rules.clone();

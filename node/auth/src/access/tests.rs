@@ -1,5 +1,5 @@
-//! Protects: the first rule that fits decides, in the right instance and on the right port;
-//! rejections say what to do; no credentials pass that are not the cluster's.
+//! Protects: the first matching rule applies, in the right instance and on the right port;
+//! rejections explain what to do; only the cluster's own credentials are accepted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,7 +68,7 @@ fn the_first_rule_that_fits_decides() {
         (other_port.may, other_port.rule),
         (Some(Permission::Push), Some(4))
     );
-    // Nothing is allowed by nobody's silence.
+    // A caller that no rule matches has no access.
     let only_ci = r#"rule = [{ who = "certificate:ci", may = "admin" }]"#;
     assert_eq!(may(only_ci, &Identity::Anonymous, ""), None);
     assert_eq!(may("", &Identity::Anonymous, ""), Some(Permission::Admin));
@@ -96,7 +96,7 @@ fn a_refusal_says_who_may_do_what_and_why() {
     );
     assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
     assert_eq!(check(&certificate("x"), Permission::Pull), Ok(Permit::Keep));
-    // A change of the cluster is never passed over: it is rejected.
+    // An unauthorized cluster change is always rejected, never silently skipped.
     let admin = check(&certificate("x"), Permission::Admin);
     assert!(matches!(admin, Err(Denied::Forbidden(_))), "{admin:?}");
     let anonymous = check(&Identity::Anonymous, Permission::Pull);
@@ -218,7 +218,7 @@ fn tokens_are_found_in_every_place_where_clients_put_them() {
     }
 }
 
-/// A proxy in front may have asked for them, and passes them on.
+/// A reverse proxy may have required the credentials and forwarded them.
 #[test]
 fn without_rules_credentials_of_others_are_no_obstacle() {
     let mut headers = HeaderMap::new();

@@ -1,4 +1,4 @@
-//! Warnings about rules that are valid, and probably not what their author meant.
+//! Warnings about rules that are valid but probably not what their author intended.
 
 use weir_core::types::instance_name;
 
@@ -6,7 +6,8 @@ use weir_state::refs::is_within;
 
 use super::{Access, Identity, Permission, document::Rule, identity::Who};
 
-/// Issuers that sign tokens for anybody with an account, and the subject of a stranger's job.
+/// Issuers that sign tokens for anybody with an account. Each entry has the issuer's URL, the
+/// prefix of its subjects, and the rest of a sample subject for an unrelated project's job.
 const PUBLIC_ISSUERS: [(&str, &str, &str); 2] = [
     (
         "https://token.actions.githubusercontent.com",
@@ -21,7 +22,8 @@ const PUBLIC_ISSUERS: [(&str, &str, &str); 2] = [
 ];
 
 impl Access {
-    /// One line for each rule that never applies, or that allows more than it seems to.
+    /// Returns one warning for each rule that never applies, or that allows more than it appears
+    /// to.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -41,7 +43,8 @@ impl Access {
         warnings
     }
 
-    /// Describes the callers of a rule for whom an earlier rule always decides.
+    /// Returns a warning if earlier rules shadow the rule at `index` for some or all of its
+    /// callers.
     fn shadowed(&self, index: usize) -> Option<String> {
         let rule = &self.rules[index];
         let earlier = |who: &Who| {
@@ -65,8 +68,8 @@ impl Access {
         ))
     }
 
-    /// For each issuer that signs tokens for anybody, returns its URL, the start of its identities,
-    /// and the identity of a stranger's job.
+    /// For each issuer that signs tokens for anybody, returns its URL, the prefix of its
+    /// identities, and a sample identity of an unrelated project's job.
     pub(super) fn strangers(&self) -> impl Iterator<Item = (&'static str, String, Identity)> {
         self.issuers.iter().filter_map(|issuer| {
             let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
@@ -90,7 +93,7 @@ impl Access {
     }
 }
 
-/// Describes an instance name that no client would send.
+/// Returns a warning if no client is likely to send this instance name.
 fn unlikely_instance(name: &str) -> Option<String> {
     let advice = instance_name::unlikely_instance(name)?;
     Some(format!(
@@ -99,8 +102,8 @@ fn unlikely_instance(name: &str) -> Option<String> {
 }
 
 impl Rule {
-    /// `true` if it matches every call of these callers in that instance and on that port, or in
-    /// and on all of them for `None`.
+    /// Returns `true` if this rule matches every request from `who` in `instance` and on `port`.
+    /// `None` stands for all instances or all ports.
     pub(super) fn covers(&self, who: &Who, instance: Option<&str>, port: Option<u16>) -> bool {
         let own = self.instance.as_deref().unwrap_or_default();
         self.who.iter().any(|own| own.covers(who))

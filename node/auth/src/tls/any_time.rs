@@ -1,7 +1,8 @@
-//! Verification of the certificates of nodes, regardless of this machine's clock.
+//! Verifies node certificates independently of this machine's clock.
 //!
-//! They are valid from 1975 to 4096, which a machine with a dead clock battery misses. Issuing
-//! them with other dates would not help against those of nodes that run an earlier release.
+//! Node certificates are valid from 1975 to 4096, but a machine with a dead clock battery can be
+//! outside that range. Issuing them with other dates would not help, because nodes that run an
+//! earlier release still use these.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,19 +18,19 @@ use rustls::{
 
 use super::CertificateNames;
 
-/// A time at which every certificate of a node is valid: the start of 2025.
+/// A time at which every node certificate is valid: the start of 2025.
 pub(super) const VALID_AT: UnixTime =
     UnixTime::since_unix_epoch(Duration::from_secs(1_735_689_600));
 
-/// The clock of connections between nodes.
+/// A clock that always returns `VALID_AT`, used for TLS between nodes.
 #[derive(Debug)]
 pub(super) struct FixedTime;
 
-/// Verifies that the node that is called is a certain one.
+/// A certificate verifier that accepts only one specific node as the server.
 #[derive(Debug)]
 pub(super) struct OneNode {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
-    /// The URI that its certificate must have.
+    /// The URI that the server's certificate must contain.
     pub(super) uri: String,
 }
 

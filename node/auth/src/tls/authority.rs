@@ -1,4 +1,4 @@
-//! A certificate authority in a directory, for those who have none.
+//! A simple certificate authority stored in a directory, for operators who have no CA of their own.
 //!
 //! ```text
 //! DIR/
@@ -8,8 +8,8 @@
 //!   crl.pem     revoked certificates: for tls.client_crl
 //! ```
 //!
-//! Private keys are for their owner alone. Files are replaced in one step, so that a
-//! node that reads them meanwhile finds the old or the new one.
+//! Private keys are readable only by their owner. Files are replaced atomically, so a node that
+//! reads one concurrently sees either the old or the new content.
 
 use std::{
     fs::{self, OpenOptions},
@@ -37,7 +37,7 @@ use x509_parser::{
 
 use super::{CertificateNames, expiry::earliest_expiry, read_certificates};
 
-/// Common name of these CAs, before the suffix that makes each unique.
+/// The common name of the CAs created here, without the suffix that makes each unique.
 pub(super) const CA_NAME: &str = "Weir CA for servers and clients";
 
 const CA_CERTIFICATE: &str = "ca.pem";
@@ -45,35 +45,35 @@ const CA_KEY: &str = "ca.key";
 const ISSUED: &str = "issued.pem";
 const REVOKED: &str = "crl.pem";
 
-/// Permissions of certificates, and of what holds a private key.
+/// The file mode of certificates. Files that contain a private key use `PRIVATE`.
 pub const PUBLIC: u32 = 0o644;
 pub const PRIVATE: u32 = 0o600;
 
 pub const DAY: Duration = Duration::from_secs(86_400);
-/// Lifetime of the CA, and of its revocation lists.
+/// The lifetime of the CA and of its revocation lists, in days.
 pub const CA_DAYS: u32 = 3_650;
-/// Validity before the time of issue, for machines whose clock is slow.
+/// The time by which certificates are backdated, so that machines with a slow clock accept them.
 const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
-/// `true` for a name whose certificate would take the place of a file of the CA.
+/// Returns `true` if a certificate file with this name would overwrite one of the CA's own files.
 pub fn is_reserved(name: &str) -> bool {
     let own = [CA_CERTIFICATE, CA_KEY, ISSUED, REVOKED].map(Path::new);
     own.iter()
         .any(|file| file.file_stem() == Some(name.as_ref()))
 }
 
-/// A certificate authority.
+/// A certificate authority whose key and records are stored in a directory.
 pub struct Authority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// `true` for the file in which a CA keeps copies of what it has issued.
+/// Returns `true` if `file` is where a CA stores copies of the certificates that it has issued.
 pub fn is_record(file: &Path) -> bool {
     file.ends_with(ISSUED)
 }
 
-/// Purpose of a certificate. It is rejected for anything else.
+/// The purpose of a certificate. Verifiers reject it for any other use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
     Server,
@@ -87,7 +87,7 @@ pub struct Issued {
 }
 
 impl Authority {
-    /// `true` if the directory holds a CA.
+    /// Returns `true` if the directory contains a CA.
     pub fn is_in(dir: &Path) -> bool {
         dir.join(CA_KEY).exists()
     }
@@ -116,26 +116,26 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Unix second at which the CA in a directory expires.
+    /// Returns the Unix time in seconds at which the CA in a directory expires.
     pub fn expiry(dir: &Path) -> anyhow::Result<u64> {
         let file = dir.join(CA_CERTIFICATE);
         let expiry = earliest_expiry(&read_certificates(&file)?);
         expiry.with_context(|| format!("{} is not a certificate", file.display()))
     }
 
-    /// The CA's own certificate.
+    /// Returns the path of the CA's own certificate.
     pub fn certificate(&self) -> PathBuf {
         self.dir.join(CA_CERTIFICATE)
     }
 
-    /// The list of revoked certificates. It is there from the beginning, so that nodes can be
-    /// told of it.
+    /// Returns the path of the revocation list. The file is created with the CA, so that nodes can
+    /// be configured with it before anything is revoked.
     pub fn revoked(&self) -> PathBuf {
         self.dir.join(REVOKED)
     }
 
-    /// Issues a certificate for these names: of hosts, IP addresses, or people. It expires no
-    /// later than the CA, because clients reject it from then on.
+    /// Issues a certificate for these host names, IP addresses or people. The certificate expires
+    /// no later than the CA, because clients would reject it after that.
     pub fn issue_for(
         &self,
         purpose: Purpose,
@@ -189,7 +189,7 @@ impl Authority {
         Ok(found.len())
     }
 
-    /// The certificates that were issued for a name.
+    /// Returns the certificates that were issued for a name.
     pub fn issued_for(&self, name: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let issued = self.dir.join(ISSUED);
         let all = match issued.exists() {
@@ -203,7 +203,7 @@ impl Authority {
         Ok(all.into_iter().filter(is_it).collect())
     }
 
-    /// Adds certificates to the list of revoked ones.
+    /// Adds certificates to the revocation list.
     pub fn revoke(&self, certificates: &[CertificateDer<'_>]) -> anyhow::Result<()> {
         let mut revoked_certs = self.revoked_before()?;
         for certificate in certificates {
@@ -265,12 +265,12 @@ fn create(dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
     write(&dir.join(CA_CERTIFICATE), &certificate.pem(), PUBLIC)?;
-    // Last: a CA is there once its key is.
+    // Write the key last, because its presence marks the CA as complete.
     write(&dir.join(CA_KEY), &key.serialize_pem(), PRIVATE)
 }
 
-/// Parameters of a CA that issues leaf certificates alone, and does not expire. Its name gets a
-/// random suffix, since verifiers find the revocation list of a CA by its subject.
+/// Returns the parameters of a CA that issues only leaf certificates and does not expire. Its name
+/// gets a random suffix, since verifiers find a CA's revocation list by its subject.
 pub(super) fn ca(name: &str) -> CertificateParams {
     let name = format!("{name} {:016x}", rand::random::<u64>());
     let mut params = CertificateParams::default();
@@ -291,11 +291,11 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Writes a file in one step and durably, with these permissions.
+/// Writes a file atomically and durably, with the permissions in `mode`.
 pub fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let new = path.with_extension("new");
     let writing = || -> io::Result<()> {
-        // One that was left by a crash may have other permissions.
+        // A temporary file left by a crash may have different permissions.
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

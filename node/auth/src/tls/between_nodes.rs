@@ -1,9 +1,9 @@
 //! TLS between nodes, with certificates that nobody has to renew.
 //!
-//! `weir init` creates a CA for the cluster alone, and every node keeps a copy: the loss of
-//! one volume ends nothing. At each start a node issues itself a certificate that names the
-//! cluster and the node. It does not expire, since neither a wrong clock nor a forgotten
-//! renewal may end a cluster; who is a node is decided by the node table.
+//! `weir init` creates a CA just for the cluster, and every node stores a copy, so losing one
+//! volume is harmless. At each start, a node issues itself a certificate that identifies the
+//! cluster and the node. The certificate does not expire, because neither a wrong clock nor a
+//! forgotten renewal may take a cluster down. Membership is decided by the node table instead.
 //!
 //! Each phase of a CA rotation installs a new configuration. It has an empty session cache, so no
 //! earlier session is resumed; outgoing connections are renewed; and incoming connections whose
@@ -40,23 +40,24 @@ use super::{
 };
 use crate::tls::PeerTlsMode;
 
-/// Size of TLS records: a little below the limit, so that it is no multiple of a page. Otherwise each
-/// record of a long frame is copied to a place a few bytes further on in its page, which takes many
-/// times as long on AMD's EPYC with glibc 2.36 (4K aliasing in `rep movsb`).
+/// The size of TLS records, slightly below the maximum so that it is not a multiple of the page
+/// size. Otherwise each record of a long frame is copied to an address a few bytes further on
+/// within its page, which is many times slower on AMD EPYC with glibc 2.36 (4K aliasing in `rep
+/// movsb`).
 const RECORD_BYTES: usize = (16 << 10) - 192;
 
-/// Time that a removed node keeps its connections: if it leads, the others need its
-/// messages until they vote in its place.
+/// How long the connections of a removed node stay open. If it is the leader, the other nodes need
+/// its messages until they have replaced it as a voter.
 const LEAVE_TIME: Duration = Duration::from_secs(5);
 
 /// The server name of a node is its cluster's id with this suffix.
 pub(super) const SERVER_NAME_SUFFIX: &str = ".weir";
 
-/// TLS of one node towards the others.
+/// The TLS configuration that one node uses for connections to and from other nodes.
 pub struct NodeTls {
     mode: PeerTlsMode,
     ids: (ClusterId, NodeId),
-    /// Clusters from which this node has recovered its own.
+    /// The earlier clusters from which this node's cluster was recovered.
     recovered: Vec<ClusterId>,
     current: watch::Sender<Arc<Configuration>>,
     claims: Arc<Claims>,
@@ -66,7 +67,7 @@ pub struct NodeTls {
     state: watch::Receiver<Arc<ClusterState>>,
 }
 
-/// Everything that follows from one content of `ca.pem`.
+/// The TLS settings derived from one version of `ca.pem`.
 struct Configuration {
     ca: ClusterCa,
     issued: Arc<Issued>,
@@ -81,8 +82,8 @@ struct Configuration {
 }
 
 impl NodeTls {
-    /// Issues a certificate for this start of a node. `state` says which nodes were
-    /// removed. The configuration is fixed unless [`Self::install`] is called.
+    /// Issues a certificate for this run of the node. `state` is used to detect removed nodes. The
+    /// configuration is fixed unless [`Self::install`] is called.
     pub fn new(
         mode: PeerTlsMode,
         ca: &ClusterCa,
@@ -92,8 +93,9 @@ impl NodeTls {
         Self::succeeding(mode, ca, ids, &[], state)
     }
 
-    /// The same for a node that has recovered other clusters. Their members accept it as a
-    /// server, so that it can tell them; it accepts none of them as a node.
+    /// Like `new`, for a node whose cluster was recovered from the clusters in `recovered`. Their
+    /// members accept this node as a server, so that it can notify them of the recovery. It does
+    /// not accept them as members.
     pub fn succeeding(
         mode: PeerTlsMode,
         ca: &ClusterCa,
@@ -116,7 +118,7 @@ impl NodeTls {
         }))
     }
 
-    /// Switches to another content of `ca.pem`. Calls must not overlap.
+    /// Switches to a new version of `ca.pem`. Must not be called concurrently.
     pub fn install(&self, ca: ClusterCa) -> anyhow::Result<()> {
         let before = self.current.borrow().clone();
         let after = Configuration::new(ca, self.ids, &self.recovered, &self.claims, Some(&before))?;
@@ -125,23 +127,25 @@ impl NodeTls {
         Ok(())
     }
 
-    /// The content of `ca.pem` that is in use.
+    /// Returns the version of `ca.pem` that is in use.
     pub fn ca(&self) -> ClusterCa {
         self.current.borrow().ca.clone()
     }
 
-    /// The calls of other clusters that expect one of their members at this node's address.
+    /// Returns the tracker of calls from other clusters that expect one of their members at this
+    /// node's address.
     #[doc(hidden)]
     pub fn claims(&self) -> Arc<Claims> {
         Arc::clone(&self.claims)
     }
 
-    /// Opens connections to other nodes.
+    /// Returns a dialer for connections to other nodes.
     pub fn dial(&self) -> Dial {
         self.dialer().into_dial()
     }
 
-    /// The same with flow control windows that grow with the distance.
+    /// Like `dial`, but with flow control windows that grow with the round-trip time, within
+    /// `budget`.
     pub fn dial_within(&self, budget: &WindowBudget) -> Dial {
         let budget = Some(budget.clone());
         Dialer {
@@ -151,8 +155,8 @@ impl NodeTls {
         .into_dial()
     }
 
-    /// Opens connections for secrets: by TLS in every mode, and only to a server whose certificate
-    /// names this node.
+    /// Returns a dialer for sending secrets. It uses TLS in every mode, and accepts only a server
+    /// whose certificate identifies it as `node`.
     pub fn dial_only(&self, node: NodeId) -> Dial {
         self.tls_dialer(Some(uri(self.ids.0, node))).into_dial()
     }
@@ -173,25 +177,26 @@ impl NodeTls {
         }
     }
 
-    /// `true` if other nodes may connect without TLS.
+    /// Returns `true` if other nodes may connect without TLS.
     pub fn accepts_plain(&self) -> bool {
         self.mode != PeerTlsMode::Required
     }
 
-    /// The configuration for the next connection of another node.
+    /// Returns the server configuration for the next incoming connection from another node.
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.borrow().server)
     }
 
-    /// The certificates that this node may have presented on an open connection: the current one,
-    /// and the one before a rotation.
+    /// Returns the certificates that this node may have presented on an open connection: the
+    /// current one, and the one from before a rotation.
     pub fn certificates(&self) -> Vec<CertificateDer<'static>> {
         let current = self.current.borrow();
         let all = [&current.certificate].into_iter().chain(&current.former);
         all.cloned().collect()
     }
 
-    /// The node that a verified certificate names; none if it names none of this cluster.
+    /// Returns the node id in a verified certificate, or `None` if it does not identify a node of
+    /// this cluster.
     pub fn node(&self, certificate: &[u8]) -> Option<NodeId> {
         let names = CertificateNames::of(certificate).alternative;
         let prefix = prefix(self.ids.0);
@@ -199,8 +204,9 @@ impl NodeTls {
         ids.next()?.parse().ok()
     }
 
-    /// Ends as soon as the certificate of a connected node is no longer trusted, or some seconds
-    /// after the node was removed. One that comes back is heard as long, to be told so.
+    /// Returns a future that completes as soon as a connected node's certificate is no longer
+    /// trusted, or a few seconds after the node was removed. A removed node that reconnects gets
+    /// the same grace period, so that it can learn of its removal.
     pub fn watch(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Revocation {
         let certificate = Arc::new(certificate.clone().into_owned());
         {
@@ -211,14 +217,15 @@ impl NodeTls {
             incoming.push(Arc::downgrade(&certificate));
         }
         let (mut state, mut current) = (self.state.clone(), self.current.subscribe());
-        // The errors mean that this node stops.
+        // A closed channel means that this node is shutting down.
         let removed = async move {
             let removed = state.wait_for(|state| state.removed.contains(&node));
             removed.await.map(drop)?;
             tokio::time::sleep(LEAVE_TIME).await;
             Ok::<_, watch::error::RecvError>(())
         };
-        // It checks at once, too: the configuration may have changed during the handshake.
+        // `wait_for` also checks the current value, since the configuration may have changed during
+        // the handshake.
         let distrusted = async move {
             let distrusted = current.wait_for(|current| !current.accepts(&certificate));
             distrusted.await.map(drop)
@@ -233,7 +240,8 @@ impl NodeTls {
         revoked.boxed()
     }
 
-    /// Counts the open connections of nodes whose certificate is by another CA than this node's.
+    /// Counts the open connections from nodes whose certificate was issued by a different CA than
+    /// this node's.
     pub fn old_connections(&self) -> usize {
         let issuer = |certificate: &[u8]| CertificateNames::of(certificate).issuer;
         let own = issuer(&self.current.borrow().certificate);
@@ -243,7 +251,8 @@ impl NodeTls {
 }
 
 impl Configuration {
-    /// Keeps the certificate of the configuration `before`, unless the current CA has changed.
+    /// Builds the configuration for `ca`. Reuses the node certificate from `before` unless the
+    /// current CA has changed.
     fn new(
         ca: ClusterCa,
         (cluster, node): (ClusterId, NodeId),
@@ -313,7 +322,8 @@ impl Configuration {
         })
     }
 
-    /// Settings for a connection. With `uri`, the server's certificate must have it.
+    /// Returns the client settings for a connection. If `uri` is given, the server's certificate
+    /// must contain it.
     fn client(&self, uri: Option<String>) -> (Arc<ClientConfig>, ServerName<'static>) {
         let mut client = Arc::clone(&self.client);
         if let Some(uri) = uri {
@@ -351,17 +361,18 @@ fn issue(
     ca.sign(params, &format!("node {node}"))
 }
 
-/// Host name in the certificates of all nodes, whatever their addresses.
+/// Returns the host name that all node certificates of a cluster contain, regardless of the nodes'
+/// addresses.
 fn server_name(cluster: ClusterId) -> String {
     format!("{cluster}{SERVER_NAME_SUFFIX}")
 }
 
-/// The URI in a node's certificate.
+/// Returns the URI that identifies a node in its certificate.
 fn uri(cluster: ClusterId, node: NodeId) -> String {
     prefix(cluster) + &node.to_string()
 }
 
-/// Beginning of that URI, before the node's id.
+/// Returns the part of a node's URI that precedes the node id.
 fn prefix(cluster: ClusterId) -> String {
     format!("weir://{cluster}/")
 }

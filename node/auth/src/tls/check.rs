@@ -10,19 +10,19 @@ use x509_parser::{
 
 use crate::tls::{ClusterCa, Tls, TlsConfig, TlsError, read_certificates, read_identity};
 
-/// Seconds before the expiry of a certificate from which on it gets a warning.
+/// A certificate gets a warning if it expires within this many seconds.
 const EXPIRY_NOTICE: i64 = 30 * 86_400;
 
 /// The result of [`check`]. Each message begins with the key that it is about.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TlsFindings {
-    /// Faults with which the node does not start.
+    /// Problems that prevent the node from starting.
     pub errors: Vec<String>,
-    /// Faults with which the node starts, and clients cannot connect, now or soon.
+    /// Problems that let the node start, but prevent clients from connecting now or soon.
     pub warnings: Vec<String>,
 }
 
-/// Reads every file of the section as a node would, and reports the faults of all of them.
+/// Reads every file in `[tls]` as a node would, and reports all problems found.
 #[must_use]
 pub fn check(config: &TlsConfig) -> TlsFindings {
     let mut findings = TlsFindings::default();
@@ -55,7 +55,8 @@ pub fn check(config: &TlsConfig) -> TlsFindings {
     findings
 }
 
-/// Loads the files together. With `tls.names`, any certificate will do to check the others.
+/// Loads all files together, and returns a warning if there is one. If the node would issue its own
+/// certificate for `tls.names`, a throwaway certificate stands in for it.
 fn load(config: &TlsConfig) -> anyhow::Result<Option<String>> {
     let issue = || ClusterCa::create()?.issue_for_clients(vec!["localhost".into()]);
     let issued = config.is_issued().then(issue).transpose()?;

@@ -1,9 +1,9 @@
 //! Detects that the nodes of another cluster call this node as one of their members.
 //!
-//! That happens when a member has lost its volume and has then created a cluster of its own. The
-//! callers distrust its certificate and end the handshake, so all that it learns is the server name
-//! that they request, which contains their cluster id. Nothing authenticates that name. It
-//! therefore only shows in the status, and never stops the node.
+//! This happens when a member has lost its volume and has then created a cluster of its own. The
+//! callers distrust its certificate and abort the handshake, so all that it learns is the requested
+//! server name, which contains their cluster id. That name is not authenticated, so it is only
+//! shown in the status and never stops the node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,10 +17,11 @@ use weir_core::ClusterId;
 
 use super::between_nodes::SERVER_NAME_SUFFIX;
 
-/// How long a call counts. Nodes call a member that seems to be down every few seconds.
+/// How long a call from another cluster is reported. Nodes call a member that seems to be down
+/// every few seconds.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(20);
 
-/// The last call on the peer port that was meant for a member of another cluster.
+/// Tracks the last call on the peer port that was intended for a member of another cluster.
 #[derive(Debug)]
 pub struct Claims {
     /// This node's cluster, and those from which it was recovered.
@@ -41,7 +42,7 @@ impl Claims {
         }
     }
 
-    /// The other cluster that has called recently.
+    /// Returns the id of another cluster that has called this node recently, if any.
     pub fn current(&self) -> Option<ClusterId> {
         let (cluster, at) = (*self.last.lock())?;
         (at.elapsed() < CLAIM_LIFETIME).then_some(cluster)

@@ -12,9 +12,9 @@
 //!
 //! Only the first section is required. One file holds them all, so that a phase is one atomic write.
 //!
-//! A CA that clients trust keeps signing the certificates for `tls.names` until an operator ends
-//! that. The alternative, a new CA cross-signed by the old one, exceeds the old one's path length
-//! of zero, and makes the chain longer with each rotation.
+//! A CA that clients trust keeps signing the certificates for `tls.names` until an operator retires
+//! it. The alternative, a new CA cross-signed by the old one, exceeds the old one's path length of
+//! zero, and makes the chain longer with each rotation.
 
 use std::path::Path;
 
@@ -57,12 +57,13 @@ impl ClusterCa {
         Ok(Self::from_pem(authority::read(path)?))
     }
 
-    /// Writes it durably, for its owner alone.
+    /// Writes the CA to `path` durably, readable only by its owner.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         authority::write(path, &self.pem(), authority::PRIVATE)
     }
 
-    /// Removes what an unfinished rotation has added. For a new cluster, which would never finish it.
+    /// Removes the sections that an unfinished rotation added. This is for a new cluster, which
+    /// would never finish that rotation.
     #[must_use]
     pub fn without_rotation(self) -> Self {
         Self {
@@ -72,7 +73,7 @@ impl ClusterCa {
         }
     }
 
-    /// Parses the text of the file, which is also what a new node receives.
+    /// Parses the text of `ca.pem`. A joining node receives the CA in the same format.
     #[doc(hidden)]
     pub fn from_pem(text: String) -> Self {
         let (mut current, mut next, mut previous, mut clients) = Default::default();
@@ -93,7 +94,7 @@ impl ClusterCa {
         }
     }
 
-    /// The text of the file, with the private keys.
+    /// Returns the text of `ca.pem`, including the private keys.
     #[doc(hidden)]
     pub fn pem(&self) -> String {
         let mut text = self.current.0.clone();
@@ -110,31 +111,32 @@ impl ClusterCa {
         text
     }
 
-    /// The fingerprint of the current CA.
+    /// Returns the fingerprint of the current CA.
     #[doc(hidden)]
     pub fn id(&self) -> anyhow::Result<CaId> {
         self.current.id()
     }
 
-    /// The fingerprint of the oldest CA that the node trusts. It changes when a rotation ends.
+    /// Returns the fingerprint of the oldest CA that the node trusts. It changes when a rotation
+    /// ends.
     pub(super) fn oldest_id(&self) -> anyhow::Result<CaId> {
         self.previous.as_ref().unwrap_or(&self.current).id()
     }
 
-    /// The certificate of the current CA (PEM).
+    /// Returns the certificate of the current CA in PEM format.
     #[doc(hidden)]
     pub fn public_pem(&self) -> &str {
         self.current.public_pem()
     }
 
-    /// The certificates (PEM) for clients to trust: the current CA, and a former one while that
-    /// signs for `tls.names`.
+    /// Returns the PEM certificates that clients should trust: the current CA, and a former CA if
+    /// that still signs the certificates for `tls.names`.
     pub(crate) fn client_bundle(&self) -> String {
         let all = [Some(&self.current), self.clients.as_ref()];
         Vec::from_iter(all.into_iter().flatten().map(Section::public_pem)).join("\n")
     }
 
-    /// `true` if these certificates (PEM) include the current CA.
+    /// Returns `true` if the PEM text in `certificates` includes the current CA.
     #[doc(hidden)]
     pub fn is_in(&self, certificates: &str) -> bool {
         let current = self.current.certificate().ok();
@@ -142,26 +144,27 @@ impl ClusterCa {
         all.any(|certificate| Some(certificate) == current)
     }
 
-    /// `true` if a former CA signs for `tls.names`.
+    /// Returns `true` if a former CA still signs the certificates for `tls.names`.
     #[doc(hidden)]
     pub fn has_former_client_ca(&self) -> bool {
         self.clients.is_some()
     }
 
-    /// `true` if the same CA signs for `tls.names` in both.
+    /// Returns `true` if `self` and `other` use the same CA to sign the certificates for
+    /// `tls.names`.
     pub(super) fn has_client_ca_of(&self, other: &Self) -> bool {
         self.client_ca().public_pem() == other.client_ca().public_pem()
     }
 
-    /// The CAs whose certificates identify nodes.
+    /// Returns the CA certificates that are trusted to identify nodes.
     pub(super) fn trusted(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
         let all = [&self.next, &self.previous].into_iter().flatten();
         let all = all.chain([&self.current]);
         all.map(Section::certificate).collect()
     }
 
-    /// Issues a certificate for the client port, for these names and IP addresses; returns
-    /// it with its key, PEM.
+    /// Issues a certificate for the client port that covers these names and IP addresses. Returns
+    /// the certificate and its key in PEM format.
     pub fn issue_for_clients(&self, names: Vec<String>) -> anyhow::Result<String> {
         let mut params = CertificateParams::new(names)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -174,8 +177,8 @@ impl ClusterCa {
         self.current.sign(params, name)
     }
 
-    /// The content after the phase that a rotation is in. `new` is the CA that was sent with it. A
-    /// phase that was carried out before changes nothing.
+    /// Returns the CA state after applying the current phase of `rotation`. `new` is the CA that
+    /// was sent with the request. Repeating a phase has no effect.
     pub(crate) fn after(&self, rotation: Rotation, new: Option<Self>) -> anyhow::Result<Self> {
         let is_new = |section: &Section| section.id().is_ok_and(|id| id == rotation.ca);
         let mut after = self.clone();
@@ -243,7 +246,8 @@ impl Section {
         Ok(())
     }
 
-    /// Signs a certificate that is valid for some thousand years, which is the default there.
+    /// Signs a certificate with a new key. It is valid for about two thousand years, which is
+    /// rcgen's default.
     fn sign(&self, mut params: CertificateParams, name: &str) -> anyhow::Result<Issued> {
         let issuer = Issuer::from_ca_cert_der(&self.certificate()?, self.key()?)?;
         params.distinguished_name.push(DnType::CommonName, name);

@@ -4,56 +4,60 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// `[tls]`: encryption for clients and operators. All files are PEM or DER, and are read again
-/// when they change. Without `certificate` and `names`, the ports speak plain text.
+/// `[tls]`: encryption for clients and operators. All files are PEM or DER, and are reloaded when
+/// they change. If neither `certificate` nor `names` is set, the ports do not use TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsConfig {
     /// This node's certificate, followed by those of intermediate CAs. The private key may
     /// be in the same file.
     pub certificate: Option<PathBuf>,
-    /// Names and IP addresses in the clients' URLs, where there is no CA. The node issues itself a
-    /// certificate for them by the cluster's own CA, which clients have to trust (`weir
-    /// client-config --print-ca`). It is good for ever, and also for the name in
-    /// `advertise.client`, for the machine's own name and for `localhost`. With `certificate`, it
-    /// is shown only to clients that ask for a name which that one lacks.
+    /// The host names and IP addresses in the clients' URLs, for sites that have no CA. The node
+    /// issues itself a certificate for them from the cluster's own CA, which clients have to trust
+    /// (`weir client-config --print-ca`). The certificate never expires, and also covers the name
+    /// in `advertise.client`, the machine's own name and `localhost`. If `certificate` is also set,
+    /// this one is presented only to clients that request a name which `certificate` does not
+    /// cover.
     pub names: Vec<String>,
-    /// The private key, if it has a file of its own.
+    /// The file with the private key, if it is not in the certificate's file.
     pub key: Option<PathBuf>,
     /// CAs whose client certificates are accepted. Clients may still connect without one.
     pub client_ca: Option<PathBuf>,
-    /// Revocation lists of these CAs.
+    /// The certificate revocation lists of the CAs in `client_ca`.
     pub client_crl: Option<PathBuf>,
-    /// Allows uploads, pushes and changes of the cluster without TLS from other machines. Set
-    /// it where a proxy in front of this node encrypts, or where you trust everybody on the
-    /// network. Whoever is in between can read and change everything.
+    /// Allows uploads, pushes and cluster changes from other machines without TLS. Set it if a
+    /// proxy in front of this node terminates TLS, or if you trust everybody on the network. Anyone
+    /// on the network path can read and modify all traffic.
     pub allow_insecure_push: bool,
-    /// Encryption between nodes, by certificates that they issue themselves. Change it node
-    /// by node, and through `preferred`, so that they always understand each other.
+    /// Whether traffic between nodes is encrypted, with certificates that the nodes issue
+    /// themselves. Change it one node at a time, passing through `preferred`, so that the nodes can
+    /// always connect to each other.
     pub peer: PeerTlsMode,
 }
 
-/// Encryption between nodes.
+/// Whether connections between nodes use TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerTlsMode {
-    /// This node connects by TLS, and accepts nothing else.
+    /// The node connects with TLS, and accepts only TLS.
     #[default]
     Required,
-    /// It connects by TLS, and accepts plain text.
+    /// The node connects with TLS, but also accepts plaintext connections.
     Preferred,
-    /// It connects by plain text, and accepts both. For networks that encrypt.
+    /// The node connects in plaintext, and accepts both plaintext and TLS. Intended for networks
+    /// that are already encrypted.
     Off,
 }
 
 impl TlsConfig {
-    /// `true` if the node has no other certificate for clients than the one that it issues itself.
+    /// Returns `true` if the node's only certificate for clients is the one that it issues itself.
     #[doc(hidden)]
     pub fn is_issued(&self) -> bool {
         self.certificate.is_none() && !self.names.is_empty()
     }
 
-    /// Keys that need another one, with the reason.
+    /// Returns the keys that are set without another key that they depend on, each with an error
+    /// message.
     #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let has_certificate = self.certificate.is_some() || self.is_issued();

@@ -1,4 +1,5 @@
-//! When the certificates of a node expire. A chain expires with the first of its certificates.
+//! The expiry times of a node's certificates. A chain expires when the first of its certificates
+//! does.
 
 use rustls::pki_types::CertificateDer;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,14 +8,14 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 use super::{Tls, acme::Source};
 
-/// Unix second at which a certificate (DER) expires.
+/// Returns the Unix time in seconds at which a DER certificate expires.
 pub fn certificate_expiry(certificate: &[u8]) -> Result<u64, String> {
     let (_, parsed) = parse_x509_certificate(certificate).map_err(|error| error.to_string())?;
     let expires_at = parsed.validity().not_after.timestamp();
     Ok(u64::try_from(expires_at).unwrap_or_default())
 }
 
-/// Unix second at which the first of these certificates expires.
+/// Returns the earliest expiry time of these certificates, in Unix seconds.
 pub(super) fn earliest_expiry(certificates: &[CertificateDer<'_>]) -> Option<u64> {
     certificates
         .iter()
@@ -23,7 +24,8 @@ pub(super) fn earliest_expiry(certificates: &[CertificateDer<'_>]) -> Option<u64
 }
 
 impl Tls {
-    /// The expiry of the certificates in use, and the reloads that failed since the start.
+    /// Returns the expiry times of the certificates in use, and the number of failed reloads since
+    /// startup.
     #[doc(hidden)]
     pub fn report(&self) -> CertificateReport {
         let (loaded, now) = (self.current.load(), unix_now());
@@ -51,7 +53,7 @@ impl Tls {
         }
     }
 
-    /// Each name in `acme.domains`, with the source of its valid certificate.
+    /// Returns each name in `acme.domains` with the source of its valid certificate.
     pub(super) fn sources(&self, now: u64) -> Vec<(&str, Source)> {
         let loaded = self.current.load();
         let file = loaded.certificates.file.as_ref();
@@ -61,7 +63,8 @@ impl Tls {
             .collect()
     }
 
-    /// `true` if ACME has taken over every host in a certificate.
+    /// Returns `true` if every host in `certificate` is now served with a valid ACME certificate
+    /// instead.
     fn is_replaced(&self, certificate: &[u8], now: u64) -> bool {
         let Ok((_, parsed)) = parse_x509_certificate(certificate) else {
             return false;

@@ -114,7 +114,7 @@ mod slow {
         let expected = Vec::from_iter(chain.links.iter().map(|link| link.der().clone()));
         for (form, save) in forms {
             for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
-                // Each was saved by itself, and then joined with `cat`.
+                // The certificates were saved separately, and then joined with `cat`.
                 let joined = order.map(|index| save(&chain.links[index].pem())).concat();
                 let config = chain.config();
                 let file = chain.put("leaf.pem", joined);
@@ -261,7 +261,8 @@ mod slow {
         }
     }
 
-    /// Writes `ca.pem` and `ca.key` of a CA that expires at this Unix second, and returns the former.
+    /// Writes `ca.pem` and `ca.key` for a CA that expires at the Unix time `end`, and returns the
+    /// certificate.
     fn ca_until(chain: &Chain, end: u64) -> String {
         let (mut params, key) = (authority::ca("ending"), KeyPair::generate().unwrap());
         params.not_after = OffsetDateTime::from_unix_timestamp(end.cast_signed()).unwrap();

@@ -59,7 +59,8 @@ pub(super) fn identity(
     Ok((order.map(|index| chain[index].clone()).collect(), key))
 }
 
-/// Indexes of the leaf, of each issuer in turn, and then of the remaining certificates.
+/// Returns the indexes of the certificates in chain order: the leaf, each successive issuer, and
+/// then any remaining certificates.
 fn chain_order(certificates: &[Option<&X509Certificate<'_>>], leaf: usize) -> Vec<usize> {
     let mut order = vec![leaf];
     let mut rest: Vec<_> = (0..certificates.len()).filter(|at| *at != leaf).collect();

@@ -1,13 +1,13 @@
-//! TLS of the ports for clients and operators; `between_nodes` has that of the peer port.
+//! TLS for the client and admin ports. The peer port's TLS is in `between_nodes`.
 //!
 //! Certificates, key, CAs and revocation lists come from files (`[tls]` of `weir.toml`),
 //! which are read again when they change. Invariants:
 //!
-//! - new files count only when all of them together make a valid configuration; until
-//!   then the last good one is kept;
-//! - a change breaks no connection, except for those whose client certificate is no
-//!   longer accepted: they are closed at once;
-//! - a connection ends within seconds after its client's certificate has expired.
+//! - changed files take effect only if all the files together form a valid configuration; until
+//!   then the last valid one stays in use;
+//! - a reload breaks no connection, except those whose client certificate is no longer accepted,
+//!   which are closed immediately;
+//! - a connection is closed within seconds after its client's certificate has expired.
 
 pub mod acme;
 mod any_time;
@@ -64,8 +64,8 @@ pub use weir_net::pem::{TlsError, read_certificates};
 #[doc(hidden)]
 pub use self::config::{PeerTlsMode, TlsConfig};
 
-/// The default algorithms of rustls, with AES-128 first: it takes a fifth less CPU than AES-256, at
-/// both ends, and the key exchange is no stronger.
+/// Returns the default rustls provider with AES-128 preferred. AES-128 takes a fifth less CPU than
+/// AES-256 at both ends, and the key exchange is no stronger than AES-128 anyway.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     let suites = &mut provider.cipher_suites;
@@ -73,12 +73,13 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// TLS of a node, with the files as they were last read.
+/// The TLS configuration of a node's client and admin ports, built from the most recently loaded
+/// files.
 pub struct Tls {
     config: TlsConfig,
     /// The certificate for `tls.names`, with its key.
     issued: Mutex<Option<String>>,
-    /// Takes precedence over the certificates of `current`.
+    /// The certificates obtained through ACME, which take precedence over those in `current`.
     acme: Arc<acme::Served>,
     current: ArcSwap<Loaded>,
     /// Client certificates of open connections.
@@ -86,36 +87,36 @@ pub struct Tls {
     failed_reloads: AtomicU64,
 }
 
-/// A valid configuration, made of all files.
+/// A valid TLS configuration, built from one version of all the files.
 struct Loaded {
     files: PemFiles,
     server: Arc<ServerConfig>,
     certificates: Arc<ServerCertificates>,
-    /// Checks client certificates; none if no CA is configured for them.
+    /// The verifier of client certificates, or `None` if `tls.client_ca` is not set.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// Unix second at which the first certificate of the server's chain expires.
+    /// The earliest expiry time in the server's certificate chain, in Unix seconds.
     expires_at: u64,
-    /// The earliest expiry in `tls.client_ca`.
+    /// The earliest expiry time of the CAs in `tls.client_ca`, in Unix seconds.
     client_ca_expires_at: Option<u64>,
-    /// A fault of the files that does not prevent their use.
+    /// A problem with the files that does not prevent their use.
     warning: Option<String>,
 }
 
 /// The certificate with which a client has opened a connection.
 struct ClientCertificate {
     chain: Vec<CertificateDer<'static>>,
-    /// Unix second at which each certificate of the chain expires.
+    /// The expiry time of each certificate in the chain, in Unix seconds.
     ends: Vec<u64>,
     revoked: CancellationToken,
 }
 
-/// Ends when the certificate of a connection is no longer accepted. Keep it for as long as
-/// the connection.
+/// A future that completes when a connection's certificate is no longer accepted. Hold it for the
+/// lifetime of the connection.
 pub type Revocation = BoxFuture<'static, ()>;
 
 impl Tls {
-    /// Reads all files; none if no certificate is configured. `issued` is that for
-    /// `tls.names`, see [`ClusterCa::issue_for_clients`].
+    /// Loads all TLS files. Returns `None` if no certificate is configured. `issued` is the
+    /// certificate for `tls.names`; see [`ClusterCa::issue_for_clients`].
     pub fn load(config: &TlsConfig, issued: Option<String>) -> Result<Option<Arc<Self>>, TlsError> {
         let Some(files) = PemFiles::read(config, issued.as_deref())? else {
             return Ok(None);
@@ -131,12 +132,12 @@ impl Tls {
         })))
     }
 
-    /// A fault of the files that does not prevent their use.
+    /// Returns a problem with the files that does not prevent their use, if there is one.
     pub(crate) fn warning(&self) -> Option<String> {
         self.current.load().warning.clone()
     }
 
-    /// Replaces the certificate for `tls.names`. No connection breaks.
+    /// Replaces the certificate for `tls.names` without closing any connection.
     fn reissue(&self, issued: String) -> Result<(), TlsError> {
         let files = self.current.load().files.with_issued(&issued);
         let loaded = files.load(&self.acme)?;
@@ -145,7 +146,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Those of the names in the issued certificate for which clients get it.
+    /// Returns the subset of `names` for which clients are presented the self-issued certificate.
     fn issued_names(&self, names: &[String]) -> IssuedNames {
         let others = names.iter().filter(|it| !self.acme.covers(it));
         if self.config.certificate.is_none() {
@@ -155,20 +156,20 @@ impl Tls {
             };
         }
         let certificates = &self.current.load().certificates;
-        // Any label stands for a wildcard.
+        // Test a wildcard name by substituting an arbitrary label.
         let is_shown =
             |name: &&String| certificates.fallback_for(&name.replace('*', "a")).is_some();
         IssuedNames::Only(others.filter(is_shown).cloned().collect())
     }
 
-    /// The configuration for the next handshake.
+    /// Returns the server configuration for the next handshake.
     #[doc(hidden)]
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.load().server)
     }
 
-    /// Watches the certificate of a connected client. `used` is the configuration of its
-    /// handshake.
+    /// Returns a future that completes when a connected client's certificate is no longer accepted.
+    /// `used` is the configuration with which the handshake was made.
     #[doc(hidden)]
     pub fn watch(&self, chain: &[CertificateDer<'_>], used: &Arc<ServerConfig>) -> Revocation {
         let ends = chain
@@ -182,7 +183,7 @@ impl Tls {
         });
         {
             let mut clients = self.clients.lock();
-            // As rarely as the list grows.
+            // Prune closed connections only when the list would have to grow, to amortize the cost.
             if clients.len() == clients.capacity() {
                 clients.retain(|client| client.strong_count() > 0);
             }
@@ -199,19 +200,21 @@ impl Tls {
         async move { client.revoked.cancelled().await }.boxed()
     }
 
-    /// Puts a new configuration in place, and closes the connections of clients whose
-    /// certificate it does not accept.
+    /// Installs a new configuration, and closes the connections of clients whose certificate it
+    /// does not accept.
     fn replace(&self, loaded: Loaded) {
         let verifier = loaded.verifier.clone();
         self.current.store(Arc::new(loaded));
-        // After the store: a client that connected before it is in the list.
+        // Check after the swap, so that every client that connected under the old configuration is
+        // covered.
         for client in self.connected() {
             client.check(verifier.as_deref(), unix_now());
         }
     }
 
-    /// Closes the connections of clients whose certificate has expired in these Unix seconds.
-    /// The verifier decides: a chain may have a certificate that it does not need.
+    /// Closes the connections of clients whose certificate expired in this range of Unix seconds.
+    /// The chain is verified again first, because the expired certificate may be one that the chain
+    /// does not need.
     fn close_expired(&self, seconds: Range<u64>) {
         let verifier = self.current.load().verifier.clone();
         for client in self.connected() {
@@ -232,7 +235,7 @@ impl ClientCertificate {
         self.ends.iter().any(|end| seconds.contains(end))
     }
 
-    /// Closes the connection if its certificate is not accepted at a Unix second.
+    /// Closes the connection if its certificate is not accepted at the Unix time `now`.
     fn check(&self, verifier: Option<&dyn ClientCertVerifier>, now: u64) {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
         let is_accepted = verifier.zip(self.chain.split_first());
@@ -246,7 +249,7 @@ impl ClientCertificate {
     }
 }
 
-/// Without the files: one of them is the private key.
+/// Omits the contents of the files, because they include the private key.
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Tls").field(&self.config).finish()

@@ -6,7 +6,7 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 use super::authority::CA_NAME;
 
-/// The names that a CA has confirmed for a client.
+/// The subject and issuer names in a client's certificate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct CertificateNames {
     /// DNS names, e-mail addresses and URIs of the subject (SAN), in their order.
@@ -18,8 +18,8 @@ pub struct CertificateNames {
 }
 
 impl CertificateNames {
-    /// The names in a certificate (DER). What cannot be read is left out: a certificate
-    /// that was verified is well-formed.
+    /// Extracts the names from a DER certificate. Names that cannot be parsed are omitted, since a
+    /// verified certificate is well-formed.
     pub fn of(certificate: &[u8]) -> Self {
         let Ok((_, parsed)) = parse_x509_certificate(certificate) else {
             return Self::default();
@@ -47,8 +47,9 @@ impl CertificateNames {
         }
     }
 
-    /// The names by which an access rule may refer to the issuer. A CA of `weir certs` also has its
-    /// name without the unique suffix, which is all that those of earlier releases have.
+    /// Returns the names by which an access rule may refer to the issuer. A CA created by `weir
+    /// certs` also matches its name without the unique suffix, because CAs from earlier releases
+    /// have no suffix.
     pub(crate) fn issuer_names(&self) -> impl Iterator<Item = &str> {
         let issuer = self.issuer.as_deref();
         let base = issuer.and_then(|name| Some(name.rsplit_once(' ')?.0));
@@ -57,12 +58,12 @@ impl CertificateNames {
     }
 }
 
-/// The name that says most, for logs.
+/// Formats the first alternative name, or else the common name, for logs.
 impl fmt::Display for CertificateNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.alternative.first().or(self.common.as_ref());
         let name = name.map_or("a certificate without a name", String::as_str);
-        // Certificates are made by people whose terminals we do not know.
+        // The name is untrusted input, so escape control characters before it reaches a terminal.
         name.escape_debug().fmt(f)
     }
 }

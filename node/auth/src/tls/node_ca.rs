@@ -1,8 +1,8 @@
 //! A running node's part in a rotation of the cluster CA.
 //!
-//! A node takes the phase from the agreed state, after a read barrier, and never from the caller:
+//! A node takes the phase from the Raft state, after a read barrier, and never from the caller, so
 //! a delayed call cannot undo a later phase. It writes `ca.pem` before it changes its TLS
-//! configuration or responds, so a restart never takes back what it has confirmed.
+//! configuration or responds, so a restart never reverts a phase that it has confirmed.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -17,11 +17,12 @@ use super::{ClusterCa, IssuedNames, NodeTls, Tls};
 pub struct NodeCa {
     file: PathBuf,
     peer_tls: Arc<NodeTls>,
-    /// TLS of the client port and the names in its certificate, if the node issues that itself.
+    /// The client port's TLS configuration and the names in its certificate, if the node issues
+    /// that certificate itself.
     client_tls: Option<(Arc<Tls>, Vec<String>)>,
     consensus: Arc<dyn Consensus>,
-    /// `true` if the file is known to be durable and to match memory: an earlier process may have
-    /// been killed before it synced. Held during a step.
+    /// `true` if the file is known to be durable and to match the CA in memory. An earlier process
+    /// may have been killed before it synced the file. The lock is held during a rotation step.
     is_synced: Mutex<bool>,
 }
 
@@ -45,14 +46,14 @@ impl NodeCa {
         &self.peer_tls
     }
 
-    /// The certificates (PEM) that clients have to trust; none unless the node issues itself the
-    /// certificate for them.
+    /// Returns the PEM certificates that clients have to trust, or `None` if the node does not
+    /// issue its own certificate for the client port.
     pub fn client_bundle(&self) -> Option<String> {
         let bundle = |_| self.peer_tls.ca().client_bundle();
         self.client_tls.as_ref().map(bundle)
     }
 
-    /// The hosts for which clients need [`Self::client_bundle`].
+    /// Returns the hosts for which clients need [`Self::client_bundle`].
     pub fn issued_names(&self) -> IssuedNames {
         match &self.client_tls {
             Some((tls, names)) => tls.issued_names(names),
@@ -60,9 +61,11 @@ impl NodeCa {
         }
     }
 
-    /// Carries out the agreed phase of the rotation to CA `id`. The first phase needs that CA.
+    /// Applies the committed phase of the rotation to the CA `id`. The first phase requires that CA
+    /// in `new`.
     pub async fn step(self: &Arc<Self>, id: CaId, new: Option<ClusterCa>) -> anyhow::Result<()> {
-        // In a task, so that a cancelled call does not release the lock during a write.
+        // Run in a separate task, so that a cancelled call does not release the lock during a
+        // write.
         let this = Arc::clone(self);
         spawn(async move { this.run_step(id, new).await }).await?
     }
@@ -96,7 +99,7 @@ impl NodeCa {
 
 #[cfg(any(test, feature = "testing"))]
 impl NodeCa {
-    /// A new CA for node 1 of cluster 1, which cannot be written.
+    /// Creates a CA for node 1 of cluster 1, with a file path that cannot be written.
     pub fn unwritable(consensus: Arc<dyn Consensus>) -> Arc<Self> {
         let ids = (weir_core::ClusterId(1), weir_core::NodeId(1));
         let (mode, ca) = (

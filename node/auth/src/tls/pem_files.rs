@@ -1,4 +1,4 @@
-//! The files of `[tls]`, and the server configuration that is made of them.
+//! Reads the files named in `[tls]` and builds the server configuration from them.
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
@@ -23,24 +23,24 @@ use crate::tls::{
 /// Protocols that are announced in the handshake (ALPN).
 const PROTOCOLS: [&[u8]; 3] = [b"h2", b"http/1.1", CHALLENGE_PROTOCOL];
 
-/// The bytes of all configured files.
+/// The contents of all configured TLS files.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct PemFiles {
-    /// The configured one, or else the one for `tls.names`.
+    /// The certificate in `tls.certificate` or, if that is not set, the one issued for `tls.names`.
     certificate: PemFile,
-    /// `true` if `certificate` is the configured one.
+    /// `true` if `certificate` comes from `tls.certificate`.
     is_configured: bool,
-    /// The one for `tls.names`, if there are both.
+    /// The certificate issued for `tls.names`, if `tls.certificate` is set too.
     fallback: Option<PemFile>,
-    /// None if the key is in the file of the certificate.
+    /// The private key, or `None` if it is in the certificate's file.
     key: Option<PemFile>,
     client_ca: Option<PemFile>,
     client_crl: Option<PemFile>,
 }
 
 impl PemFiles {
-    /// Reads the files; none if there is no certificate. `issued` is the one, with its key,
-    /// that the node has issued itself where the configuration wants that.
+    /// Reads the files. Returns `None` if there is no certificate. `issued` is the certificate and
+    /// key that the node has issued itself for `tls.names`, if any.
     pub(super) fn read(config: &TlsConfig, issued: Option<&str>) -> Result<Option<Self>, TlsError> {
         let (certificate, fallback) = match (&config.certificate, issued.map(issued_file)) {
             (Some(path), issued) => (PemFile::read(path)?, issued),
@@ -58,14 +58,15 @@ impl PemFiles {
         }))
     }
 
-    /// The same files, with another certificate for `tls.names`.
+    /// Returns a copy with a different certificate for `tls.names`.
     pub(super) fn with_issued(&self, issued: &str) -> Self {
         let mut files = self.clone();
         *files.fallback.as_mut().unwrap_or(&mut files.certificate) = issued_file(issued);
         files
     }
 
-    /// Checks that the files fit together, and makes a configuration of them.
+    /// Checks that the files are consistent with each other, and builds a TLS configuration from
+    /// them.
     pub(super) fn load(self, acme: &Arc<Served>) -> Result<Loaded, TlsError> {
         let key_file = self.key.as_ref().unwrap_or(&self.certificate);
         let invalid = |cause: String| self.certificate.malformed("a certificate", cause);
@@ -117,9 +118,10 @@ impl PemFiles {
         })
     }
 
-    /// Describes two client CAs that have one subject and different keys, if a revocation list has
-    /// that subject as its issuer. A list is chosen by the subject, so the clients of one of them
-    /// are rejected. It is no error, since those of the other are served.
+    /// Returns a warning if two client CAs have the same subject but different keys, and a
+    /// revocation list has that subject as its issuer. Lists are selected by subject, so the
+    /// clients of one CA are rejected. This is not an error, because the clients of the other CA
+    /// are still served.
     fn ambiguous_ca(&self) -> Option<String> {
         let (cas, lists) = self.client_ca.as_ref().zip(self.client_crl.as_ref())?;
         let lists = lists.crls().ok()?.into_iter();
@@ -145,7 +147,7 @@ impl PemFiles {
         None
     }
 
-    /// Checks client certificates; clients without one are let in.
+    /// Builds the verifier of client certificates. Clients without a certificate can still connect.
     fn verifier(
         &self,
         provider: &Arc<CryptoProvider>,
@@ -165,7 +167,7 @@ impl PemFiles {
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
                 .with_crls(crls)
-                // Not every CA of a chain has a list.
+                // Not every CA in a chain has a revocation list.
                 .allow_unknown_revocation_status()
                 .allow_unauthenticated()
                 .build();

@@ -1,7 +1,7 @@
-//! Reload of TLS files that have changed.
+//! Reloads the TLS files when they change.
 //!
-//! The bytes are compared, not times or inodes: so every way to replace a file is noticed,
-//! by renaming, by writing, and by switching a symbolic link, on every file system.
+//! File contents are compared, not timestamps or inodes. This detects every way of replacing a file
+//! (renaming, overwriting or switching a symbolic link) on every file system.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -17,13 +17,14 @@ use weir_core::{
 
 use super::{Tls, TlsError, pem_files::PemFiles};
 
-/// Interval at which the files are compared. What two looks in a row have found alike is
-/// loaded: certificate and key are often replaced one after the other.
+/// The interval at which the files are polled. A change is loaded only after two consecutive polls
+/// have read the same content, because the certificate and the key are often replaced one after the
+/// other.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Read = Result<Option<PemFiles>, TlsError>;
 
-/// Memory of the files from look to look.
+/// The file contents remembered between polls.
 struct Watch {
     /// The files that were loaded or rejected last.
     decided: Read,
@@ -31,8 +32,8 @@ struct Watch {
 }
 
 impl Tls {
-    /// Follows the files for ever: looks for changes, and reads them at once on SIGHUP. Each look
-    /// also closes the connections of clients whose certificate has expired since the last.
+    /// Polls the files for changes forever, and reloads them immediately on SIGHUP. Each poll also
+    /// closes the connections of clients whose certificate has expired since the previous poll.
     #[doc(hidden)]
     pub async fn follow(self: Arc<Self>, task: Task) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
@@ -67,7 +68,7 @@ impl Tls {
         reading.await.unwrap_or(Ok(None))
     }
 
-    /// Loads the files if they are valid, or else keeps what there is.
+    /// Installs the files if they are valid. Otherwise the current configuration stays in use.
     pub(super) fn take(&self, read: &Read) -> anyhow::Result<()> {
         let loaded = match read {
             Ok(Some(files)) => files.clone().load(&self.acme),
@@ -92,8 +93,8 @@ impl Tls {
 }
 
 impl Watch {
-    /// `true` if the files have changed since the last decision, and not since the last
-    /// look.
+    /// Returns `true` if the files differ from those last loaded or rejected, and have not changed
+    /// since the previous poll.
     fn is_due(&mut self, read: &Read) -> bool {
         let is_stable = is_same(read, &self.last);
         self.last = read.clone();

@@ -1,6 +1,6 @@
-//! Choice between the configured certificate and the one for `tls.names`, by the name that a client
-//! asks for (SNI). So clients outside can have a public certificate, while those inside use names
-//! for which no public CA issues one.
+//! Selects either the configured certificate or the one for `tls.names`, based on the server name
+//! that a client requests (SNI). External clients can thus get a public certificate, while internal
+//! clients use names for which no public CA issues one.
 
 use std::sync::Arc;
 
@@ -13,15 +13,15 @@ use rustls::{
 
 use super::{acme::Served, expiry::earliest_expiry};
 
-/// The certificates of a node for clients.
+/// The certificates that a node can present to clients.
 #[derive(Debug)]
 pub(super) struct ServerCertificates {
     pub(super) acme: Arc<Served>,
-    /// The configured one, or else the issued one.
+    /// The certificate in `tls.certificate` or, if that is not set, the one issued for `tls.names`.
     pub(super) main: Arc<CertifiedKey>,
-    /// The issued one, if there are both.
+    /// The certificate issued for `tls.names`, if `tls.certificate` is set too.
     pub(super) fallback: Option<Arc<CertifiedKey>>,
-    /// `main`, if it comes from `tls.certificate`.
+    /// The chain of `main`, if it comes from `tls.certificate`.
     pub(super) file: Option<Chain>,
 }
 
@@ -39,10 +39,10 @@ impl Chain {
     }
 }
 
-/// The hosts for which a node shows a certificate of the cluster's CA.
+/// The hosts for which a node presents a certificate issued by the cluster's CA.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IssuedNames {
-    /// It has no other certificate.
+    /// All hosts, because the node has no other certificate.
     All,
     Only(Vec<String>),
 }
@@ -64,7 +64,8 @@ impl IssuedNames {
 }
 
 impl ServerCertificates {
-    /// The fallback, if only that is valid for a name. Clients send no IP address as a name.
+    /// Returns the fallback certificate if it covers `name` and the main certificate does not.
+    /// Clients never send an IP address as the server name.
     pub(super) fn fallback_for(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         let fallback = self.fallback.as_ref()?;
         (is_for(fallback, name) && !is_for(&self.main, name)).then_some(fallback)
@@ -79,7 +80,7 @@ impl ResolvesServerCert for ServerCertificates {
     }
 }
 
-/// `true` if the name is a DNS name for which the certificate was issued.
+/// Returns `true` if `name` is a DNS name that the certificate covers.
 pub(super) fn is_for(certificate: &CertifiedKey, name: &str) -> bool {
     let Ok(name) = name.try_into().map(ServerName::DnsName) else {
         return false;
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
     use crate::tls::{ClusterCa, Tls, TlsConfig, provider};
 
-    /// `true` if a client that trusts only this CA accepts the node under a name.
+    /// Returns `true` if a client that trusts only `ca` accepts the node's certificate for `name`.
     async fn is_trusted(tls: &Tls, name: &'static str, ca: &ClusterCa) -> bool {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(ca.client_bundle().as_bytes());

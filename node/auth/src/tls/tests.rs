@@ -23,7 +23,7 @@ struct Files {
 }
 
 impl Files {
-    /// A certificate with its key in another file.
+    /// Creates a certificate whose key is in a separate file.
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ca = Authority::open(&dir.path().join("ca")).unwrap();
@@ -37,7 +37,7 @@ impl Files {
         files
     }
 
-    /// A new certificate, whose key is put in its place.
+    /// Issues a new certificate, and writes its key to the configured key file.
     fn leaf(&self) -> Issued {
         let names = ["localhost".to_owned()];
         let leaf = self.ca.issue(Purpose::Server, &names, 90).unwrap();
@@ -55,7 +55,7 @@ impl Files {
         Tls::load(&self.config, None)
     }
 
-    /// The file that is rejected, and what was expected in it.
+    /// Returns the name of the rejected file, and what it was expected to contain.
     fn fault(&self) -> (String, &'static str) {
         let (path, expected) = match self.load().unwrap_err() {
             TlsError::Unreadable { path, .. } => (path, "a readable file"),
@@ -72,7 +72,7 @@ fn a_refusal_names_the_file_and_what_it_should_hold() {
     assert!(files.load().unwrap().is_some());
     assert!(Tls::load(&TlsConfig::default(), None).unwrap().is_none());
 
-    // Of another certificate.
+    // The key belongs to another certificate.
     files.leaf();
     assert_eq!(files.fault(), ("key.pem".into(), "the certificate's key"));
     files.put("key.pem", "no key\n");
@@ -177,13 +177,13 @@ fn names_are_read_from_a_certificate() {
     );
 }
 
-/// The TLS of a node that asks for client certificates.
+/// Returns the TLS configuration of a node that requests client certificates.
 fn with_client_ca(files: &mut Files) -> Arc<Tls> {
     files.config.client_ca = Some(files.ca.certificate());
     files.load().unwrap().unwrap()
 }
 
-/// Connects a client whose certificate expires at that time.
+/// Connects a client whose certificate expires at `expiry`.
 fn connect(files: &Files, tls: &Tls, expiry: OffsetDateTime) -> Revocation {
     let read = |name| fs::read_to_string(files.dir.path().join(name)).unwrap();
     let key = KeyPair::from_pem(&read("ca/ca.key")).unwrap();
@@ -205,7 +205,7 @@ fn a_resumed_session_does_not_outlive_its_certificate() {
     }
 }
 
-/// The TLS of a node that accepts the clients of these CAs, with their revocation lists.
+/// Returns the TLS configuration of a node that trusts these client CAs and their revocation lists.
 fn with_client_cas(files: &mut Files, cas: &[Authority]) -> Arc<Tls> {
     let joined = |file: fn(&Authority) -> PathBuf| -> String {
         let read = |ca| fs::read_to_string(file(ca)).unwrap();

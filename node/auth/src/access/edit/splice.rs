@@ -1,7 +1,7 @@
-//! Changes of an array of tables in a TOML text that leave all other bytes as they are.
+//! Edits an array of tables in TOML text while leaving all other bytes unchanged.
 //!
-//! `toml_edit` finds the places. Its own editing is not used: it takes all comments above a table
-//! for part of it, so removing the first rule would remove the heading of the document.
+//! `toml_edit` is used only to find positions. Its editing API treats all comments above a table as
+//! part of that table, so removing the first rule would also remove the document's header comment.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use toml_edit::{Document, Item, TableLike, Value};
 /// A TOML document. Each of its arrays may be written as `[[name]]` or as `name = [{ … }]`.
 pub(super) struct Text(String);
 
-/// A table of an array, and the bytes from its header or brace to its end.
+/// One table of an array, with its byte range from the header or opening brace to its end.
 struct Entry<'a> {
     table: &'a dyn TableLike,
     span: Range<usize>,
@@ -26,7 +26,7 @@ impl Text {
         &self.0
     }
 
-    /// The index of the table with this `name`.
+    /// Returns the index of the table in `array` that has this `name`.
     pub(super) fn find(&self, array: &str, name: &str) -> anyhow::Result<Option<usize>> {
         let document = self.parse()?;
         let has_name =
@@ -34,7 +34,7 @@ impl Text {
         Ok(entries(&document, array).iter().position(has_name))
     }
 
-    /// Replaces a value that is there.
+    /// Replaces the value of an existing key in a table.
     pub(super) fn set(
         &mut self,
         array: &str,
@@ -51,7 +51,8 @@ impl Text {
         Ok(())
     }
 
-    /// Inserts a table before the one with this index and its comment, or else at the end.
+    /// Inserts a table above the table at index `before` and its leading comment. Appends the table
+    /// if `before` is `None`.
     pub(super) fn insert(
         &mut self,
         array: &str,
@@ -84,7 +85,7 @@ impl Text {
         Ok(())
     }
 
-    /// Removes a table. The comments above it stay.
+    /// Removes a table, but leaves the comments above it.
     pub(super) fn remove(&mut self, array: &str, index: usize) -> anyhow::Result<()> {
         let document = self.parse()?;
         let span = entries(&document, array)[index].span.clone();
@@ -95,7 +96,7 @@ impl Text {
         let mut start = self.start_of_line(span.start);
         let line_end = self.0[span.end..].find('\n');
         let mut end = line_end.map_or(self.0.len(), |at| span.end + at + 1);
-        // With the blank line that `insert` has added.
+        // Also remove the blank line that `insert` added.
         let (before, after) = (&self.0[..start], &self.0[end..]);
         if before.ends_with("\n\n") && (after.is_empty() || after.starts_with('\n')) {
             start -= 1;
@@ -106,7 +107,8 @@ impl Text {
         Ok(())
     }
 
-    /// Removes a string from the list `key` of each table, and the tables that have no other.
+    /// Removes a string from the list `key` in each table. If it is the only element, removes the
+    /// whole table.
     pub(super) fn remove_from(&mut self, array: &str, key: &str, text: &str) -> anyhow::Result<()> {
         loop {
             let document = self.parse()?;
@@ -153,7 +155,8 @@ impl Text {
         self.0[..at].rfind('\n').map_or(0, |newline| newline + 1)
     }
 
-    /// The start of the comment lines directly above a position, or else of its own line.
+    /// Returns the offset at which the comment lines directly above `at` start, or the start of its
+    /// own line if there are none.
     fn start_of_comment(&self, at: usize) -> usize {
         let start = self.start_of_line(at);
         let lines = self.0[..start].split_inclusive('\n').rev();

@@ -1,5 +1,5 @@
-//! Protects: token commands keep the rest of the document, add only rules that apply, and never
-//! change what others may do.
+//! Protects: token commands preserve the rest of the document, never add shadowed rules, and never
+//! change the permissions of other callers.
 
 use super::*;
 

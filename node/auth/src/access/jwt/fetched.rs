@@ -1,9 +1,10 @@
 //! Keys that a node fetches from the URL at which their issuer publishes them.
 //!
-//! Each node fetches for itself: at its start, periodically, and when a token names an unknown key.
-//! Invariants:
+//! Each node fetches the keys independently: at startup, periodically, and when a token refers to
+//! an unknown key. Invariants:
 //!
-//! - only a usable set replaces the current one, and the last is kept on disk for the next start;
+//! - only a valid key set replaces the current one, and the latest set is saved on disk for the
+//!   next start;
 //! - a request with a known key never waits for the issuer;
 //! - whatever callers send, they cause at most one fetch per [`DEMAND_INTERVAL`].
 
@@ -37,19 +38,20 @@ use crate::{
     tls::authority::{self, PUBLIC},
 };
 
-/// Interval of fetches, and so the time for which a key that was withdrawn is still accepted.
+/// The interval between periodic fetches. A withdrawn key is still accepted for up to this long.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The same after a failure.
+/// The interval before the next periodic fetch after a failed one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Least pause between two fetches for unknown keys, which anybody can name.
+/// Minimum interval between fetches triggered by unknown key ids, which any caller can send.
 pub(super) const DEMAND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Most keys in a set. A token without a key id is tried against each.
+/// Maximum number of keys in a key set. A token without a key id is verified against each of them.
 const MAX_KEYS: usize = 100;
 
-/// Everything in the rules that fetched keys depend on.
+/// The settings of a `[[jwt]]` entry that determine which keys are fetched and how tokens are
+/// validated.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct KeySource {
     pub(super) url: SecureUrl,
@@ -57,26 +59,27 @@ pub(super) struct KeySource {
     pub(super) expected: Expected,
 }
 
-/// See the [module](self).
+/// The current public keys of one issuer, refreshed from its URL. See the [module](self).
 #[derive(Debug)]
 pub(super) struct FetchedKeys {
     pub(super) source: KeySource,
     keys: ArcSwap<Vec<Key>>,
-    /// Held during a fetch, so that there is one at a time and others can wait for its end.
+    /// This lock is held during a fetch, so that only one runs at a time and other callers can wait
+    /// for it.
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default, Debug)]
 struct State {
-    /// The copy on disk, and its content.
+    /// The path of the key set's copy on disk. `saved` holds the content of that file.
     file: Option<PathBuf>,
     saved: String,
-    /// End of the last fetch for an unknown key.
+    /// The time at which the last fetch triggered by an unknown key finished.
     demanded: Option<Instant>,
 }
 
 impl KeySource {
-    /// The set as text, and its keys.
+    /// Downloads the key set. Returns its JSON text and the parsed keys.
     pub(super) async fn fetch(&self) -> anyhow::Result<(String, Vec<Key>)> {
         let fetch = async {
             let json = text_file::decode(&self.url.get(&self.cas, None).await?)?;
@@ -95,7 +98,7 @@ impl KeySource {
 }
 
 impl FetchedKeys {
-    /// Without keys yet. Calls nobody.
+    /// Creates an empty key set without making a request.
     pub(super) fn new(source: KeySource) -> Arc<Self> {
         Arc::new(Self {
             source,
@@ -112,9 +115,11 @@ impl FetchedKeys {
         self.keys.load().iter().any(|key| key.may_be(id))
     }
 
-    /// Loads the copy in the directory `cache`, and then refreshes the keys until they are dropped.
+    /// Loads the saved keys from the directory `cache`, then refreshes them in the background until
+    /// this value is dropped.
     pub(super) fn follow(self: &Arc<Self>, cache: Option<&Path>) {
-        // Locked before any request can see the keys, so that the first one waits for the copy.
+        // Take the lock before any request can see the keys, so that the first request waits for
+        // the saved keys to load.
         let Ok(mut state) = Arc::clone(&self.state).try_lock_owned() else {
             return;
         };
@@ -129,8 +134,8 @@ impl FetchedKeys {
         });
     }
 
-    /// Fetches the set if it lacks a key and the rate limit allows it, or waits for a fetch in
-    /// progress.
+    /// Fetches the key set if the key `id` is missing and the rate limit allows it, or waits for a
+    /// fetch that is in progress.
     pub(super) async fn look_for(self: Arc<Self>, id: Option<String>) {
         let look = async {
             let mut state = Arc::clone(&self.state).lock_owned().await;
@@ -138,9 +143,10 @@ impl FetchedKeys {
                 .demanded
                 .is_none_or(|at| at.elapsed() >= DEMAND_INTERVAL);
             if is_due && !self.has(id.as_deref()) {
-                // In a task: a caller that disconnects must not cancel it, or evade the limit.
+                // Fetch in a separate task, so that a caller cannot cancel the fetch or evade the
+                // rate limit by disconnecting.
                 let fetch = spawn(async move {
-                    // It is logged, and the periodic fetch reports what lasts.
+                    // `refresh` logs the error, and the periodic fetch reports persistent failures.
                     let _ = self.refresh(&mut state).await;
                     state.demanded = Some(Instant::now());
                 });

@@ -1,5 +1,5 @@
-//! Protects: keys follow their issuer, the last good set outlives outages and restarts, and callers
-//! cannot make a node flood the issuer.
+//! Protects: a node picks up an issuer's new keys, the last valid key set survives outages and
+//! restarts, and callers cannot make a node flood the issuer with requests.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,16 +22,16 @@ use super::{
 };
 use crate::access::Access;
 
-/// Bounds a hang.
+/// The timeout after which a test is considered to hang.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// An HTTPS server on loopback.
 struct MockIssuer {
-    /// Access rules that name it.
+    /// Access rules that refer to this issuer.
     rules: String,
     address: SocketAddr,
     ca: String,
-    /// Its response (none to stay silent), and the number of requests so far.
+    /// The server's response (`None` to never respond), and the number of requests so far.
     state: Arc<Mutex<(Option<String>, usize)>>,
 }
 
@@ -94,7 +94,7 @@ impl MockIssuer {
         self.state.lock().0 = Some(response);
     }
 
-    /// Replaces its keys by a new one; returns a token of that.
+    /// Replaces the issuer's keys with one new key, and returns a token signed with it.
     fn rotate(&self, id: &str) -> String {
         let (key, mut public) = ecdsa_key();
         public["kid"] = id.into();
@@ -113,7 +113,7 @@ impl MockIssuer {
     }
 }
 
-/// As a request does it.
+/// Verifies a token the way a request does, including the wait for a missing key.
 async fn accepts(access: &Access, token: &str) -> bool {
     if let Some(key) = missing_key(&access.issuers, token) {
         key.await;
@@ -170,7 +170,7 @@ async fn a_withdrawn_key_is_dropped_by_the_periodic_refresh() {
     let mut access = issuer.access();
     access.follow_keys(None, None);
     until(|| access.token_name(&first).is_ok()).await;
-    // Other changes of the rules leave no gap.
+    // The keys stay available when other parts of the rules change.
     let mut changed = issuer.access();
     changed.follow_keys(Some(&access), None);
     drop(access);

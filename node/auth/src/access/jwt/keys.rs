@@ -13,7 +13,7 @@ pub(super) struct Expected {
     pub(super) leeway_seconds: u64,
 }
 
-/// A public key, with what its tokens must say.
+/// A public key, and the validation settings for tokens signed with it.
 #[derive(Clone, Debug)]
 pub(super) struct Key {
     id: Option<String>,
@@ -22,7 +22,8 @@ pub(super) struct Key {
 }
 
 impl Expected {
-    /// The usable keys of a set, at least one. An error is a sentence without its subject.
+    /// Parses a key set and returns its usable keys. Fails if there are none. The error is a
+    /// predicate such as "has no public key", to which the caller prepends a subject.
     pub(super) fn keys(&self, json: &str) -> Result<Vec<Key>, String> {
         let set: JwkSet = serde_json::from_str(json.trim_start().trim_start_matches('\u{feff}'))
             .map_err(|error| match json.contains("\"jwks_uri\"") {
@@ -36,7 +37,7 @@ impl Expected {
         }
     }
 
-    /// None if the key is not for signatures that everybody can verify.
+    /// Converts a JSON Web Key. Returns `None` unless it is a public key for signatures.
     fn key(&self, jwk: &Jwk) -> Option<Key> {
         let key = DecodingKey::from_jwk(jwk).ok()?;
         let encrypts = jwk.common.public_key_use == Some(PublicKeyUse::Encryption);
@@ -61,7 +62,8 @@ impl Expected {
 }
 
 impl Key {
-    /// `true` unless the key and the token both have a key id, and these differ.
+    /// Returns `true` unless the key and the token have different key ids. A missing id matches any
+    /// id.
     pub(super) fn may_be(&self, id: Option<&str>) -> bool {
         self.id
             .as_deref()

@@ -1,5 +1,5 @@
-//! Protects: nobody becomes a job of CI without a token that its service has signed, for this
-//! cluster and this time.
+//! Protects: a caller is authenticated as a CI job only with a currently valid token that the CI
+//! service signed for this cluster.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use jsonwebtoken::{Algorithm, EncodingKey, crypto::sign, jwk::Jwk};
@@ -13,7 +13,7 @@ use crate::access::{Access, Identity};
 pub(super) const ISSUER: &str = "https://gitlab.example";
 const HEADER: &str = r#"{"alg":"ES256","kid":"one"}"#;
 
-/// Access rules with the key of a service, and that key.
+/// Access rules that trust one issuer, and that issuer's signing key.
 struct Scene {
     access: Access,
     key: EncodingKey,
@@ -69,7 +69,7 @@ fn rules(keys: &Value) -> String {
     )
 }
 
-/// Claims of a good token, with changes; a null takes one out.
+/// Returns the claims of a valid token with `changes` applied. A null value removes a claim.
 pub(super) fn claims(changes: Value) -> String {
     let now = unix_now();
     let mut claims = json!({"iss": ISSUER, "aud": "weir", "sub": "infra/os:main", "exp": now + 60});
@@ -105,7 +105,7 @@ fn a_job_is_known_by_the_subject_of_its_token() {
         for (header, changes) in [
             (json!({"kid": "one"}), json!({})),
             (json!({}), json!({"aud": ["other", "weir"]})),
-            // Clocks differ, and a token may end on its way.
+            // Clocks can be skewed, and a token can expire in transit.
             (
                 json!({"typ": "JWT"}),
                 json!({"exp": now - 30, "nbf": now + 30}),
@@ -162,24 +162,24 @@ fn forged_and_odd_tokens_are_refused() {
     assert!(tokens.len() >= 60, "{}", tokens.len());
 }
 
-/// Tokens that say themselves that they need no signature, or have none.
+/// Returns tokens that declare that they need no signature, or that have none.
 fn unsigned() -> Vec<String> {
     let mut tokens = Vec::new();
     for algorithm in ["none", "None", "NONE", "nOnE", "", "HS256", "ES256", "XX"] {
         let message = message(&json!({"alg": algorithm}).to_string(), &claims(json!({})));
         tokens.extend([format!("{message}."), message]);
     }
-    // Zeros were once a signature of everything (CVE-2022-21449).
+    // Some verifiers accepted an all-zero signature for any message (CVE-2022-21449).
     let zeros = BASE64.encode([0; 64]);
     tokens.push(format!("{}.{zeros}", message(HEADER, &claims(json!({})))));
     tokens
 }
 
-/// Tokens with a signature by a key that is not the service's.
+/// Returns tokens that are signed with a key other than the issuer's.
 fn signed_by_others(scene: &Scene) -> Vec<String> {
     let mut tokens = Vec::new();
     let claims = claims(json!({}));
-    // By the public key, taken for a secret.
+    // Signed with the issuer's public key used as an HMAC secret.
     let point = ["x", "y"].map(|part| BASE64.decode(scene.public[part].as_str().unwrap()).unwrap());
     let raw = [&[4][..], &point[0], &point[1]].concat();
     for secret in [scene.public.to_string().into_bytes(), point.concat(), raw] {
@@ -189,7 +189,7 @@ fn signed_by_others(scene: &Scene) -> Vec<String> {
             tokens.push(token(&header, &claims, &secret, algorithm));
         }
     }
-    // By a key of its own, which it names in every way that there is.
+    // Signed with the forger's own key, which the token refers to in every possible way.
     let (own, public) = ecdsa_key();
     for more in [
         json!({}),
@@ -209,7 +209,7 @@ fn signed_by_others(scene: &Scene) -> Vec<String> {
     tokens
 }
 
-/// Good tokens that somebody has changed.
+/// Returns valid tokens that were tampered with after signing.
 fn changed_on_the_way(scene: &Scene) -> Vec<String> {
     let good = token(HEADER, &claims(json!({})), &scene.key, Algorithm::ES256);
     assert!(scene.identify(&good).is_ok());
@@ -231,7 +231,7 @@ fn changed_on_the_way(scene: &Scene) -> Vec<String> {
         "..".into(),
         String::new(),
     ];
-    // Signed by the service, but not as a token of this kind.
+    // Signed by the issuer, but with a header that must be rejected.
     for header in [
         r#"{"alg":"ES384"}"#,
         r#"{"alg":"RS256"}"#,
@@ -248,7 +248,7 @@ fn changed_on_the_way(scene: &Scene) -> Vec<String> {
     tokens
 }
 
-/// Tokens of the service that are not for this cluster, this time, or anybody.
+/// Returns correctly signed tokens with the wrong audience, validity period or subject.
 fn with_odd_claims(scene: &Scene) -> Vec<String> {
     let now = unix_now();
     let odd = [

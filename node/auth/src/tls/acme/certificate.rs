@@ -1,4 +1,4 @@
-//! A certificate from the CA with its key, and the time at which it is renewed.
+//! A certificate from the ACME CA with its private key, and its renewal schedule.
 
 use std::ops::Range;
 
@@ -12,27 +12,29 @@ use x509_parser::parse_x509_certificate;
 use super::{DAY, HOUR, MINUTE};
 use crate::tls::{CertificateNames, expiry::earliest_expiry, identity::identity, provider};
 
-/// Let's Encrypt issues five certificates a week for one set of names. One in this many seconds
-/// stays below that limit.
+/// The number of seconds between issuances that stays within Let's Encrypt's limit of five
+/// certificates a week for one set of names.
 pub(super) const ISSUANCE_INTERVAL: u64 = 2 * DAY;
 
-/// The greater of two certificates is the better one. Release 1.2.0 drops the fields that it does
-/// not know, so their defaults must compare lowest.
+/// A certificate from the CA. The derived ordering ranks the preferred certificate higher. Release
+/// 1.2.0 drops the fields that it does not know, so their defaults must compare lowest.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Stored")]
 pub(super) struct Certificate {
-    /// `false` if it was obtained in an earlier scope. It is served until it is replaced.
+    /// `false` if the certificate was obtained under an earlier `Scope`. It is then served only
+    /// until it is replaced.
     pub(super) is_current: bool,
     pub(super) not_before: u64,
     pub(super) not_after: u64,
     pub(super) obtained_at: u64,
-    /// The chain and the key.
+    /// The certificate chain and the private key, in PEM format.
     pub(super) pem: String,
-    /// `true` if it predates a rotation of the cluster CA, so a removed node may hold its key.
+    /// `true` if the certificate predates a rotation of the cluster CA, so a removed node may hold
+    /// its key.
     pub(super) is_exposed: bool,
     #[serde(skip)]
     pub(super) names: Vec<String>,
-    /// The earliest expiry in the chain.
+    /// The earliest expiry time of any certificate in the chain, in Unix seconds.
     #[serde(skip)]
     pub(super) expires_at: u64,
     /// The renewal time that the CA suggests. Each node queries it for itself.
@@ -110,14 +112,14 @@ impl Certificate {
         !self.is_current || now >= self.renews_at()
     }
 
-    /// `true` if the renewal should have finished by now.
+    /// Returns `true` if the renewal should have finished by now.
     pub(super) fn is_late(&self, now: u64) -> bool {
         now > self.renews_at() + (self.lifetime() / 30).max(MINUTE)
     }
 
-    /// The time after its issuance in which the certificate is not replaced, even if it is due. It
-    /// is long if the certificate was due on arrival, as with a wrong clock, because the next one
-    /// will be too.
+    /// Returns the period after issuance during which the certificate is not replaced, even if it
+    /// is due for renewal. The period is long if the certificate was already due on arrival, for
+    /// example because of a wrong clock, since its replacement would be due immediately too.
     pub(super) fn cooldown(&self) -> Range<u64> {
         let seconds = match self.obtained_at >= self.default_renewal() {
             true => ISSUANCE_INTERVAL.min(self.lifetime() / 3),

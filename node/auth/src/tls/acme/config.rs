@@ -5,15 +5,15 @@ use instant_acme::LetsEncrypt;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
-/// Most names in one certificate, as at Let's Encrypt.
+/// Maximum number of names in one certificate. This is Let's Encrypt's limit.
 pub(super) const MAX_DOMAINS: usize = 100;
 
 /// `[acme]`: certificates for clients that the nodes obtain from a CA and renew themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AcmeConfig {
-    /// The names in client URLs. Port 443 of each must lead to a client port. Without any, no CA is
-    /// contacted.
+    /// The host names that clients use in their URLs. Port 443 of each must lead to a client port.
+    /// If the list is empty, no CA is contacted.
     pub domains: Vec<String>,
     /// Accepts the CA's terms of service.
     pub accept_terms: bool,
@@ -40,7 +40,8 @@ impl AcmeConfig {
         !self.domains.is_empty()
     }
 
-    /// Keys with which no certificate could be obtained, and the reason.
+    /// Returns the configuration keys whose values would prevent obtaining a certificate, each with
+    /// the reason.
     #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let domains = self.domains.iter().filter_map(|it| domain_fault(it));

@@ -1,4 +1,4 @@
-//! The one call between nodes about ACME: each side tells the other what it has.
+//! The peer RPC with which two nodes exchange their ACME state.
 
 use std::{collections::HashSet, sync::Arc, sync::atomic::Ordering::SeqCst, time::Duration};
 
@@ -19,12 +19,12 @@ use super::{Acme, certificate::Certificate, record::Record};
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_CALLS: usize = 64;
 
-/// What the other members have responded.
+/// A summary of the other members' responses to an exchange.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Those that want the same certificate.
+    /// The members that need the same certificate as this node.
     pub(super) partners: Vec<NodeId>,
-    /// `true` if one of those is ordering it.
+    /// `true` if one of the partners is currently ordering the certificate.
     pub(super) is_taken: bool,
     pub(super) has_silent_members: bool,
     /// `true` if a member has responded without its record, as release 1.2.0 does in another scope.
@@ -34,7 +34,8 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// `false` only if every other member has confirmed that it does not serve this certificate.
+    /// Returns `false` only if every other member has confirmed that it does not serve this
+    /// certificate.
     pub(super) fn may_serve(&self, certificate: &Certificate) -> bool {
         self.has_silent_members
             || self.has_unknown_records
@@ -43,7 +44,8 @@ impl Survey {
 }
 
 impl Acme {
-    /// The service for the peer port, which must admit only callers with a node's certificate to it.
+    /// Returns the gRPC service for the peer port. The port must restrict it to callers with a node
+    /// certificate.
     pub fn service(self: &Arc<Self>) -> AcmeServer<Self> {
         AcmeServer::from_arc(Arc::clone(self))
     }
@@ -87,7 +89,7 @@ impl Acme {
     }
 
     async fn call(&self, id: NodeId, address: String, own: AcmeState) -> anyhow::Result<AcmeState> {
-        // With TLS in every mode of `tls.peer`.
+        // Always use TLS, regardless of `tls.peer`, because the state contains private keys.
         let dial = self.parts.peer_tls.dial_only(id);
         let channel = dial(address).await.map_err(anyhow::Error::msg)?;
         let mut request = Request::new(own);
@@ -99,7 +101,8 @@ impl Acme {
     }
 
     fn state(&self) -> AcmeState {
-        // The flag first: once it is down, the record has the outcome.
+        // Read the flag before the record: once the flag is cleared, the record contains the
+        // outcome of the order.
         let is_ordering = self.is_ordering.load(SeqCst);
         let record = serde_json::to_vec(&*self.record.lock());
         AcmeState {
@@ -109,7 +112,7 @@ impl Acme {
         }
     }
 
-    /// `true` if the other node has the same scope.
+    /// Merges another node's record into this node's. Returns `true` if both have the same scope.
     fn merge(&self, other: Record) -> bool {
         self.parts.config.is_enabled()
             && self.update(|record| {

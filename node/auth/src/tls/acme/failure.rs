@@ -5,21 +5,23 @@ use weir_core::types::printable::printable;
 
 use self::Recovery::{NewAccount, NewOrder, Resume};
 
-/// The limit for text from the CA. The advice follows it, and is never cut off.
+/// Maximum number of characters quoted from the CA's error. Weir's advice is appended afterwards
+/// and is never truncated.
 const MAX_DETAIL_CHARACTERS: usize = 500;
 
-/// What the next attempt does.
+/// How the next attempt recovers from a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Recovery {
     /// Continues the same order.
     Resume,
-    /// Places another order, with another key.
+    /// Places a new order with a new key.
     NewOrder,
-    /// Registers another account first.
+    /// Registers a new account before ordering.
     NewAccount,
 }
 
-/// In advice, `NAME` stands for the name that the error is about.
+/// Advice for errors where the CA cannot reach the node. In all advice, `NAME` is replaced by the
+/// affected domain.
 const OPEN_PORT: &str = "the CA must reach a client port at NAME:443, with no TLS proxy in between";
 const CHECK_DNS: &str = "check the spelling and the public DNS records of NAME";
 const FIX_CONTACT: &str = "correct or remove acme.contact";
@@ -27,8 +29,8 @@ const FIX_NAME: &str = "remove NAME from acme.domains, or choose another CA in a
 const OTHER_CA: &str =
     "if this persists, choose another CA in acme.directory, or use tls.certificate";
 
-/// The error types of RFC 8555, section 6.7, and of RFC 9773. Those without advice need no help
-/// from the operator.
+/// The error types of RFC 8555, section 6.7, and of RFC 9773, each with its recovery and its advice
+/// to the operator. The advice is empty if the operator need not act.
 const ERROR_TYPES: [(&str, Recovery, &str); 25] = [
     ("accountDoesNotExist", NewAccount, ""),
     ("alreadyReplaced", NewOrder, ""),
@@ -61,19 +63,19 @@ const ERROR_TYPES: [(&str, Recovery, &str); 25] = [
     ("userActionRequired", Resume, "follow the CA's instructions"),
 ];
 
-/// A failed request, interpreted.
+/// A failed request to the CA, with the way to recover from it.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(super) struct Failure {
     /// The cause and the advice, safe to print.
     pub(super) text: String,
     pub(super) recovery: Recovery,
-    /// The names that the CA objects to. An order without them may succeed.
+    /// The domains that the CA rejected. An order without them may succeed.
     pub(super) names: Vec<String>,
 }
 
 impl Failure {
-    /// Interprets the error of a request about these domains.
+    /// Classifies the error of a request about these domains.
     pub(super) fn of(error: anyhow::Error, domains: &[String]) -> Self {
         if let Some(problem) = problem(&error) {
             let names = domains.iter().filter(|name| is_about(problem, name));
@@ -96,7 +98,8 @@ impl Failure {
         }
     }
 
-    /// Interprets a problem that concerns these names, or else the whole request.
+    /// Classifies an ACME problem document that concerns `names`, or the whole request if `names`
+    /// is empty.
     pub(super) fn of_problem(problem: &Problem, names: Vec<String>) -> Self {
         let (urn, detail) = match problem.subproblems.first() {
             Some(first) => (&first.r#type, &first.detail),
@@ -121,7 +124,7 @@ impl Failure {
     }
 }
 
-/// The problem document behind an error, if the CA has sent one.
+/// Returns the ACME problem document behind an error, if the CA sent one.
 pub(super) fn problem(error: &anyhow::Error) -> Option<&Problem> {
     match error.downcast_ref() {
         Some(Error::Api(problem)) => Some(problem),
@@ -129,13 +132,14 @@ pub(super) fn problem(error: &anyhow::Error) -> Option<&Problem> {
     }
 }
 
-/// An error type without its namespace.
+/// Returns an ACME error type without its URN prefix.
 pub(super) fn kind(urn: Option<&str>) -> &str {
     urn.unwrap_or("error")
         .trim_start_matches("urn:ietf:params:acme:error:")
 }
 
-/// Subproblems are optional, so the text of the problem is searched for the name as well.
+/// Returns `true` if the problem concerns the domain `name`. Subproblems are optional, so the
+/// problem's text is searched too.
 fn is_about(problem: &Problem, name: &str) -> bool {
     let identifier = Some(Identifier::Dns(name.into()));
     let detail = problem.detail.as_deref().unwrap_or_default();

@@ -1,9 +1,10 @@
 //! Certificates from an ACME CA, which the nodes obtain and renew together
 //! (docs/adr/0040-acme-without-raft.md and 0045-acme-recovery.md).
 //!
-//! One node orders. It gives the challenges to all members, since the CA may reach any, and then the
-//! certificate. Keys pass only between members, over TLS, and rest only in the data directories:
-//! they are not part of the agreed state, of which backups are made.
+//! One node places the order. It sends the challenges to all members, since the CA may reach any of
+//! them, and later sends them the certificate. Private keys travel only between members, over TLS,
+//! and are stored only in the data directories. They are not part of the Raft state, because that
+//! is copied into backups.
 
 mod certificate;
 mod config;
@@ -53,37 +54,42 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// The timeout for work at the CA other than an order, which waits meanwhile.
+/// The timeout for requests to the CA that are not part of an order. Orders are delayed while such
+/// a request runs.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The pause between two rounds, and what each member adds to it. Most rounds call nobody.
+/// The base pause between two rounds of the renewal loop. Each cluster member adds
+/// `ROUND_PER_MEMBER` to it. Most rounds make no calls.
 const ROUND: Duration = Duration::from_millis(500);
 const ROUND_PER_MEMBER: Duration = Duration::from_millis(50);
 
-/// The interval of calls while a certificate is due and may not be ordered yet.
+/// The interval between exchanges with other members while a certificate is due but may not be
+/// ordered yet.
 const IDLE_SURVEYS: Duration = Duration::from_secs(60);
 
-/// The wait for each node whose turn comes earlier, and for silent members, which may be starting
-/// and have a certificate.
+/// The time that a node waits before ordering, for each node that is ahead of it in line. It waits
+/// this long once more if any member is unreachable, because that member may be starting and
+/// already have a certificate.
 const TURN: Duration = Duration::from_secs(5);
 
 pub struct AcmeParts {
     pub config: AcmeConfig,
     pub cluster: ClusterId,
     pub me: NodeId,
-    /// Keeps the account, the certificate and the time of the next attempt.
+    /// The file that stores the account, the certificate and the time of the next attempt.
     pub file: PathBuf,
     pub client_tls: Option<Arc<Tls>>,
     pub peer_tls: Arc<NodeTls>,
     pub consensus: Arc<dyn Consensus>,
 }
 
-/// A node's part in ACME. Without domains of its own, it only responds to challenges for other members.
+/// The ACME client of one node. A node without domains of its own only responds to challenges on
+/// behalf of other members.
 pub struct Acme {
     parts: AcmeParts,
     served: Arc<Served>,
     record: Mutex<Record>,
-    /// The record as it is in the file.
+    /// The record as it was last written to the file.
     saved: Mutex<Record>,
     is_ordering: AtomicBool,
 }
@@ -92,14 +98,14 @@ pub struct Acme {
 #[derive(Default)]
 struct Schedule {
     surveyed_at: Option<Instant>,
-    /// The moment at which this node began to wait for its turn.
+    /// The time at which this node started waiting for other nodes to order first.
     waiting_since: Option<Instant>,
     queries: QuerySchedule,
     retirement: RetireSchedule,
 }
 
 impl Acme {
-    /// Serves the saved certificate from now on, and renews it in the background.
+    /// Loads and serves the saved certificate, and starts renewing it in the background.
     pub fn start(parts: AcmeParts) -> Arc<Self> {
         let acme = Self::open(parts);
         if acme.parts.config.is_enabled() {
@@ -128,7 +134,8 @@ impl Acme {
         acme
     }
 
-    /// Why the certificate is missing or not renewed; empty if all is well, and none without domains.
+    /// Returns the reason why the certificate is missing or has not been renewed. The string is
+    /// empty if there is no problem. Returns `None` if ACME is not configured.
     pub fn trouble(&self) -> Option<String> {
         let mut trouble = self.record.lock().trouble(self.now());
         if !trouble.is_empty() && self.sources().any(|(_, it)| matches!(it, Source::File)) {
@@ -137,14 +144,15 @@ impl Acme {
         self.parts.config.is_enabled().then_some(trouble)
     }
 
-    /// The names in `acme.domains`, sorted.
+    /// Returns the names in `acme.domains`, sorted.
     pub fn domains(&self) -> Vec<String> {
         let mut domains = self.parts.config.domains.clone();
         domains.sort();
         domains
     }
 
-    /// The domains for which the node has a valid certificate neither from the CA nor in a file.
+    /// Returns the domains that have no valid certificate, either from the CA or from
+    /// `tls.certificate`.
     pub fn untrusted_domains(&self) -> Vec<String> {
         let untrusted = self.sources().filter(|(_, it)| matches!(it, Source::None));
         untrusted.map(|(name, _)| name.into()).collect()
@@ -169,7 +177,8 @@ impl Acme {
     async fn round(&self, schedule: &mut Schedule, task: &Task) {
         self.enter_scope();
         self.save().await;
-        // A new node learns of the members that have a certificate before it learns of itself.
+        // Wait until this node appears in the member list. By then it also knows the members that
+        // may already have a certificate.
         let state = self.parts.consensus.state().borrow().clone();
         if !state.members.contains_key(&self.parts.me) {
             return;
@@ -203,8 +212,8 @@ impl Acme {
         has_turn
     }
 
-    /// The time that this node leaves to others. The turn moves on with each failure, since one node
-    /// may be unable to reach the CA.
+    /// Returns how long this node waits for other nodes to order first. The order of the nodes
+    /// rotates after each failure, since one node may be unable to reach the CA.
     fn delay(&self, survey: &Survey) -> Duration {
         let nodes = survey.partners.len() + 1;
         let position = survey.partners.iter().filter(|id| **id < self.parts.me);
@@ -213,7 +222,8 @@ impl Acme {
         TURN * (ahead as u32 + u32::from(survey.has_silent_members))
     }
 
-    /// Of two nodes that raise the flag and then look at each other, at most one orders.
+    /// Orders a certificate unless another node is doing so. Each node sets its flag before it
+    /// reads the others' flags, so at most one of two competing nodes orders.
     async fn take_turn(&self, task: &Task) {
         self.is_ordering.store(true, SeqCst);
         if !self.exchange(Vec::new()).await.is_taken && self.may_order() {
@@ -254,7 +264,8 @@ impl Acme {
         self.update(|record| record.enter(scope));
     }
 
-    /// Changes the record. New handshakes get its certificates; open connections are not touched.
+    /// Applies `change` to the record. New handshakes use the updated certificates, and open
+    /// connections are not affected.
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock();
         let before = Vec::from_iter(record.certificates().cloned());
@@ -270,8 +281,8 @@ impl Acme {
         result
     }
 
-    /// Writes the record if it has changed. After a failure it still serves, and the next round
-    /// tries again.
+    /// Writes the record to disk if it has changed. If that fails, the certificate is still served,
+    /// and the next round tries again.
     async fn save(&self) {
         let (record, file) = (self.record.lock().clone(), self.parts.file.clone());
         if record == *self.saved.lock() {
@@ -295,7 +306,8 @@ impl Acme {
     }
 }
 
-/// A file that cannot be read is replaced, from another member or by a new order.
+/// Reads the saved record. If the file cannot be read, returns an empty record, which is later
+/// filled from another member or by a new order.
 fn load(file: &Path) -> Record {
     let parse = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(io::Error::other);
     fs::read(file).and_then(parse).unwrap_or_else(|error| {

@@ -1,7 +1,7 @@
 //! One attempt to obtain a certificate from a CA (RFC 8555).
 //!
-//! The URL and the key of an order are saved, and sent to the other members, before the CA is asked
-//! to issue. Any later attempt, on any node, continues from the state that the CA reports.
+//! The URL and the key of an order are saved, and sent to the other members, before the certificate
+//! is requested. Any later attempt, on any node, continues from the state that the CA reports.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Orders all domains, and records the outcome. If the CA objects to some of them, the others
-    /// get a certificate of their own, and the attempt still counts as failed.
+    /// Orders a certificate for all domains, and records the outcome. If the CA rejects some
+    /// domains, the others get a separate certificate, and the attempt still counts as failed.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         let acme = self.acme;
         let mut names = acme.parts.config.domains.clone();
@@ -84,7 +84,7 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Completes the pending order, or else a new one for these names.
+    /// Completes the pending order or, if there is none, a new order for these names.
     async fn order(&mut self, names: &[String]) -> anyhow::Result<Certificate> {
         self.progress = Progress::Unknown;
         let directory = &self.acme.parts.config.directory;
@@ -145,8 +145,9 @@ impl<'a> Attempt<'a> {
         Ok((order, pending))
     }
 
-    /// Names the certificate that the order replaces, which can exempt it from rate limits. The CA
-    /// may not support that, or may consider the certificate replaced, so a plain order follows.
+    /// Creates an order that identifies the certificate it replaces, which can exempt it from rate
+    /// limits. Falls back to a plain order, because the CA may not support this or may consider the
+    /// certificate already replaced.
     async fn new_order(&self, account: &Account, names: &[String]) -> anyhow::Result<Order> {
         let names = Vec::from_iter(names.iter().cloned().map(Identifier::Dns));
         let replaced = self.acme.record.lock().certificate.clone();
@@ -166,7 +167,7 @@ impl<'a> Attempt<'a> {
         pending: &PendingOrder,
     ) -> anyhow::Result<Certificate> {
         if let Err(error) = self.validate(order).await {
-            // The order itself says only that a challenge has failed.
+            // The order only reports that a challenge failed. The reason is in the authorizations.
             let failure = failed_challenges(order).await;
             return Err(failure.map_or(error, Into::into));
         }
@@ -199,7 +200,8 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// The challenges for the names that are not validated yet. With `start`, the CA tries them.
+/// Returns the challenges for the names that are not validated yet. If `start` is set, also tells
+/// the CA to validate them.
 async fn challenges(order: &mut Order, start: bool) -> anyhow::Result<Vec<AcmeChallenge>> {
     let (mut authorizations, mut challenges) = (order.authorizations(), Vec::new());
     while let Some(authorization) = authorizations.next().await {
@@ -215,7 +217,7 @@ async fn challenges(order: &mut Order, start: bool) -> anyhow::Result<Vec<AcmeCh
             domain: challenge.identifier().to_string(),
             digest: Bytes::copy_from_slice(challenge.key_authorization().digest().as_ref()),
         });
-        // An earlier attempt may have started it.
+        // An earlier attempt may have started this challenge.
         if start && challenge.status == ChallengeStatus::Pending {
             challenge.set_ready().await?;
         }
@@ -223,7 +225,8 @@ async fn challenges(order: &mut Order, start: bool) -> anyhow::Result<Vec<AcmeCh
     Ok(challenges)
 }
 
-/// The names that the CA could not validate, with its reason for the first of them.
+/// Returns a failure that lists the names that the CA could not validate, with its reason for the
+/// first of them.
 async fn failed_challenges(order: &mut Order) -> Option<Failure> {
     let (mut authorizations, mut names, mut first) = (order.authorizations(), Vec::new(), None);
     while let Some(authorization) = authorizations.next().await {

@@ -1,5 +1,5 @@
-//! What the nodes share about a certificate, and when the next one may be ordered. No clock and no
-//! I/O.
+//! The certificate state that nodes share, and the rules for when the next certificate may be
+//! ordered. This module reads no clock and does no I/O.
 
 #[cfg(test)]
 mod tests;
@@ -15,41 +15,47 @@ use super::{
     failure::Recovery,
 };
 
-/// The longest pause that a CA can ask for. A later time is from a wrong clock.
+/// Maximum retry delay that a CA can request, in seconds. A retry time further in the future is
+/// attributed to a wrong clock.
 pub(super) const MAX_PAUSE: u64 = 7 * DAY;
 
-/// How often the CA must deny an order that it may have issued before the order is abandoned. One
-/// denial can come from a replica of the CA that lags behind.
+/// The number of times that the CA must reject a possibly fulfilled order before the order is
+/// abandoned. A single rejection can come from a lagging replica of the CA.
 const MAX_REJECTIONS: u32 = 3;
 
-/// A certificate for names that have left `acme.domains` is retained if it is among this many.
+/// A certificate that covers only names removed from `acme.domains` is retained while there are
+/// fewer than this many earlier certificates.
 const MAX_FORMER_CERTIFICATES: usize = 4;
 
-/// The limit of keys that await deactivation or revocation. A rotation usually adds two.
+/// Maximum number of keys waiting to be deactivated or revoked. A rotation of the cluster CA
+/// usually adds two.
 const MAX_RETIRED: usize = 128;
 
-/// Nodes share a record if they agree on this.
+/// The settings on which nodes must agree in order to share a record.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Scope {
     pub(super) directory: String,
-    /// Sorted.
+    /// The configured domains, sorted.
     pub(super) domains: Vec<String>,
-    /// The oldest cluster CA that the node trusts. So its rotation replaces these keys too, once
-    /// its holders can no longer ask for them.
+    /// The fingerprint of the oldest cluster CA that the node trusts. Rotating the cluster CA
+    /// therefore replaces the ACME keys too, as soon as holders of the old CA can no longer request
+    /// them.
     pub(super) cluster_ca: String,
 }
 
-/// Has private keys, and therefore no `Debug`.
+/// The ACME state that a node stores and shares. It contains private keys, so it does not implement
+/// `Debug`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) scope: Scope,
     /// The newest certificate.
     pub(super) certificate: Option<Certificate>,
     pub(super) attempts: Attempts,
-    /// Earlier certificates that have a name which all newer ones are missing, newest first.
+    /// Older certificates that cover a name which no newer certificate covers, newest first.
     #[serde(default)]
     earlier: Vec<Certificate>,
-    /// The keys that this node still has to invalidate at the CA. They are not merged.
+    /// The keys that this node still has to invalidate at the CA. This list is not merged between
+    /// nodes.
     #[serde(default)]
     pub(super) retired: Vec<Retired>,
 }
@@ -65,17 +71,17 @@ pub(super) enum Retired {
     },
 }
 
-/// The greater one is the later.
+/// The state of the ordering attempts. The derived ordering ranks the more recent state higher.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Attempts {
-    /// Grows with every change.
+    /// A version number that is incremented on every change.
     sequence: u64,
-    /// Attempts since the last that succeeded.
+    /// The number of attempts since the last successful one.
     pub(super) failures: u32,
-    /// Unix second before which no node may begin another.
+    /// The Unix time in seconds before which no node may start another attempt.
     next_at: u64,
     error: String,
-    /// Credentials at the CA, as JSON.
+    /// The credentials of the account at the CA, as JSON.
     pub(super) account: Option<String>,
     pub(super) order: Option<PendingOrder>,
 }
@@ -102,7 +108,8 @@ pub(super) enum Progress {
 }
 
 impl Record {
-    /// Starts over in another scope. The account and its order remain if only the names differ.
+    /// Switches the record to a new scope and resets the attempts. The account and its pending
+    /// order are retained if only the domains changed.
     pub(super) fn enter(&mut self, scope: Scope) {
         if scope == self.scope {
             return;
@@ -133,7 +140,7 @@ impl Record {
             .drain(..self.retired.len().saturating_sub(MAX_RETIRED));
     }
 
-    /// Takes what is newer in another node's record, if that has the same scope.
+    /// Merges the newer parts of another node's record into this one, if both have the same scope.
     pub(super) fn merge(&mut self, other: Self) {
         if other.scope == self.scope {
             let mut all = Vec::from_iter(self.certificates().chain(other.certificates()).cloned());
@@ -143,7 +150,7 @@ impl Record {
         }
     }
 
-    /// Retains the first certificate, and each later one that adds a name.
+    /// Retains the newest certificate, and each older one that covers an additional name.
     fn set_certificates(&mut self, newest_first: Vec<Certificate>) {
         let mut all = newest_first.into_iter();
         (self.certificate, self.earlier) = (all.next(), Vec::new());
@@ -160,7 +167,7 @@ impl Record {
         }
     }
 
-    /// The certificates that the node serves, newest first.
+    /// Returns the certificates that the node serves, newest first.
     pub(super) fn certificates(&self) -> impl Iterator<Item = &Certificate> {
         self.certificate.iter().chain(&self.earlier)
     }
@@ -173,19 +180,20 @@ impl Record {
         self.certificates().find(|it| it.covers(name))
     }
 
-    /// The domains that need a new certificate, each with its present one.
+    /// Returns the domains that need a new certificate, each with its current certificate.
     fn due(&self, now: u64) -> impl Iterator<Item = (&String, Option<&Certificate>)> {
         let domains = self.scope.domains.iter();
         let domains = domains.map(|name| (name, self.certificate_for(name)));
         domains.filter(move |(_, certificate)| certificate.is_none_or(|it| it.is_due(now)))
     }
 
-    /// `true` if a domain needs a certificate, or an order is unfinished.
+    /// Returns `true` if a domain needs a certificate, or an order is unfinished.
     pub(super) fn is_due(&self, now: u64) -> bool {
         self.due(now).next().is_some() || self.attempts.order.is_some()
     }
 
-    /// `true` if these names should get a certificate without the domains that have just failed.
+    /// Returns `true` if `names` should get their own certificate, without the domains that have
+    /// just failed.
     pub(super) fn needs_separate_order(&self, now: u64, names: &[String]) -> bool {
         let is_fresh = |it: &Certificate| it.is_current && it.cooldown().contains(&now);
         self.attempts.order.is_none()
@@ -205,7 +213,8 @@ impl Record {
         }
     }
 
-    /// Counts an attempt as failed until it succeeds, so that crashes do not shorten the pauses.
+    /// Records the start of an attempt. It counts as failed until it succeeds, so that crashes do
+    /// not shorten the retry delay.
     pub(super) fn begin(&mut self, now: u64) {
         self.attempts.failures = self.attempts.failures.saturating_add(1);
         self.advance(now + self.pause_after_failure());
@@ -221,8 +230,8 @@ impl Record {
         self.advance(self.attempts.next_at);
     }
 
-    /// Drops the order and the account if the next attempt cannot use them. An order that the CA
-    /// never completes is dropped too, before the present certificate expires because of it.
+    /// Discards the order and the account if the next attempt cannot use them. An order that the CA
+    /// never completes is discarded too, before it causes the current certificate to expire.
     pub(super) fn recover(&mut self, now: u64, recovery: Recovery, progress: Progress) {
         let lifetime = self
             .certificate
@@ -248,13 +257,15 @@ impl Record {
         }
     }
 
-    /// `retry_after` is the pause that the CA has asked for.
+    /// Records a failed attempt and schedules the next one. `retry_after` is the delay in seconds
+    /// that the CA requested.
     pub(super) fn fail(&mut self, now: u64, error: String, retry_after: u64) {
         self.attempts.error = error;
         self.advance(now + self.pause_after_failure().max(retry_after.min(MAX_PAUSE)));
     }
 
-    /// Adds a new certificate. The attempt stays failed if a domain that is due is missing from it.
+    /// Adds a new certificate. The attempt still counts as failed if the certificate does not cover
+    /// every domain that is due.
     pub(super) fn succeed(&mut self, now: u64, mut certificate: Certificate) {
         certificate.obtained_at = now;
         let mut next_at = self.attempts.next_at;
@@ -276,8 +287,9 @@ impl Record {
         self.attempts.next_at = next_at;
     }
 
-    /// Let's Encrypt allows five failed validations at once and then one in 12 minutes, and suspends
-    /// a name after about a thousand. A short-lived certificate gets ten attempts before it expires.
+    /// Returns the retry delay in seconds. Let's Encrypt allows a burst of five failed validations
+    /// and then one every 12 minutes, and suspends a name after about a thousand. A short-lived
+    /// certificate gets ten attempts before it expires.
     fn pause_after_failure(&self) -> u64 {
         let pause = match self.attempts.failures {
             ..=1 => 15,
@@ -290,10 +302,11 @@ impl Record {
         pause.min(lifetime.map_or(pause, |it| it.div_ceil(30)))
     }
 
-    /// What an operator has to know; empty while all is well.
+    /// Describes the problem that an operator needs to know about. Returns an empty string if there
+    /// is none.
     pub(super) fn trouble(&self, now: u64) -> String {
         let Attempts { error, .. } = &self.attempts;
-        // The message is about the domains whose certificate ends first.
+        // The message is about the domains whose certificate expires first.
         let end =
             |certificate: Option<&Certificate>| certificate.map_or(0, |it| it.expires_at).max(now);
         let Some((_, first)) = self.due(now).min_by_key(|(_, it)| end(*it)) else {

@@ -19,15 +19,16 @@ use super::{
     transport::{Directory, Transport, retry_after},
 };
 
-/// The seconds between two queries, unless the CA requests another interval.
+/// The number of seconds between two queries, unless the CA requests another interval.
 const DEFAULT_INTERVAL: u64 = 6 * HOUR;
 const INTERVAL_AFTER_FAILURE: u64 = HOUR;
 
-/// The time from the last query to the next, for each certificate by its PEM text.
+/// The period from the last query to the next one for each certificate, keyed by its PEM text.
 pub(super) type QuerySchedule = HashMap<String, Range<u64>>;
 
 impl Acme {
-    /// Makes the queries that are due. After a failure, the last known renewal time stays in force.
+    /// Queries the CA for the renewal time of each certificate whose query is due. After a failure,
+    /// the last known renewal time still applies.
     pub(super) async fn query_renewal_info(&self, schedule: &mut QuerySchedule) {
         let now = self.now();
         schedule.retain(|_, pause| pause.contains(&now));
@@ -83,7 +84,8 @@ impl Acme {
     }
 }
 
-/// The identifier by which the CA knows a certificate: its issuer's key and its serial number.
+/// Returns the identifier by which the CA knows a certificate: its issuer's key id and its serial
+/// number.
 pub(super) fn certificate_id(certificate: &Certificate) -> Option<CertificateIdentifier<'static>> {
     let key = certificate.certified_key().ok()?;
     let (_, leaf) = parse_x509_certificate(key.cert.first()?).ok()?;

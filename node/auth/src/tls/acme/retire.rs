@@ -1,7 +1,7 @@
 //! Deactivates the account and revokes the certificates that a removed node may still hold.
 //!
 //! Every node does this for the keys that it had, so the work needs no coordination and survives
-//! the loss of any node. The CA tells all but the first that it is already done.
+//! the loss of any node. Every node but the first gets a response that the work is already done.
 
 use std::time::Duration;
 
@@ -29,9 +29,9 @@ use super::{
 };
 use crate::tls::identity::identity;
 
-/// Paces the passes over the retired keys.
+/// The retry schedule for invalidating retired keys.
 pub(super) struct RetireSchedule {
-    /// The keys that the last pass left over.
+    /// The keys that the last pass did not invalidate.
     remaining: Vec<Retired>,
     backoff: Backoff,
     next_at: Instant,

@@ -26,12 +26,13 @@ pub const CHALLENGE_PROTOCOL: &[u8] = b"acme-tls/1";
 
 const CHALLENGE_LIFETIME: Duration = Duration::from_secs(300);
 
-/// Members may differ in their names, and each asks all others to respond for them.
+/// Maximum number of active challenges. Members may have different domains, and each sends its
+/// challenges to all the others.
 const MAX_CHALLENGES: usize = 10 * MAX_DOMAINS;
 
 #[derive(Debug, Default)]
 pub(in crate::tls) struct Served {
-    /// `acme.domains`.
+    /// The names in `acme.domains`. Unset if ACME is disabled.
     pub(super) domains: OnceLock<Vec<String>>,
     /// The certificates from the CA, newest first.
     pub(super) chains: ArcSwap<Vec<Chain>>,
@@ -41,13 +42,14 @@ pub(in crate::tls) struct Served {
 /// Where the valid certificate for a domain comes from.
 pub(in crate::tls) enum Source {
     Acme(Chain),
-    /// `tls.certificate`.
+    /// The certificate comes from the file in `tls.certificate`.
     File,
     None,
 }
 
 impl Served {
-    /// The certificate for a handshake, or else `other`. `file` is `tls.certificate`.
+    /// Selects the certificate for a handshake, falling back to `other` if ACME has none. `file` is
+    /// the chain from `tls.certificate`.
     pub(in crate::tls) fn resolve(
         &self,
         hello: &ClientHello<'_>,
@@ -69,7 +71,8 @@ impl Served {
             // The certificate has expired by this node's clock, which may be wrong.
             Source::None => self.chain_for(name),
         };
-        // A name that has left `acme.domains` keeps its certificate unless it has another.
+        // A name that was removed from `acme.domains` keeps its ACME certificate unless `other`
+        // covers it.
         let own = own.filter(|_| self.covers(name) || !is_for(&other, name));
         Some(own.map_or(other, |chain| chain.key))
     }
@@ -100,7 +103,8 @@ impl Served {
         self.domains.get().is_some()
     }
 
-    /// `true` for a name that has the CA's certificate, or will get it.
+    /// Returns `true` if `name` is in `acme.domains`, so that it has or will get a certificate from
+    /// the CA.
     pub(in crate::tls) fn covers(&self, name: &str) -> bool {
         let mut domains = self.domains().iter();
         domains.any(|domain| domain.eq_ignore_ascii_case(name))
@@ -110,14 +114,15 @@ impl Served {
         self.chains.load().first().map(|chain| chain.expires_at)
     }
 
-    /// Responds to this challenge for the next minutes.
+    /// Registers a challenge, so that the node responds to it for the next few minutes.
     pub(super) fn accept(&self, challenge: &AcmeChallenge) -> anyhow::Result<()> {
         ensure!(challenge.digest.len() == 32, "expected a SHA-256");
         let mut params = CertificateParams::new([challenge.domain.clone()])?;
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&challenge.digest)];
         let key = KeyPair::generate()?;
         let chain = vec![params.self_signed(&key)?.der().clone()];
-        // Unchecked, since rustls rejects the critical extension that only the CA has to know.
+        // Skip the usual checks, because rustls rejects the critical extension that only the CA
+        // needs to understand.
         let response = CertifiedKey::new(chain, any_supported_type(&key.into())?);
         let mut challenges = self.challenges.lock();
         challenges.retain(|_, (since, _)| since.elapsed() < CHALLENGE_LIFETIME);

@@ -1,4 +1,4 @@
-//! HTTP requests to the CA, which are sent as `[outbound]` says.
+//! HTTP requests to the CA, sent with the `[outbound]` settings.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(super) struct Directory {
     pub(super) renewal_info: Option<String>,
 }
 
-/// The connections of one attempt. Clones share them.
+/// The HTTP client of one attempt. Clones share its connections.
 #[derive(Clone)]
 pub(super) struct Transport {
     client: HttpClient<BodyWrapper<Bytes>>,
@@ -39,7 +39,7 @@ pub(super) struct Transport {
 struct Rejections {
     /// The longest `Retry-After` of a failed request, in seconds.
     retry_after: u64,
-    /// The problem of the last response, if it had one.
+    /// The problem document of the last response, if that was an error.
     last: Option<Problem>,
 }
 
@@ -55,7 +55,7 @@ impl Transport {
         Account::builder_with_http(Box::new(self.clone()))
     }
 
-    /// The pause in seconds that the CA has requested.
+    /// Returns the retry delay in seconds that the CA has requested.
     pub(super) fn retry_after(&self) -> u64 {
         self.rejections.lock().retry_after
     }
@@ -151,7 +151,7 @@ fn problem_of(status: u16, document: &Value) -> Problem {
     }
 }
 
-/// The `Retry-After` header, in seconds from now.
+/// Parses the `Retry-After` header into a number of seconds from now.
 pub(super) fn retry_after(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let seconds: u64 = value.parse().ok().or_else(|| {

@@ -10,7 +10,7 @@ pub(super) fn rotation(new: &ClusterCa, phase: Phase) -> Rotation {
     }
 }
 
-/// The content of the file after each phase of a rotation from `old` to `new`.
+/// Returns the content of `ca.pem` after each phase of a rotation from `old` to `new`.
 pub fn phases(old: &ClusterCa, new: &ClusterCa) -> [ClusterCa; 3] {
     let mut ca = old.clone();
     [Phase::Trust, Phase::Use, Phase::Drop].map(|phase| {

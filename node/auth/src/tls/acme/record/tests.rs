@@ -29,7 +29,8 @@ fn issued(days: u64) -> Record {
     record
 }
 
-/// The times at which orders begin within some days, if `end` ends each at once.
+/// Simulates a number of days and returns the times at which orders start. `end` finishes each
+/// order immediately.
 fn orders(mut record: Record, days: u64, end: fn(&mut Record, u64)) -> Vec<u64> {
     let mut times = Vec::new();
     for now in (START..START + days * DAY).step_by(15) {

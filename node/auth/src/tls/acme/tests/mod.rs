@@ -51,7 +51,7 @@ impl Scene {
         self.consensus.set_now(ca.now);
     }
 
-    /// Starts the node from its file after some seconds, and runs one round.
+    /// Advances the clock by `seconds`, starts the node from its saved file, and runs one round.
     async fn run_after(&self, seconds: u64) -> Arc<Acme> {
         self.advance(seconds);
         let (cluster, me, state) = (ClusterId(1), NodeId(1), self.consensus.state());

@@ -31,7 +31,7 @@ pub(super) struct ScriptedCa {
     pub(super) window: Option<Range<u64>>,
     pub(super) rejects_replacements: bool,
     pub(super) orders: Vec<Value>,
-    /// Certificates by the index of their order.
+    /// The issued certificates, keyed by the index of their order.
     pub(super) issued: HashMap<usize, String>,
     requests: Vec<String>,
 }
@@ -58,7 +58,7 @@ impl ScriptedCa {
         ca
     }
 
-    /// The number of requests for a resource so far.
+    /// Returns the number of requests for a resource so far.
     pub(super) fn count(&self, resource: &str) -> usize {
         self.requests.iter().filter(|it| *it == resource).count()
     }
