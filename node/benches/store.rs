@@ -1,4 +1,4 @@
-//! Benchmarks of the local store, beside the raw speed of disk and processor.
+//! Benchmarks of the local store, compared with the raw speed of the disk and the processor.
 //!
 //! `cargo bench -p weir-node --bench store`
 
@@ -36,7 +36,7 @@ use weir_node::store::{Capacity, Durability, LocalStore, StoreConfig};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds of blobs, so that none comes twice.
+/// The seed for the next generated blob, so that no two blobs are equal.
 static SEED: AtomicU64 = AtomicU64::new(1);
 
 fn open(dir: &TempDir, durability: Durability) -> Arc<LocalStore> {
@@ -246,7 +246,7 @@ fn million(c: &mut Criterion) {
         });
     });
     group.finish();
-    // Without the checkpoint, from the segments.
+    // Remove the checkpoint, so that the index is rebuilt from the segments.
     store.close();
     drop(store);
     std::fs::remove_file(dir.path().join("index.checkpoint")).unwrap();
@@ -256,7 +256,7 @@ fn million(c: &mut Criterion) {
     assert_eq!(store.report().blobs, BLOBS);
 }
 
-/// Memory of this process, by /proc/self/statm.
+/// Returns the resident memory of this process, read from `/proc/self/statm`.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: u64 = statm.split(' ').nth(1).unwrap().parse().unwrap();

@@ -1,9 +1,9 @@
-//! Benchmark of writes into a full store, beside the same writes into an empty one.
+//! Benchmark of writes into a full store, compared with the same writes into an empty one.
 //!
-//! A full store has to evict as much as is written. What that costs must not
-//! depend on how much it holds, so it is measured with more and more blobs.
-//! `WEIR_BENCH_BLOBS=100000000` measures with so many alone; a hundred million
-//! take 7 GB of memory and 15 GB of disk.
+//! A full store has to evict as much as is written. The cost of that must not depend on how much
+//! the store holds, so it is measured with increasing numbers of blobs.
+//! `WEIR_BENCH_BLOBS=100000000` measures only with that number; a hundred million blobs take 7 GB
+//! of memory and 15 GB of disk.
 
 use std::{
     env,
@@ -25,10 +25,11 @@ use super::{fresh, resident_bytes};
 
 const BLOBS: [u64; 2] = [1_000_000, 10_000_000];
 
-/// Turns that the two stores take, so that a disk that slows down affects both.
+/// The number of rounds in which the two stores alternate, so that a disk that slows down affects
+/// both.
 const ROUNDS: u64 = 8;
 
-/// Load of one round: blobs of one size, by some writers at once.
+/// The load of one round: blobs of one size, written by several concurrent writers.
 struct Load {
     name: &'static str,
     len: usize,
@@ -51,7 +52,7 @@ const LOADS: [Load; 2] = [
     },
 ];
 
-/// Numbers of blobs to measure with.
+/// Returns the numbers of blobs to measure with.
 pub(super) fn sizes() -> Vec<u64> {
     let wanted = env::var("WEIR_BENCH_BLOBS").ok();
     let wanted = wanted.map(|blobs| vec![blobs.parse().unwrap()]);
@@ -89,8 +90,7 @@ pub(super) fn measure() {
     }
 }
 
-/// A store without any room left that holds what will be evicted, and so many blobs
-/// that came later.
+/// Creates a full store that holds the blobs to be evicted, followed by `blobs` newer ones.
 async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     let store = open(dir, 1 << 40, Durability::Os);
     for load in &LOADS {
@@ -98,7 +98,7 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
             load.write(&store).await;
         }
     }
-    // A store second later, so that these are not evicted first.
+    // Let the store time advance, so that the following blobs are not evicted first.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for batch in batches(blobs) {
         let responses = store.put_batch(batch.collect()).await;
@@ -107,7 +107,7 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     let used = store.report().usage.used_bytes;
     store.close();
     drop(store);
-    // Eviction begins at 15/16 of what is left beside two segments and two
+    // Eviction begins at 15/16 of the capacity that remains after reserving two segments and two
     // checkpoints.
     let kept_free = 2 * StoreConfig::default().segment_bytes + 2 * 60 * blobs;
     let begun = Instant::now();
@@ -117,7 +117,7 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     store
 }
 
-/// So many different small blobs, in batches.
+/// Generates `blobs` distinct small blobs, in batches.
 pub(super) fn batches(blobs: u64) -> impl Iterator<Item = impl Iterator<Item = Verified>> {
     const BATCH: u64 = 10_000;
     (0..blobs / BATCH).map(|batch| {
@@ -127,7 +127,7 @@ pub(super) fn batches(blobs: u64) -> impl Iterator<Item = impl Iterator<Item = V
     })
 }
 
-/// A store that leases nothing.
+/// Opens a store that grants no leases.
 pub(super) fn open(dir: &TempDir, capacity: u64, durability: Durability) -> Arc<LocalStore> {
     let config = StoreConfig {
         capacity: Capacity::Bytes(capacity),
@@ -144,7 +144,7 @@ impl Load {
         (self.len * self.writers * self.each) as u64
     }
 
-    /// Writes for one round; how long it takes until as much has been evicted.
+    /// Writes one round of blobs. Returns the time until the same amount has been evicted.
     async fn write(&self, store: &Arc<LocalStore>) -> Duration {
         let blobs: Vec<Vec<Bytes>> = (0..self.writers)
             .map(|_| (0..self.each).map(|_| fresh(self.len)).collect())
@@ -161,7 +161,7 @@ impl Load {
         for writer in join_all(writers).await {
             writer.unwrap();
         }
-        // What is left is less than a segment, the unit of eviction.
+        // Wait until the excess is less than a segment, which is the unit of eviction.
         let spare = StoreConfig::default().segment_bytes;
         while {
             let usage = store.report().usage;

@@ -1,7 +1,7 @@
-//! Benchmark of a retention pass that keeps all that a store holds, and of writes meanwhile.
+//! Benchmark of a retention pass that marks every blob in a store, and of concurrent writes.
 //!
-//! The pass does not rest here, as it does in a cluster: this is its whole work for one node,
-//! and the most that writes could wait for it. `WEIR_BENCH_BLOBS` says how many blobs.
+//! Unlike in a cluster, the pass does not pause here. This measures its total work for one node,
+//! and the longest that it could delay writes. `WEIR_BENCH_BLOBS` sets the number of blobs.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use super::{
     full::{batches, open, sizes},
 };
 
-/// Between two writes that are measured.
+/// The interval between two measured writes.
 const PACE: Duration = Duration::from_millis(5);
 const QUIET: Duration = Duration::from_secs(5);
 
@@ -57,7 +57,7 @@ pub(super) fn measure() {
     }
 }
 
-/// Small writes at a steady pace.
+/// A background task that makes small writes at a steady rate.
 struct Writing {
     ended: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<Vec<Duration>>,
@@ -81,7 +81,7 @@ impl Writing {
         Self { ended, task }
     }
 
-    /// Ends the writes; how long they took in the 99th percentile.
+    /// Stops the writes, and returns their 99th percentile latency.
     async fn stop(self) -> Duration {
         self.ended.store(true, Relaxed);
         let mut took = self.task.await.unwrap();

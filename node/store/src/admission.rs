@@ -1,5 +1,5 @@
-//! Admission of writes: space is reserved before anything is written, and what
-//! is in the way is evicted first.
+//! Admission of writes: reserves space before anything is written, evicting blobs first if
+//! necessary.
 
 use std::{
     sync::Arc,
@@ -32,10 +32,11 @@ use crate::{
     volume::{DiskSpace, Reservation, Volume},
 };
 
-/// Attempts of a write whose freed space others take before it.
+/// Maximum number of times that a write frees space. It must try again whenever another write takes
+/// that space first.
 const ADMISSION_TRIES: u32 = 16;
 
-/// Longest time that a write waits for the compressor before it is rejected.
+/// Maximum time that a write waits for the compressor to free space before it is rejected.
 const COMPRESSION_WAIT: Duration = Duration::from_secs(5);
 
 /// Decides which writes the store accepts, and explains rejections.
@@ -51,15 +52,15 @@ pub(crate) struct Admission {
     pub(crate) shares: Arc<Shares>,
     pub(crate) permit: Arc<EvictionPermit>,
     pub(crate) compressor: Arc<CompressorControl>,
-    /// Summary of what retention keeps, for error messages. A blocking mutex: held to copy it.
+    /// A summary of what retention rules and pins retain, for error messages. The blocking mutex is
+    /// held only to copy it.
     pub(crate) kept: Mutex<String>,
 }
 
 impl Admission {
-    /// Reserves space for a blob; waits for an eviction if there is none. A replica
-    /// that is not leased is admitted below the high-water mark only, and evicts
-    /// only blobs used earlier than it. If nothing can be evicted, any other blob waits for the
-    /// compressor.
+    /// Reserves space for a blob, waiting for an eviction if necessary. An unleased replica is
+    /// admitted only below the high-water mark, and evicts only blobs that were used less recently.
+    /// Any other blob waits for the compressor if nothing can be evicted.
     pub(crate) async fn admit(&self, bytes: u64, source: Source) -> Result<Reservation, Error> {
         let moment = self.index.moment(self.clock.now());
         let scope = match source {
@@ -100,8 +101,8 @@ impl Admission {
         Err(self.no_space(bytes))
     }
 
-    /// Checks that the index and the volume's inodes suffice for so many more blobs; waits for an
-    /// eviction if they do not. A replica that is not leased evicts nothing.
+    /// Checks that the index and the volume's inodes have capacity for `blobs` more blobs, and
+    /// waits for an eviction if not. An unleased replica never triggers an eviction.
     pub(crate) async fn admit_blobs(&self, blobs: u64, source: Source) -> Result<(), Error> {
         for resource in Resource::ALL {
             if let Source::Adopted(replica) = source
@@ -124,7 +125,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Bytes of the blobs that the compressor is going to examine.
+    /// Returns the total size of the blobs that the compressor has yet to examine, or 0 if it is
+    /// disabled.
     pub(crate) fn compressible_bytes(&self) -> u64 {
         match self.compressor.is_enabled() {
             true => self.index.counts().footprint().backlog,
@@ -132,8 +134,9 @@ impl Admission {
         }
     }
 
-    /// In a full store, makes an instance that is over its share free the space for its own upload.
-    /// Fails if all its blobs are kept or in use, or if those would take the share of another.
+    /// In a full store, makes an instance that is over its share evict its own blobs for its
+    /// upload. Fails if all its blobs are retained or leased, or if its protected blobs would take
+    /// up another instance's share.
     pub(crate) async fn admit_to_share(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
         if self.shares.may_crowd_others(namespace, bytes) {
             if !self.shares.has_current_scan() {
@@ -150,7 +153,7 @@ impl Admission {
         self.volume.unless_stalled(freed).await
     }
 
-    /// `true` if the replica is purged, superseded or would be evicted again: see
+    /// Returns `true` if the replica is purged, is superseded, or would be evicted again. See
     /// [`weir_core::blob::Inventory::declines`].
     pub(crate) fn declines(&self, blob: &Held) -> bool {
         if self.purged.contains(&blob.digest) || self.index.is_superseded(&blob.digest) {
@@ -178,7 +181,8 @@ impl Admission {
             .declines(last_use, upload_len(blob.digest.size), fill)
     }
 
-    /// Rejects a write for which nothing can be evicted.
+    /// Returns the error for a write of `bytes` for which nothing can be evicted, and records the
+    /// rejection.
     pub(crate) fn no_space(&self, bytes: u64) -> Error {
         let limit = self.volume.limit();
         let size = bytes_text(bytes);
@@ -198,7 +202,8 @@ impl Admission {
         self.volume.refuse(Some(bytes), why)
     }
 
-    /// Rejects a write for lack of another resource than space.
+    /// Returns the error for a write that is rejected because index memory or inodes are exhausted,
+    /// and records the rejection.
     pub(crate) fn exhausted(&self, resource: Resource) -> Error {
         let why = match resource {
             Resource::Index => format!(
@@ -215,7 +220,8 @@ impl Admission {
         self.volume.refuse(Some(u64::MAX), why)
     }
 
-    /// Explains a rejection that a larger `store.capacity` would not prevent.
+    /// Returns the message for a rejection caused by a full disk, which a larger `store.capacity`
+    /// would not prevent.
     fn disk_is_full(&self, size: &str, DiskSpace { total, free }: DiskSpace) -> String {
         let own = self.volume.used();
         let others = total.saturating_sub(free).saturating_sub(own);
@@ -235,7 +241,8 @@ impl Admission {
         )
     }
 
-    /// The cause and the remedies, of which `grow` is the first.
+    /// Explains why nothing can be evicted, and lists the remedies. `grow` is the first remedy to
+    /// suggest.
     fn why_nothing_is_evicted(&self, grow: &str) -> String {
         if !self.permit.holds() {
             return "it may have missed a pin, so it evicts nothing until it has reached a leader \
@@ -255,7 +262,8 @@ impl Admission {
                 "keep less (`weir retention plan`), ",
             ),
         };
-        // A lease is a promise to a running build, so a shorter setting does not cut it.
+        // A running build relies on its leases, so lowering the setting does not shorten existing
+        // ones.
         let now = self.clock.now();
         let end = self
             .candidates

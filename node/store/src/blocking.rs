@@ -8,17 +8,17 @@ use weir_core::{Error, memory, task::spawn_blocking};
 
 use crate::{error::closed, volume::Volume};
 
-/// Most reads that wait for the disk concurrently. Together with the limit on writes, this leaves
-/// 64 of Tokio's 512 blocking threads to the rest of the node, however long the disk hangs.
+/// Maximum number of concurrent disk reads. Together with the limit on writes, this leaves 64 of
+/// Tokio's 512 blocking threads to the rest of the node, however long the disk hangs.
 const CONCURRENT_READS: usize = 192;
 
-/// So many of the threads of a large node as the memory limit allows: each costs about a megabyte in
-/// the allocator.
+/// Scales a thread count down to the node's memory limit, since each thread costs about a megabyte
+/// in the allocator. `full` is the count for a large node.
 pub(crate) fn threads(full: usize) -> usize {
     memory::scaled(full).max(8)
 }
 
-/// Limits the threads that disk reads occupy. Clones share the limit.
+/// Limits the number of threads that disk reads occupy. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct ReadPool {
     volume: Arc<Volume>,
@@ -31,8 +31,8 @@ impl ReadPool {
         Self { volume, permits }
     }
 
-    /// Runs a read on a blocking thread. A stalled volume is still read, since a frozen file
-    /// system can be, but then no caller waits for a permit.
+    /// Runs a read on a blocking thread. Reads are still attempted on a stalled volume, since a
+    /// frozen file system can be read, but they fail instead of waiting for a permit.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -53,7 +53,7 @@ impl ReadPool {
     }
 }
 
-/// Runs work on a blocking thread, without a limit.
+/// Runs `work` on a blocking thread, with no limit on concurrency.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
@@ -62,10 +62,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(|error| Error::Internal(format!("read: {error}")))
 }
 
-/// Runs a future on this thread, which may be inside a Tokio task.
+/// Runs a future to completion on the current thread, which may be inside a Tokio task.
 ///
-/// A task that has used up its budget is told to wait by every semaphore and channel, and is woken
-/// only after it has yielded. Blocking there would never end, so the budget must not apply.
+/// Once a task has used up its cooperative budget, every semaphore and channel returns `Pending`
+/// until the task yields. Blocking at that point would hang forever, so the budget is disabled.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     futures::executor::block_on(unconstrained(future))
 }

@@ -1,4 +1,4 @@
-//! Capacity of a store: a share of its volume, or a number of bytes.
+//! The capacity of a store: a percentage of its volume, or a number of bytes.
 
 use std::fmt;
 
@@ -8,21 +8,22 @@ use serde::{
 };
 use weir_core::types::units::parse_bytes;
 
-/// Largest share. Raft and the applied state are on the volume, too.
+/// Maximum percentage of the volume that the store may use. The Raft log and the applied state need
+/// space on the volume too.
 const PERCENT_MAX: u8 = 95;
 
 const EXPECTED: &str = "a share of the volume such as \"90%\", or a size such as \"500GiB\"";
 
-/// Disk space that a store may take, blobs and overhead together.
+/// The disk space that a store may use, including blobs and overhead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capacity {
-    /// Of the volume. It grows with it.
+    /// A percentage of the volume's size. The capacity grows with the volume.
     Percent(u8),
     Bytes(u64),
 }
 
 impl Capacity {
-    /// The capacity in bytes, on a volume of this size.
+    /// Returns the capacity in bytes on a volume of `volume_bytes`.
     #[must_use]
     pub fn on(self, volume_bytes: u64) -> u64 {
         match self {

@@ -21,17 +21,18 @@ use crate::{
     volume::Volume,
 };
 
-/// Bytes after which a checkpoint is synced. One sync of gigabytes would look like a stall.
+/// The number of bytes written between syncs of a checkpoint. A single sync of gigabytes would look
+/// like a disk stall.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// Writer of checkpoints.
+/// Writes checkpoints of the index, one at a time.
 pub(crate) struct Checkpointer {
     volume: Arc<Volume>,
     clock: Arc<Clock>,
     index: Arc<Index>,
     leases: Arc<Leases>,
-    /// Held while a checkpoint is written, since two would share a temporary file. A blocking
-    /// mutex: only threads that may block write checkpoints.
+    /// This lock is held while a checkpoint is written, since concurrent checkpoints would share a
+    /// temporary file. It is a blocking mutex, because only blocking threads write checkpoints.
     writing: Mutex<()>,
 }
 
@@ -68,8 +69,8 @@ impl Checkpointer {
         }
     }
 
-    /// Replaces the checkpoint. All records before `position` are durable and in
-    /// the index. Returns its number.
+    /// Replaces the checkpoint, and returns the new checkpoint's number. All records before
+    /// `position` must be durable and in the index.
     pub(crate) fn write(&self, position: Location) -> Result<u64, Error> {
         let volume = &self.volume;
         volume.check_root()?;
@@ -97,8 +98,8 @@ impl Checkpointer {
             disk.sync_dir(Path::new(""))
         });
         if let Err(error) = written {
-            // Best effort: it would take space until the next one, and there was too
-            // little.
+            // Best effort: the temporary file would otherwise use scarce space until the next
+            // checkpoint.
             let _ = volume.disk.remove(&temporary);
             return Err(volume.failed("cannot write a checkpoint", &error));
         }
@@ -126,8 +127,8 @@ impl Checkpointer {
     }
 }
 
-/// Writes the sections, each while no shard is locked: another thread that wants it
-/// would wait for the disk.
+/// Encodes each shard's section and passes it to `write`. No shard is locked during `write`, so
+/// other threads never wait for the disk.
 fn each_section(
     index: &Index,
     head: &Head,

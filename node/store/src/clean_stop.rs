@@ -1,8 +1,9 @@
-//! Marker file `stopped`: the store was closed, and has not been opened since.
+//! The marker file `stopped`, which shows that the store was closed cleanly and has not been opened
+//! since.
 //!
-//! While it exists, the checkpoint that it names lists exactly the segments and files that must
-//! be there. After a crash, one that is absent may as well have been evicted. It has the format of
-//! the [marker of leases](crate::leases::marker).
+//! While the marker exists, the checkpoint that it names lists exactly the segments and files that
+//! must be present. After a crash, a missing one may simply have been evicted. The file has the
+//! same format as the [lease marker](crate::leases::marker).
 
 use std::io;
 
@@ -16,12 +17,13 @@ pub(crate) fn write(disk: &dyn Disk, checkpoint: u64) -> io::Result<()> {
     marker::write_at(disk, PATH, checkpoint)
 }
 
-/// The number of the checkpoint; `None` if the store was not closed.
+/// Returns the number of the checkpoint written at shutdown, or `None` if the store was not closed
+/// cleanly.
 pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
     marker::read_at(disk, PATH)
 }
 
-/// Removes the marker, durably. Call it before the store deletes anything.
+/// Removes the marker durably. Call this before the store deletes anything.
 pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
     marker::remove_at(disk, PATH)
 }

@@ -1,32 +1,32 @@
-//! Store time: seconds during which the store was open.
+//! Store time: a clock that counts the seconds during which the store has been open.
 //!
-//! It never goes back and never jumps, whatever the machine's date does: it
-//! advances with the monotonic clock while the store is open and goes on after
-//! a restart from the last value that was written down. Time that passed while
-//! the node was down, or after the last value was written, does not count. So
-//! a lease may last longer than was asked for, never shorter.
+//! Store time never goes backwards and never jumps, whatever the system clock does. It advances
+//! with the monotonic clock while the store is open, and resumes after a restart from the last
+//! value that was saved. Time that passed while the node was down, or after the last value was
+//! saved, does not count. A lease may therefore last longer than requested, but never shorter.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
     time::Instant,
 };
 
-/// Largest store time: the top bit of a last access says "touched". 68 years.
+/// Maximum store time, about 68 years. The top bit is reserved for the second-chance flag in access
+/// times.
 pub(crate) const TIME_MAX: u32 = u32::MAX >> 1;
 
-/// Store time at which an empty store begins, about a year: blobs that are
-/// copied to a new node were used before it was there, and keep their ages.
+/// The store time at which an empty store starts, about a year. It leaves space to represent the
+/// ages of blobs that were last used before this node existed.
 pub(crate) const INITIAL_TIME: u32 = 1 << 25;
 
-/// Clock of the store time.
+/// The clock that measures store time.
 pub(crate) struct Clock {
     opened: Instant,
-    /// Store time when it was opened; tests add to it.
+    /// The store time at which the store was opened. Tests add to it to advance the clock.
     base: AtomicU32,
 }
 
 impl Clock {
-    /// Goes on from `base` seconds.
+    /// Creates a clock that resumes at `base` seconds.
     pub(crate) fn from(base: u32) -> Self {
         Self {
             opened: Instant::now(),
@@ -49,8 +49,8 @@ impl Clock {
     }
 }
 
-/// End of a lease granted at `now`. A second is added because `now` was rounded
-/// down.
+/// Returns the expiry time of a lease granted at `now`. One second is added because `now` is
+/// rounded down.
 pub(crate) fn lease_end(now: u32, lease_seconds: u32) -> u32 {
     now.saturating_add(lease_seconds)
         .saturating_add(1)

@@ -8,21 +8,23 @@ use std::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// Bytes that cost about as much to transfer as a request itself.
+/// The fixed cost of a request, expressed as the number of bytes that cost about as much to
+/// transfer.
 const REQUEST_BYTES: u64 = 32 << 10;
 
-/// Starts, pauses, hurries and stops the compressor.
+/// Lets the rest of the store enable, pause, speed up and stop the compressor.
 pub(crate) struct CompressorControl {
     is_configured: bool,
     is_enabled: AtomicBool,
-    /// Bytes of all uploads so far, and [`REQUEST_BYTES`] for each.
+    /// The total bytes of all uploads so far, plus [`REQUEST_BYTES`] for each upload.
     upload_load: AtomicU64,
-    /// The same of reads and lookups.
+    /// The total bytes of all reads and lookups so far, plus `REQUEST_BYTES` for each request.
     read_load: AtomicU64,
-    // A blocking mutex: held to leave and take requests, never across an await.
+    // A blocking mutex, held only to add or take requests and never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
-    /// Held by whoever compresses or keeps the compressor paused, on a thread that may block.
+    /// This lock is held while compressing or while the compressor is paused, always on a thread
+    /// that may block.
     working: Mutex<()>,
 }
 
@@ -30,18 +32,20 @@ pub(crate) struct CompressorControl {
 struct Requests {
     stopped: bool,
     pauses: u32,
-    /// Writes that wait for space; as many as may be submitted or uploaded at once.
+    /// The writes that are waiting for space. Their number is bounded by the limits on concurrent
+    /// uploads.
     waiting: Vec<WaitingWrite>,
 }
 
 struct WaitingWrite {
     bytes: u64,
     until: Instant,
-    /// Dropped if there is no space in time.
+    /// Signals that space is available. It is dropped without sending if the deadline passes first.
     has_space: oneshot::Sender<()>,
 }
 
-/// While this exists, the background compressor has no temporary file and changes nothing.
+/// A guard that keeps the background compressor paused. While it exists, the compressor has no
+/// temporary file and changes nothing.
 pub(crate) struct Paused<'a> {
     control: &'a CompressorControl,
     _working: MutexGuard<'a, ()>,
@@ -68,25 +72,25 @@ impl CompressorControl {
         self.is_enabled.load(Relaxed)
     }
 
-    /// Reports an upload, which the compressor yields to.
+    /// Records an upload, so that the compressor can slow down under load.
     pub(crate) fn note_upload(&self, bytes: u64) {
         let load = bytes.saturating_add(REQUEST_BYTES);
         self.upload_load.fetch_add(load, Relaxed);
     }
 
-    /// Reports a read or lookup, which the compressor yields to.
+    /// Records a read or lookup, so that the compressor can slow down under load.
     pub(crate) fn note_read(&self, bytes: u64) {
         let load = bytes.saturating_add(REQUEST_BYTES);
         self.read_load.fetch_add(load, Relaxed);
     }
 
-    /// The load of uploads and that of reads so far.
+    /// Returns the cumulative upload load and read load, in bytes.
     pub(crate) fn loads(&self) -> [u64; 2] {
         [&self.upload_load, &self.read_load].map(|load| load.load(Relaxed))
     }
 
-    /// Has the compressor work at full speed until `bytes` are free. `None` if it runs out of work
-    /// or time first.
+    /// Makes the compressor work at full speed until `bytes` are free. Returns `None` if it runs
+    /// out of work or the deadline passes first.
     pub(crate) async fn free_space(&self, bytes: u64, until: Instant) -> Option<()> {
         let (has_space, response) = oneshot::channel();
         {
@@ -104,8 +108,8 @@ impl CompressorControl {
         response.await.ok()
     }
 
-    /// Responds to the writes that fit into `free` bytes or have waited too long. Returns `true`
-    /// if others still wait.
+    /// Wakes the waiting writes that fit into `free` bytes, and fails those whose deadline has
+    /// passed. Returns `true` if other writes are still waiting.
     pub(crate) fn release_writes(&self, free: u64) -> bool {
         let (waiting, now) = (&mut self.requests.lock().waiting, Instant::now());
         for write in waiting.extract_if(.., |write| write.bytes <= free) {
@@ -116,7 +120,7 @@ impl CompressorControl {
         !waiting.is_empty()
     }
 
-    /// Tells the waiting writes that compression will not help them.
+    /// Fails all waiting writes, because compression cannot free the space that they need.
     pub(crate) fn reject_writes(&self) {
         self.requests.lock().waiting.clear();
     }
@@ -135,19 +139,21 @@ impl CompressorControl {
         }
     }
 
-    /// Ends all compression. Blocks like [`Self::pause`].
+    /// Stops compression permanently. Blocks like [`Self::pause`].
     pub(crate) fn stop(&self) {
         self.requests.lock().stopped = true;
         drop(self.pause());
     }
 
-    /// Permission for the background compressor to work; `None` while it is paused.
+    /// Acquires the lock that lets the background compressor work. Returns `None` if it is paused
+    /// or stopped.
     pub(crate) fn begin_work(&self) -> Option<MutexGuard<'_, ()>> {
         let working = self.working.try_lock()?;
         (!self.requests.lock().stopped).then_some(working)
     }
 
-    /// Waits between two rounds, or until a write needs space. `false` at the end.
+    /// Sleeps for `time` between two rounds, or until a write needs space. Returns `false` if the
+    /// compressor was stopped.
     pub(crate) fn idle(&self, time: Duration) -> bool {
         let is_idle = |it: &mut Requests| !it.stopped && it.waiting.is_empty();
         let mut requests = self.requests.lock();
@@ -155,7 +161,8 @@ impl CompressorControl {
         !requests.stopped
     }
 
-    /// Rests during work, unless a write needs space. `false` if the work must be abandoned.
+    /// Sleeps for `time` between two slices of work, unless a write needs space. Returns `false` if
+    /// the work must be abandoned.
     pub(crate) fn rest(&self, time: Duration) -> bool {
         let may_work = |it: &Requests| !it.stopped && it.pauses == 0;
         let may_rest = |it: &mut Requests| may_work(it) && it.waiting.is_empty();

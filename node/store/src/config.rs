@@ -9,33 +9,33 @@ use crate::{capacity::Capacity, error::OpenError};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreConfig {
-    /// Space that the store may take on its volume, blobs and overhead together: a share
-    /// such as `"90%"`, which is the default and grows with the volume, or a size such as
-    /// `"500GiB"`. At least 8 times `segment_bytes`. Past it the blobs used least recently
-    /// are evicted; when all are leased, uploads are refused. If the volume has less space
-    /// than this, the store keeps to what the volume has.
+    /// The space that the store may use on its volume, including blobs and overhead. Either a
+    /// percentage such as `"90%"`, which is the default and grows with the volume, or a size such
+    /// as `"500GiB"`. It must be at least 8 times `segment_bytes`. When it is used up, the least
+    /// recently used blobs are evicted; if all blobs are leased, uploads are rejected. If the
+    /// volume has less space than this, the store limits itself to what is available.
     #[serde(alias = "capacity_bytes")]
     pub capacity: Capacity,
 
-    /// Durability of an upload that was answered. Default: `"fsync"`, its bytes
-    /// survive a power cut. `"os"` answers once the operating system has them:
-    /// faster on slow disks, but a power cut loses the last seconds of uploads that
-    /// were acknowledged. For caches whose loss only costs time.
+    /// The durability of an acknowledged upload. With the default, `"fsync"`, its bytes survive a
+    /// power cut. `"os"` acknowledges an upload once the operating system has the bytes. That is
+    /// faster on slow disks, but a power cut loses the last seconds of acknowledged uploads, so use
+    /// it only for caches whose loss merely costs time.
     pub durability: Durability,
 
-    /// Bytes of one segment, the file that small blobs (up to 1 MiB) share.
-    /// Default: 64 MiB; at least 4 KiB. Smaller ones free space in smaller
-    /// steps. A store has at most 16 million of them. On a volume too small for
-    /// eight, they are made smaller.
+    /// The size of a segment, the file in which small blobs (up to 1 MiB) are stored together.
+    /// Default: 64 MiB; at least 4 KiB. Smaller segments free space in smaller steps. A store has
+    /// at most 16 million segments. On a volume that is too small for eight segments, the size is
+    /// reduced.
     #[serde(deserialize_with = "bytes")]
     pub segment_bytes: u64,
 
-    /// Whether blobs are compressed in the background. Default: `true`. With `false`, those that
-    /// are compressed stay so.
+    /// Whether blobs are compressed in the background. Default: `true`. With `false`, blobs that
+    /// are already compressed stay compressed.
     pub compression: bool,
 }
 
-/// See [`StoreConfig::durability`].
+/// How durable an upload is when it is acknowledged. See [`StoreConfig::durability`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
@@ -43,20 +43,22 @@ pub enum Durability {
     Os,
 }
 
-/// Smallest segment: it must hold a few records to be worth its file.
+/// Minimum segment size. A segment must hold a few records to be worth a file.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 
-/// Largest segment: offsets are 32-bit numbers of 8-byte units.
+/// Maximum segment size. Offsets are 32-bit counts of 8-byte units.
 const SEGMENT_BYTES_MAX: u64 = 16 << 30;
 
-/// Most segments: each takes an inode and some memory. 1 PiB of the default size.
+/// Maximum number of segments, since each takes an inode and some memory. With the default segment
+/// size this is 1 PiB.
 const SEGMENTS_MAX: u64 = 1 << 24;
 
-/// Fewest segments. Some are kept free; below eight the rest is too little to choose from.
+/// Minimum number of segments that the capacity must hold. Some are reserved, and with fewer than
+/// eight, eviction would have too few to choose from.
 const SEGMENTS_MIN: u64 = 8;
 
-/// Segments of space that are kept free: for the active one and for blobs that
-/// survive an eviction.
+/// The number of segments' worth of space that is reserved for the active segment and for blobs
+/// that survive an eviction.
 const SEGMENTS_FREE: u64 = 2;
 
 impl Default for StoreConfig {
@@ -71,7 +73,7 @@ impl Default for StoreConfig {
 }
 
 impl StoreConfig {
-    /// Validates the values; errors name the key.
+    /// Validates the settings. The error names the invalid key.
     pub fn check(&self) -> Result<(), OpenError> {
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
             return Err(OpenError::Config(format!(
@@ -81,7 +83,7 @@ impl StoreConfig {
         }
         match self.capacity {
             Capacity::Bytes(bytes) => self.check_capacity(bytes),
-            // Fitted to the volume when the store is opened.
+            // A percentage is fitted to the volume when the store is opened.
             Capacity::Percent(_) => Ok(()),
         }
     }
@@ -101,8 +103,9 @@ impl StoreConfig {
         )))
     }
 
-    /// The settings for a volume of this size. A share of a volume is never rejected: the volume
-    /// may have changed long before the restart that would fail.
+    /// Returns these settings adjusted to a volume of `volume_bytes`. A percentage capacity is
+    /// never rejected, because the volume may have changed long before the restart that would then
+    /// fail.
     pub(crate) fn fitted_to(self, volume_bytes: u64) -> Self {
         let segment_bytes = self.segment_bytes_on(volume_bytes);
         if segment_bytes < self.segment_bytes {
@@ -131,18 +134,19 @@ impl StoreConfig {
         }
     }
 
-    /// The largest capacity in bytes, whatever the volume has.
+    /// Returns the maximum capacity in bytes that the segment size allows, regardless of the
+    /// volume.
     pub(crate) fn capacity_max(&self) -> u64 {
         self.segment_bytes.saturating_mul(SEGMENTS_MAX)
     }
 
-    /// Bytes kept free of what clients store.
+    /// Returns the number of bytes that are reserved and not available to uploads.
     pub(crate) fn reserve_bytes(&self) -> u64 {
         SEGMENTS_FREE * self.segment_bytes
     }
 
-    /// The largest blob that an empty store would take on a volume of this size, but for
-    /// its checksums.
+    /// Returns the size of the largest blob that an empty store accepts on a volume of
+    /// `volume_bytes`, ignoring the space for its checksums.
     #[must_use]
     pub fn largest_blob_bytes(&self, volume_bytes: u64) -> u64 {
         let capacity = self.capacity.on(volume_bytes).min(volume_bytes);

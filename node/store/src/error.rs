@@ -1,10 +1,10 @@
-//! Errors of opening a store, and of using one that is closed.
+//! Errors from opening a store, and from using a closed one.
 
 use std::io;
 
 use weir_core::{Error, types::key::UnknownKeyspace};
 
-/// Error of opening a store.
+/// The reason why a store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}")]
@@ -19,8 +19,8 @@ pub enum OpenError {
     },
 }
 
-/// Intact data that this version does not read. It is left as it is, and never taken for
-/// damage or for a blob of another keyspace.
+/// The error for intact data in a format that this version cannot read. Such data is left
+/// untouched, and is never mistaken for damage or for a blob of another keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownFormat {
     #[error("format {0} is not read here")]
@@ -39,7 +39,7 @@ impl OpenError {
 }
 
 impl UnknownFormat {
-    /// The reason of a failed read, if it is this one.
+    /// Extracts the `UnknownFormat` that caused an I/O error, if there is one.
     pub(crate) fn of(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
@@ -51,7 +51,7 @@ impl From<UnknownFormat> for io::Error {
     }
 }
 
-/// The error for a request that arrives after the store was closed.
+/// Returns the error for a request that arrives after the store was closed.
 pub(crate) fn closed() -> Error {
     Error::Fenced("the store is closed".into())
 }

@@ -28,18 +28,19 @@ use crate::{error::UnknownFormat, volume::sync_failed};
 
 /// The directory of large blobs.
 pub(crate) const DIR: &str = "files";
-/// Directory of uploads under way; emptied at the start.
+/// The directory of uploads in progress. It is emptied at startup.
 pub(crate) const TEMP_DIR: &str = "tmp";
-/// Directory of damaged files, numbered.
+/// The directory of damaged files, whose names start with a sequence number.
 pub(crate) const QUARANTINE_DIR: &str = "quarantine";
-/// Most files in quarantine: enough to see what happened to them. Each may be as
-/// large as any blob, and does not count as used space.
+/// Maximum number of files in quarantine, which is enough for diagnosis. Each may be as large as
+/// any blob, and does not count as used space.
 pub(crate) const QUARANTINED_MAX: usize = 4;
 
-/// Locks on file names: each name is changed by one thread at a time.
+/// Locks that ensure that only one thread at a time creates, renames or removes the file of a blob.
 pub(crate) struct FileNames {
-    /// By first byte of the hash; `true` if its directory is known to exist durably.
-    /// Blocking mutexes held across a rename and a sync, on blocking threads only.
+    /// One lock per directory, indexed by the first byte of the hash. The value is `true` if the
+    /// directory is known to exist durably. These blocking mutexes are held across a rename and a
+    /// sync, on blocking threads only.
     directories: Vec<Mutex<bool>>,
     temporary: AtomicU64,
 }
@@ -52,32 +53,33 @@ impl FileNames {
         }
     }
 
-    /// Locks the file name of a blob, and of all in the same directory.
+    /// Locks the file name of a blob, along with all other names in the same directory.
     pub(crate) fn lock(&self, digest: &Digest) -> MutexGuard<'_, bool> {
         self.directories[usize::from(digest.hash[0])].lock()
     }
 
-    /// Waits for the changes of names that are under way.
+    /// Waits for all file name changes that are in progress.
     pub(crate) fn wait_for_changes(&self) {
         for directory in &self.directories {
             drop(directory.lock());
         }
     }
 
-    /// Path of a new temporary file, unique since the start.
+    /// Returns the path for a new temporary file, unique within this run of the process.
     pub(crate) fn temporary(&self) -> PathBuf {
         let number = self.temporary.fetch_add(1, Relaxed);
         Path::new(TEMP_DIR).join(number.to_string())
     }
 
-    /// The same for an upload. It names the blob, so that a purge finds it.
+    /// Returns the path for an upload's temporary file. The name contains the digest, so that a
+    /// purge can find the file.
     pub(crate) fn temporary_for(&self, digest: &Digest) -> PathBuf {
         let number = self.temporary.fetch_add(1, Relaxed);
         Path::new(TEMP_DIR).join(format!("{number}-{}", name(digest)))
     }
 }
 
-/// Limit on the open files of large blobs, shared by reads and uploads.
+/// Limits the number of open files of large blobs. Reads and uploads share the limit.
 #[derive(Clone)]
 pub(crate) struct OpenFileLimit(Arc<Semaphore>);
 
@@ -86,8 +88,8 @@ impl OpenFileLimit {
         Self(Arc::new(Semaphore::new(files)))
     }
 
-    /// Permits one more open file. It does not wait: an upload needs several nodes, so uploads
-    /// could deadlock.
+    /// Acquires a permit to open one more file. Fails instead of waiting, because an upload needs
+    /// several nodes, so waiting uploads could deadlock.
     pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.0.clone().try_acquire_owned().map_err(|_| {
             shortage::note(Resource::OpenFiles);
@@ -97,8 +99,8 @@ impl OpenFileLimit {
     }
 }
 
-/// Gives a synced file its name, durably. `staged` proves that its bytes hash to that
-/// name; `exists` is the lock on it.
+/// Durably renames a synced file to its final name. `staged` proves that its bytes match that name.
+/// `exists` is the value guarded by the directory's lock.
 pub(crate) fn publish(
     disk: &dyn Disk,
     from: &Path,
@@ -114,17 +116,18 @@ pub(crate) fn publish(
     }
     let to = path(&digest);
     disk.rename(from, &to)?;
-    // A rename is sure only when both directories are synced.
+    // A rename is durable only once both directories are synced.
     let synced =
         sync_directory(disk, &directory).and_then(|()| sync_directory(disk, Path::new(TEMP_DIR)));
     synced.or_else(|error| match is_open_file_limit(&error) {
-        // Nothing was synced in vain: it is as if nobody had tried.
+        // No sync has failed, because a directory could not even be opened. Undo the rename.
         true => disk.rename(&to, from).map_err(sync_failed).and(Err(error)),
         false => Err(error),
     })
 }
 
-/// Removes the directory of a blob if it is empty, for its inode. `exists` is the lock on it.
+/// Removes a blob's directory if it is empty, to free its inode. `exists` is the value guarded by
+/// the directory's lock.
 pub(crate) fn remove_directory(
     disk: &dyn Disk,
     digest: &Digest,
@@ -139,8 +142,8 @@ pub(crate) fn remove_directory(
     Ok(())
 }
 
-/// Syncs a directory. Opening it may fail because it is gone or for want of file handles, which is
-/// no failed sync.
+/// Syncs a directory. Errors are marked as failed syncs, except when the directory cannot be opened
+/// because it is missing or file descriptors are exhausted.
 pub(crate) fn sync_directory(disk: &dyn Disk, directory: &Path) -> io::Result<()> {
     disk.sync_dir(directory).map_err(|error| {
         match is_open_file_limit(&error) || error.kind() == io::ErrorKind::NotFound {
@@ -154,12 +157,13 @@ pub(crate) fn directory(first: u8) -> PathBuf {
     Path::new(DIR).join(format!("{first:02x}"))
 }
 
-/// Path of a large blob.
+/// Returns the path of a large blob's file.
 pub(crate) fn path(digest: &Digest) -> PathBuf {
     directory(digest.hash[0]).join(name(digest))
 }
 
-/// Moves a damaged file into the quarantine directory; the oldest there are deleted.
+/// Moves a damaged file into the quarantine directory, and deletes the oldest files there beyond
+/// the limit.
 pub(crate) fn quarantine(disk: &dyn Disk, digest: &Digest) -> io::Result<()> {
     let directory = Path::new(QUARANTINE_DIR);
     let listed = disk.list(directory)?;
@@ -174,7 +178,7 @@ pub(crate) fn quarantine(disk: &dyn Disk, digest: &Digest) -> io::Result<()> {
     old.try_for_each(|name| disk.remove(&directory.join(name)))
 }
 
-/// Parses the name of a large blob's file; `None` if it is none of ours.
+/// Parses the name of a large blob's file. Returns `None` if the store did not create such a name.
 pub(crate) fn digest_of(name: &str) -> Result<Option<Digest>, UnknownFormat> {
     Ok(Digest::parse_key(name)?.filter(|digest| digest.size > SMALL_BLOB_BYTES))
 }

@@ -20,17 +20,18 @@ use crate::{
     volume::Volume,
 };
 
-/// See the [module](self).
+/// Writes the format guard before the first compressed blob is stored. See the [module](self).
 pub(crate) struct FormatGuard {
     pub(crate) volume: Arc<Volume>,
     pub(crate) names: Arc<FileNames>,
     pub(crate) control: Arc<CompressorControl>,
-    /// `true` once this process has written it.
+    /// `true` once this process has written the guard.
     pub(crate) is_written: AtomicBool,
 }
 
 impl FormatGuard {
-    /// Makes releases without compression reject the store. Blocks the first time.
+    /// Writes the guard, which makes releases without compression support reject the store. Only
+    /// the first call blocks.
     pub(crate) fn write(&self) -> Result<(), Error> {
         if !self.is_written.load(Relaxed) {
             let mut output = Output::create(&self.volume, &self.names)?;
@@ -43,12 +44,13 @@ impl FormatGuard {
         Ok(())
     }
 
-    /// `true` if an upload that came compressed may be stored so. Blocks like [`Self::write`].
+    /// Returns `true` if an upload that arrived compressed may be stored compressed. Blocks like
+    /// [`Self::write`].
     pub(crate) fn allows_frames_blocking(&self) -> bool {
         self.control.is_enabled() && self.write().is_ok()
     }
 
-    /// The same for an async caller.
+    /// The async version of `allows_frames_blocking`.
     pub(crate) async fn allows_frames(self: &Arc<Self>) -> bool {
         if self.is_written.load(Relaxed) || !self.control.is_enabled() {
             return self.control.is_enabled();

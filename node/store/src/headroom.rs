@@ -1,7 +1,7 @@
-//! Headroom in what a store needs beside disk space: memory for its index, and inodes.
+//! Tracks the resources that a store needs besides disk space: memory for its index, and inodes.
 //!
-//! Like space, each has a high-water mark above which blobs are evicted, and a limit at which
-//! uploads wait for that.
+//! Like disk space, each resource has a high-water mark above which blobs are evicted, and a limit
+//! at which uploads wait for an eviction.
 
 use std::sync::{
     Arc,
@@ -10,18 +10,19 @@ use std::sync::{
 
 use crate::{index::Index, volume::Volume};
 
-/// Memory of a blob in the index: its entry, the free places around it, and its copy while its
-/// segment is evicted.
+/// The index memory budgeted per blob, in bytes. It covers the entry, the table's spare capacity,
+/// and a copy of the entry while its segment is evicted.
 pub const INDEX_BYTES_PER_BLOB: u64 = 100;
 
-/// Inodes that uploads leave to Raft, checkpoints and the blobs that survive an eviction. Eviction
-/// begins at twice as many.
+/// The number of inodes that uploads leave free for Raft, checkpoints and the blobs that survive an
+/// eviction. Eviction begins when fewer than twice as many are free.
 const RESERVED_INODES: u64 = 12;
 
-/// Inodes that an upload may take: a file or segment, and a directory.
+/// The number of inodes that one upload may use: a file or segment, and a directory.
 const UPLOAD_INODES: u64 = 2;
 
-/// Part of the index that one segment may take, and that is free below the limit.
+/// One segment may use at most 1/`STEP` of the index. The high-water mark is the same fraction
+/// below the limit.
 const STEP: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +35,7 @@ impl Resource {
     pub(crate) const ALL: [Self; 2] = [Self::Index, Self::Inodes];
 }
 
-/// See the [module](self).
+/// Tracks how much index memory and how many inodes are still available. See the [module](self).
 pub(crate) struct Headroom {
     volume: Arc<Volume>,
     index: Arc<Index>,
@@ -52,7 +53,8 @@ impl Headroom {
         }
     }
 
-    /// Limits the index. One that is larger already keeps its size, and does not grow.
+    /// Limits the index to `bytes` of memory. An index that is already larger keeps its size, but
+    /// does not grow.
     pub(crate) fn limit_index(&self, bytes: u64) {
         let (blobs, fitting) = (self.blobs(), bytes / INDEX_BYTES_PER_BLOB);
         let (limit, high_water) = match blobs > fitting {
@@ -75,19 +77,19 @@ impl Headroom {
         self.blob_limit.load(Relaxed)
     }
 
-    /// The part of the index's share that it does not need now.
+    /// Returns the part of the index's memory budget that is currently unused, in bytes.
     pub(crate) fn unused_index_bytes(&self) -> u64 {
         let unused = self.blob_limit().saturating_sub(self.blobs());
         unused.saturating_mul(INDEX_BYTES_PER_BLOB)
     }
 
-    /// Most blobs of a segment. The active one cannot be evicted, and tiny blobs could fill the
-    /// index before they fill it.
+    /// Returns the maximum number of blobs in one segment. The active segment cannot be evicted,
+    /// and tiny blobs could otherwise fill the index before they fill that segment.
     pub(crate) fn blobs_per_segment(&self) -> u64 {
         (self.blob_limit() / STEP).max(1)
     }
 
-    /// `true` if an upload of so many blobs stays within the limit.
+    /// Returns `true` if an upload of `blobs` blobs stays within the limit of `resource`.
     pub(crate) fn fits(&self, resource: Resource, blobs: u64) -> bool {
         match resource {
             Resource::Index => self.blobs() + blobs <= self.blob_limit(),
@@ -102,13 +104,14 @@ impl Headroom {
         }
     }
 
-    /// `true` if a resource is so near its high-water mark that an old replica would soon be evicted.
+    /// Returns `true` if a resource is so close to its high-water mark that an old replica would
+    /// soon be evicted.
     pub(crate) fn is_low(&self) -> bool {
         self.blobs() > self.blob_high_water.load(Relaxed) / 8 * 7
             || self.volume.free_inodes() < 3 * RESERVED_INODES
     }
 
-    /// Counts the file of an upload before it exists.
+    /// Accounts for the inodes of an upload before its file is created.
     pub(crate) fn take_inodes(&self) {
         self.volume.take_inodes(UPLOAD_INODES);
     }

@@ -1,9 +1,9 @@
-//! Last use and lease of a blob, in store time, and the retention pass that keeps it: they
-//! decide when it may be evicted.
+//! A blob's last use, lease and retention mark, which together decide when it may be evicted. Times
+//! are in store time.
 //!
-//! A pass goes through all refs of the cluster and marks the blobs of those that a rule or a
-//! pin keeps (`weir_replication::retention`). A mark counts until a later pass has reached
-//! this node whole.
+//! A retention pass goes through all refs of the cluster and marks the blobs of those that a rule
+//! or a pin retains (`weir_replication::retention`). A mark stays valid until all marks of a later
+//! pass have reached this node.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -11,20 +11,22 @@ use weir_core::{Digest, blob::Held};
 
 use crate::clock::{TIME_MAX, lease_end};
 
-/// Part of a lease that is granted on top of it: a quarter.
+/// A lease is extended by an extra 1/`SPARE_PART` of its length, so that it need not be written to
+/// disk on every use.
 const SPARE_PART: u32 = 4;
 
-/// Top bit of a last use: the blob has a second chance.
+/// The top bit of an access time. It is set if the blob has a second chance.
 const TOUCHED: u32 = 1 << 31;
 
-/// Top bit of the end of a lease and of a mark: it is not in the journal yet, and a crash
-/// would forget it.
+/// The top bit of a lease expiry or a retention mark. It is set while the value is not in the
+/// journal, so that a crash would lose it.
 const UNSAVED: u32 = 1 << 31;
 
-/// End of the protection of what a retention pass keeps.
+/// The lease expiry that stands for a blob protected by a retention mark.
 pub(crate) const KEPT: u32 = u32::MAX;
 
-/// Last use and lease of a blob in the index, changed without an exclusive lock.
+/// The last use, lease and retention mark of a blob in the index. It can be updated without an
+/// exclusive lock.
 #[derive(Debug)]
 pub(crate) struct AtomicLeaseState {
     access: AtomicU32,
@@ -32,14 +34,14 @@ pub(crate) struct AtomicLeaseState {
     pass: AtomicU32,
 }
 
-/// Last use, lease and mark of a blob as values: in checkpoints and, but for the mark,
-/// beside the blob on disk.
+/// A snapshot of a blob's last use, lease and retention mark. Checkpoints store all three, and
+/// records and trailers store all but the mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LeaseState {
-    /// Last use, with the mark of a second chance.
+    /// The store time of the last use, with the second-chance flag in the top bit.
     pub(crate) access: u32,
     pub(crate) lease_end: u32,
-    /// Retention pass that keeps it; 0 for none.
+    /// The retention pass that marked the blob, or 0 for none.
     pub(crate) pass: u32,
 }
 
@@ -47,30 +49,31 @@ pub(crate) struct LeaseState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Moment {
     pub(crate) now: u32,
-    /// Last retention pass that has reached this node whole: marks of earlier ones do not
-    /// count any more.
+    /// The latest retention pass whose marks have all reached this node. Marks of earlier passes
+    /// have expired.
     pub(crate) pass: u32,
 }
 
-/// Part of a lease or mark that is not on disk yet; zero for nothing.
+/// The lease expiry and retention mark that still have to be written to disk. A field is 0 if there
+/// is nothing to write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Unsaved {
     pub(crate) lease_end: u32,
     pub(crate) pass: u32,
 }
 
-/// Lease that a use grants.
+/// The lease that a use of a blob grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LeaseGrant {
-    /// End of the lease that was promised. A lease that lasts as long is left as it
-    /// is.
+    /// The guaranteed expiry time. An existing lease that lasts at least this long is left
+    /// unchanged.
     pub(crate) least: u32,
-    /// New end of a lease that does not. Later than `least`, so that the lease of a
-    /// blob in use is written to disk now and then, and not each time.
+    /// The new expiry time for a lease that would end before the guaranteed one. It is somewhat
+    /// later, so that the lease of a frequently used blob is written to disk only occasionally.
     pub(crate) full: u32,
 }
 
-/// Lease or mark that was extended in memory and has to be written to disk.
+/// A lease or retention mark that was extended in memory and has to be written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Renewal {
     pub(crate) digest: Digest,
@@ -78,42 +81,43 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// The mark of a retention pass that a new blob comes with, if any.
+    /// Returns the renewal for the retention mark that a new blob arrived with, if it has one.
     pub(crate) fn of_mark(digest: Digest, LeaseState { pass, .. }: LeaseState) -> Option<Self> {
         let unsaved = Unsaved { lease_end: 0, pass };
         (pass > 0).then_some(Self { digest, unsaved })
     }
 }
 
-/// Protection of a blob from eviction.
+/// How strongly a blob is protected from eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EvictionClass {
-    /// Never evicted.
+    /// The blob is not evicted until its lease expires.
     Leased,
-    /// Not evicted before another retention pass has ended.
+    /// The blob has a retention mark, and is not evicted until another retention pass has ended.
     Kept,
-    /// Used since it was written or since eviction last spared it: it has a second
-    /// chance.
+    /// The blob has a second chance, because it was used since it was written or since eviction
+    /// last spared it.
     Touched,
     Cold,
 }
 
-/// Source of a new blob: it decides the first last use and lease.
+/// Where a new blob comes from, which determines its initial last use and lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// Upload of a client: used now, and leased as agreed, for at most so many seconds.
+    /// A client's upload. It counts as used now, and gets the configured lease, limited to this
+    /// many seconds.
     Put(u32),
-    /// Replica from another node, with the last use and lease that it had there.
+    /// A replica from another node, with the last use and lease that it had there.
     Adopted(LeaseState),
 }
 
 impl Moment {
-    /// `true` if a mark of this pass counts.
+    /// Returns `true` if a mark from `pass` is still valid.
     pub(crate) fn keeps(self, pass: u32) -> bool {
         pass > 0 && pass >= self.pass
     }
 
-    /// The lease state without its mark, if that has expired.
+    /// Returns `lease_state` with its retention mark cleared if the mark has expired.
     pub(crate) fn without_expired_mark(self, lease_state: LeaseState) -> LeaseState {
         let pass = if self.keeps(lease_state.pass) {
             lease_state.pass
@@ -134,7 +138,7 @@ impl Unsaved {
 }
 
 impl LeaseState {
-    /// Last use and lease of a blob that has a second chance.
+    /// Returns the state of a blob that was used at `access`, and therefore has a second chance.
     pub(crate) fn used(access: u32, lease_end: u32) -> Self {
         Self {
             access: access | TOUCHED,
@@ -143,7 +147,8 @@ impl LeaseState {
         }
     }
 
-    /// Store time until which it cannot go, or [`KEPT`].
+    /// Returns the store time until which the blob cannot be evicted, or [`KEPT`] if it has a
+    /// retention mark.
     pub(crate) fn protected_until(self) -> u32 {
         match self.pass {
             0 => self.lease_end,
@@ -151,12 +156,12 @@ impl LeaseState {
         }
     }
 
-    /// `true` if a lease or a retention pass protects it.
+    /// Returns `true` if a lease or a valid retention mark protects the blob.
     pub(crate) fn is_protected(self, moment: Moment) -> bool {
         self.lease_end > moment.now || moment.keeps(self.pass)
     }
 
-    /// Time of the last use.
+    /// Returns the store time of the last use.
     pub(crate) fn last_use(self) -> u32 {
         self.access & !TOUCHED
     }
@@ -167,7 +172,7 @@ impl LeaseState {
 }
 
 impl LeaseGrant {
-    /// Lease of so many seconds from `now` on.
+    /// Returns a grant for a lease of `lease_seconds` that starts at `now`.
     pub(crate) fn of(now: u32, lease_seconds: u32) -> Self {
         if lease_seconds == 0 {
             return Self::until(0);
@@ -180,7 +185,7 @@ impl LeaseGrant {
         }
     }
 
-    /// The shorter of this lease and one of so many seconds.
+    /// Returns the shorter of this grant and a grant of `seconds` that starts at `now`.
     pub(crate) fn at_most(self, now: u32, seconds: u32) -> Self {
         match seconds < self.least.saturating_sub(now) {
             true => Self::of(now, seconds),
@@ -188,7 +193,7 @@ impl LeaseGrant {
         }
     }
 
-    /// Lease until exactly that time.
+    /// Returns a grant that expires exactly at `lease_end`.
     pub(crate) fn until(lease_end: u32) -> Self {
         Self {
             least: lease_end,
@@ -214,7 +219,7 @@ impl AtomicLeaseState {
         }
     }
 
-    /// Time of the last use.
+    /// Returns the store time of the last use.
     pub(crate) fn access(&self) -> u32 {
         self.access.load(Relaxed) & !TOUCHED
     }
@@ -227,40 +232,40 @@ impl AtomicLeaseState {
         self.pass.load(Relaxed) & !UNSAVED
     }
 
-    /// Notes a use of the blob.
+    /// Records a use of the blob, which gives it a second chance.
     pub(crate) fn touch(&self, now: u32) {
-        // Even a store of the same value would take the entry out of the other cores' caches.
+        // Even storing the same value would invalidate the entry in the other cores' caches.
         if self.access.load(Relaxed) != now | TOUCHED {
             self.access.store(now | TOUCHED, Relaxed);
         }
     }
 
-    /// Extends the lease; counts as no use. Returns the end of the lease if that is
-    /// not on disk yet, else 0.
+    /// Extends the lease without counting as a use. Returns the lease's expiry if that is not on
+    /// disk yet, and otherwise 0.
     pub(crate) fn extend_lease(&self, grant: LeaseGrant) -> u32 {
         raise(&self.lease_end, grant.least, grant.full)
     }
 
-    /// Has a retention pass keep the blob; counts as no use. Returns the pass if that is not
-    /// on disk yet, else 0.
+    /// Marks the blob as retained by `pass`, without counting as a use. Returns the pass if the
+    /// mark is not on disk yet, and otherwise 0.
     pub(crate) fn keep(&self, pass: u32) -> u32 {
         raise(&self.pass, pass, pass)
     }
 
-    /// Removes the mark; returns its pass, or 0.
+    /// Removes the retention mark. Returns its pass, or 0 if there was none.
     pub(crate) fn take_mark(&self) -> u32 {
         self.pass.swap(0, Relaxed) & !UNSAVED
     }
 
-    /// Notes that these are on disk.
+    /// Records that the given lease expiry and retention mark are now on disk.
     pub(crate) fn saved(&self, Unsaved { lease_end, pass }: Unsaved) {
         for (number, saved) in [(&self.lease_end, lease_end), (&self.pass, pass)] {
-            // A later one has to be written as well.
+            // If the value was raised in the meantime, it stays flagged as unsaved.
             let _ = number.compare_exchange(saved | UNSAVED, saved, Relaxed, Relaxed);
         }
     }
 
-    /// Takes the later of the two last uses, leases and marks.
+    /// Merges in another state, keeping the later last use, lease expiry and retention mark.
     pub(crate) fn merge(&self, lease_state: LeaseState) {
         if self.access() < lease_state.access & !TOUCHED {
             self.access.store(lease_state.access, Relaxed);
@@ -270,7 +275,7 @@ impl AtomicLeaseState {
         self.pass.store(self.pass().max(lease_state.pass), Relaxed);
     }
 
-    /// Ends the second chance: from here only a new use counts.
+    /// Clears the second chance. The blob gets another one only if it is used again.
     pub(crate) fn clear_second_chance(&self) {
         self.access.fetch_and(!TOUCHED, Relaxed);
     }
@@ -287,9 +292,9 @@ impl AtomicLeaseState {
         }
     }
 
-    /// Age and lease as reported to other nodes. Leases from before a crash may be
-    /// unknown, so until `lease_floor` each blob counts as leased: owners take it
-    /// then.
+    /// Returns the blob's idle time, lease and mark as reported to other nodes. Leases from before
+    /// a crash may be unknown, so every blob is reported as leased until `lease_floor`, which makes
+    /// its owners accept it.
     pub(crate) fn held(&self, digest: Digest, moment: Moment, lease_floor: u32) -> Held {
         let (now, pass) = (moment.now, self.pass());
         Held {
@@ -300,17 +305,17 @@ impl AtomicLeaseState {
         }
     }
 
-    /// `true` if nobody has used the blob, renewed its lease or had it kept since it was
-    /// reported as `held`.
+    /// Returns `true` if the blob has not been used, leased or marked since it was reported as
+    /// `held`.
     ///
-    /// The lease floor counts as no lease here. Nobody asked for it, and it was
-    /// reported, so all owners hold the blob for at least as long; if it counted, a
-    /// node could drop nothing for hours after each crash.
+    /// The lease floor does not count as a lease here. No client requested it, and it was included
+    /// in the report, so all owners hold the blob for at least that long. If it counted, a node
+    /// could drop nothing for hours after each crash.
     pub(crate) fn is_unchanged_since(&self, held: &Held, moment: Moment) -> bool {
         let (now, pass) = (moment.now, self.pass());
         let idle = now.saturating_sub(self.access());
         let leased = self.lease_end().saturating_sub(now);
-        // Times of both sides are whole seconds, rounded down.
+        // Allow one second of slack, because both times are rounded down to whole seconds.
         idle.saturating_add(1) >= held.idle_seconds
             && leased <= held.lease_seconds.saturating_add(1)
             && (pass <= held.pass || !moment.keeps(pass))
@@ -318,13 +323,13 @@ impl AtomicLeaseState {
 }
 
 impl Source {
-    /// An upload with the whole lease.
+    /// A client's upload that gets the full configured lease.
     pub(crate) const UPLOAD: Self = Self::Put(u32::MAX);
 
-    /// Source of a replica that another node reports as `held`.
+    /// Returns the source for a replica that another node reports as `held`.
     ///
-    /// No second is added for rounding, unlike to a new lease: `held` has it, and
-    /// leases that nodes report to each other again and again would never end.
+    /// Unlike for a new lease, no second is added for rounding. `held` already includes it, and
+    /// otherwise a lease that nodes keep reporting to each other would never expire.
     pub(crate) fn adopted(held: &Held, now: u32) -> Self {
         Self::Adopted(LeaseState {
             access: now.saturating_sub(held.idle_seconds),
@@ -336,8 +341,8 @@ impl Source {
         })
     }
 
-    /// First last use and lease of a blob that is stored now, where a use grants
-    /// `grant`.
+    /// Returns the initial last use and lease of a blob that is stored at `now`. `grant` is the
+    /// lease that a use grants at that time.
     pub(crate) fn lease_state(self, now: u32, grant: LeaseGrant) -> LeaseState {
         match self {
             Self::Put(seconds) => LeaseState {
@@ -350,8 +355,8 @@ impl Source {
     }
 }
 
-/// Raises a number to `full` if it is less than `least`. Returns it if a crash would forget it,
-/// else 0.
+/// Raises `number` to `full` if it is less than `least`. Returns the resulting value if that is not
+/// on disk yet, and otherwise 0.
 fn raise(number: &AtomicU32, least: u32, full: u32) -> u32 {
     let mut held = number.load(Relaxed);
     loop {
@@ -409,7 +414,7 @@ mod tests {
             let adopted =
                 AtomicLeaseState::new(Source::adopted(&held, 1_000).lease_state(1_000, none));
             assert_eq!(adopted.held(held.digest, at(1_000), 0), held);
-            // Reported on and on, it ends when it would have ended.
+            // However often the lease is reported onwards, it expires at the original time.
             let later = adopted.held(held.digest, at(1_001), 0);
             let again =
                 AtomicLeaseState::new(Source::adopted(&later, 5_000).lease_state(5_000, none));
@@ -438,7 +443,7 @@ mod tests {
         let leased = lease_state(100, 500);
         leased.extend_lease(LeaseGrant::until(900));
         assert!(!leased.is_unchanged_since(&held, at(320)));
-        // The floor is reported, and keeps nothing from going.
+        // The lease floor is reported, but does not prevent dropping the copy.
         let held = lease_state(100, 500).held(Digest::of(b"weir"), at(600), 11_400);
         assert_eq!(held.lease_seconds, 10_800);
         assert!(lease_state(100, 500).is_unchanged_since(&held, at(601)));
@@ -457,7 +462,7 @@ mod tests {
         );
         let saved = |lease_end| blob.saved(Unsaved { lease_end, pass: 0 });
         assert_eq!(used(&blob, 100, grant(100)), 601);
-        // The next use writes it as well, until it is known to be on disk.
+        // Each use returns the lease for writing until it is known to be on disk.
         assert_eq!(used(&blob, 150, grant(150)), 601);
         saved(601);
         assert_eq!(used(&blob, 200, grant(200)), 0);
@@ -465,7 +470,7 @@ mod tests {
         saved(601);
         assert_eq!(used(&blob, 202, grant(202)), 702, "another was saved");
         assert_eq!(blob.lease_end(), 702);
-        // A lease of no time is not written.
+        // A zero-length lease is not written.
         assert_eq!(used(&lease_state(0, 0), 5, LeaseGrant::of(5, 0)), 0);
     }
 
@@ -477,7 +482,7 @@ mod tests {
         assert_eq!(blob.keep(3), 3);
         assert_eq!([0, 2, 3].map(class), [EvictionClass::Kept; 3]);
         assert_eq!(class(4), EvictionClass::Cold);
-        // Another node takes the mark over, unless it counts no more.
+        // Another node adopts the mark, unless it has expired.
         let digest = Digest::of(b"weir");
         let held = |pass| blob.held(digest, Moment { now: 500, pass }, 0);
         assert_eq!((held(3).pass, held(4).pass), (3, 0));
@@ -491,7 +496,7 @@ mod tests {
         assert_eq!(blob.keep(3), 0);
         assert_eq!(blob.keep(4), 4);
         assert!(!blob.is_unchanged_since(&listed, at(500)));
-        // What a later pass has let go of may be dropped.
+        // A blob that a later pass no longer retains may be dropped.
         assert!(blob.is_unchanged_since(&listed, Moment { now: 500, pass: 5 }));
     }
 }

@@ -12,22 +12,21 @@
 //!
 //! Guarantees:
 //!
-//! - a blob is in the index only when it is durable (as configured), and a put
-//!   is acknowledged only after that;
+//! - a blob is in the index only when it is durable (as configured), and a put is acknowledged only
+//!   after that;
 //! - bytes are checked against checksums each time they are read;
-//! - a leased blob is never evicted, and a crash forgets no lease that was
-//!   granted; when nothing else is left, writes are rejected with
-//!   `Error::Exhausted`;
-//! - the first write or sync that fails fences the volume: later writes fail
-//!   with `Error::Fenced`, reads go on;
+//! - a leased blob is never evicted, and a crash loses no lease that was granted; when nothing else
+//!   can be evicted, writes are rejected with `Error::Exhausted`;
+//! - the first write or sync that fails fences the volume: later writes fail with `Error::Fenced`,
+//!   but reads continue;
 //! - while the disk hangs, writes fail in the same way instead of waiting (see `stall`);
-//! - a purged blob is neither served nor stored, whatever its lease (see `purge`);
-//! - compression changes neither the bytes that are read nor last use, lease or mark (see
-//!   `compressor`);
+//! - a purged blob is neither served nor stored, even if it is leased (see `purge`);
+//! - compression changes neither the bytes that are read nor a blob's last use, lease or retention
+//!   mark (see `compressor`);
 //! - the index can be rebuilt from the files alone;
-//! - all replicas are verified once per interval, if one is set (see `scrub`);
-//! - everything is done in the directory that was opened, and the volume is fenced
-//!   when its path leads elsewhere.
+//! - all replicas are verified once per scrub interval, if one is set (see `scrub`);
+//! - all I/O happens in the directory that was opened, and the volume is fenced if its path comes
+//!   to refer to another directory.
 //!
 //! `layout` defines the bytes on disk. `index`, `leases` and `checkpoint` track the blobs, `read`
 //! and `write` move them, `eviction` frees space, and `maintenance`, `compressor` and `scrub` run

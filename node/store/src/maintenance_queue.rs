@@ -8,14 +8,14 @@ use weir_core::Error;
 
 use crate::{error::closed, headroom::Resource};
 
-/// Interval between two checks of an idle store: a volume that vanished, or has
-/// space again, goes unnoticed for no longer.
+/// The interval between maintenance rounds in an idle store. It bounds the time to notice that the
+/// volume has vanished or has free space again.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Requests to the maintenance thread.
+/// The queue of requests to the maintenance thread.
 #[derive(Default)]
 pub(crate) struct MaintenanceQueue {
-    // A blocking mutex: held to leave and take requests, never across an await.
+    // A blocking mutex, held only to add or take requests and never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
 }
@@ -27,9 +27,10 @@ struct Requests {
     segments_begun: u64,
     /// Segments that blobs were dropped from.
     dropped: BTreeSet<u32>,
-    /// Writes that wait for space; as many as may be submitted or uploaded at once.
+    /// The writes that are waiting for space. Their number is bounded by the limits on concurrent
+    /// uploads.
     waiting: Vec<SpaceRequest>,
-    /// Segments to rewrite; one for each erasure under way.
+    /// The segments to rewrite, at most one for each erasure in progress.
     rewrites: Vec<RewriteRequest>,
 }
 
@@ -39,13 +40,15 @@ type RewriteRequest = (u32, oneshot::Sender<Result<(), Error>>);
 /// The blobs that may be evicted for a write that waits for free space.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum EvictionScope {
-    /// Any that are neither in use nor kept: for uploads.
+    /// Any blob that is neither leased nor retained. Used for uploads.
     Any,
-    /// Those of them that were used before this store time: for a replica used then.
+    /// Unprotected blobs that were last used before this store time. Used for a replica with that
+    /// last use.
     UsedBefore(u32),
-    /// Those of instances that are over their share: for uploads of one of these.
+    /// Blobs of instances that are over their share. Used for uploads of such an instance.
     OverShare,
-    /// Any whose eviction frees this resource. The amount is a number of blobs.
+    /// Any blob whose eviction frees this resource. The requested amount is a number of blobs, not
+    /// bytes.
     Resource(Resource),
 }
 
@@ -57,7 +60,8 @@ pub(crate) struct SpaceRequest {
 }
 
 impl MaintenanceQueue {
-    /// Waits until `bytes` were free, if they can be.
+    /// Requests an eviction that frees `bytes`, and waits for the result. Another write may take
+    /// the freed space first.
     pub(crate) async fn free_space(&self, bytes: u64, scope: EvictionScope) -> Result<(), Error> {
         let (answer, answered) = oneshot::channel();
         {
@@ -75,8 +79,8 @@ impl MaintenanceQueue {
         answered.await.map_err(|_| closed())?
     }
 
-    /// Has a sealed segment rewritten; blocks until it is gone. On this thread that cannot race
-    /// with an eviction or a checkpoint.
+    /// Rewrites a sealed segment on the maintenance thread, where it cannot race with an eviction
+    /// or a checkpoint. Blocks until the old segment is deleted.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
         let (response, answered) = oneshot::channel();
         {
@@ -91,7 +95,7 @@ impl MaintenanceQueue {
         answered.blocking_recv().map_err(|_| closed())?
     }
 
-    /// Reports a new segment.
+    /// Notifies the maintenance thread that a new segment was created.
     pub(crate) fn segment_began(&self) {
         let mut requests = self.requests.lock();
         requests.segments_begun += 1;
@@ -105,7 +109,7 @@ impl MaintenanceQueue {
         self.changed.notify_one();
     }
 
-    /// Reports segments that blobs were dropped from.
+    /// Notifies the maintenance thread that blobs were dropped from these segments.
     pub(crate) fn dropped(&self, segments: &[u32]) {
         if segments.is_empty() {
             return;
@@ -124,7 +128,8 @@ impl MaintenanceQueue {
         self.changed.notify_one();
     }
 
-    /// Waits for work, at most [`CHECK_EVERY`]; `None` at the end.
+    /// Waits up to [`CHECK_EVERY`] for work, and returns the waiting space requests. Returns `None`
+    /// once the queue is stopped.
     pub(crate) fn take(&self) -> Option<Vec<SpaceRequest>> {
         let mut requests = self.requests.lock();
         loop {
@@ -144,17 +149,18 @@ impl MaintenanceQueue {
         std::mem::take(&mut self.requests.lock().rewrites)
     }
 
-    /// Takes the segments that blobs were dropped from.
+    /// Returns and clears the set of segments that blobs were dropped from.
     pub(crate) fn take_dropped(&self) -> BTreeSet<u32> {
         std::mem::take(&mut self.requests.lock().dropped)
     }
 
-    /// Returns segments from [`Self::take_dropped`] for a later round, without requesting one.
+    /// Puts back segments from [`Self::take_dropped`] for a later round, without triggering one.
     pub(crate) fn defer_dropped(&self, segments: Vec<u32>) {
         self.requests.lock().dropped.extend(segments);
     }
 
-    /// Resets the count of new segments and returns `true` if it has reached `least`.
+    /// Returns `true` and resets the count if at least `least` segments were created since the last
+    /// reset.
     pub(crate) fn take_segments_begun(&self, least: u64) -> bool {
         let mut requests = self.requests.lock();
         let is_reached = requests.segments_begun >= least;

@@ -1,4 +1,4 @@
-//! Temporary file of a rewrite.
+//! The temporary file into which a segment or a large blob is rewritten.
 
 use std::{
     io,
@@ -16,19 +16,21 @@ use crate::{
     volume::Volume,
 };
 
-/// Bytes that are collected for one write.
+/// The number of bytes that are buffered before a write.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Bytes after which the file is synced, so that no sync of an upload waits behind a long one.
+/// The number of bytes written between syncs, so that an upload's sync never waits behind a long
+/// one.
 const SYNC_BYTES: u64 = 8 << 20;
 
 /// A file that is written from start to end. It is removed when dropped, unless it was renamed.
 ///
-/// It is synced whatever the store's durability: it replaces blobs that may be on disk for long.
+/// The file is synced regardless of the store's durability setting, because it replaces blobs that
+/// may have been on disk for a long time.
 pub(crate) struct Output<'a> {
     volume: &'a Volume,
     pub(crate) file: Arc<dyn DiskFile>,
-    /// None once it is renamed.
+    /// The temporary path, or `None` once the file has been renamed.
     path: Option<PathBuf>,
     buffer: Vec<u8>,
     written: u64,
@@ -65,7 +67,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Replaces bytes that were flushed.
+    /// Overwrites bytes that have already been flushed.
     pub(crate) fn overwrite(&self, bytes: &[u8], offset: u64) -> Result<(), Error> {
         let written = self.file.write_at(bytes, offset);
         written.map_err(|error| failed(self.volume, &error))
@@ -87,7 +89,7 @@ impl<'a> Output<'a> {
         synced.map_err(|error| failed(self.volume, &error))
     }
 
-    /// Gives the synced file its name, replacing any file that has it.
+    /// Renames the synced file to `to`, replacing any existing file.
     pub(crate) fn rename(&mut self, to: &Path) -> Result<(), Error> {
         self.volume.check_writable()?;
         if let Some(path) = &self.path {
@@ -108,7 +110,7 @@ impl<'a> Output<'a> {
 
 impl Drop for Output<'_> {
     fn drop(&mut self) {
-        // On a fenced volume it stays until the next start.
+        // On a fenced volume, the file stays until the next start.
         if let Some(path) = &self.path
             && self.volume.fenced().is_none()
         {
@@ -120,8 +122,8 @@ impl Drop for Output<'_> {
     }
 }
 
-/// Handles a failed write. A shortage only ends this rewrite, and is not reported as a rejected
-/// upload. Anything else fences the volume.
+/// Converts a write error. A shortage of resources only aborts this rewrite, and is not reported as
+/// a rejected upload. Any other error fences the volume.
 fn failed(volume: &Volume, error: &io::Error) -> Error {
     let doing = "cannot write compressed blobs";
     match is_shortage(error) {

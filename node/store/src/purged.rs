@@ -13,15 +13,16 @@ use weir_state::action_records::stored_inlines_purged;
 
 use crate::layout::record::NewRecord;
 
-/// Hashes of purged blobs, by any digest function.
+/// The hashes of purged blobs, regardless of their digest function.
 pub(crate) type PurgedHashes = BTreeSet<[u8; 32]>;
 
 /// The purges in force in a store.
 #[derive(Default)]
 pub(crate) struct Purged {
     purges: ArcSwap<PurgedHashes>,
-    /// Temporary files that lack bytes because of a purge. They must not be published, even if
-    /// the purge is lifted before the upload ends. A blocking mutex: held for one set operation.
+    /// Temporary files of uploads that are missing bytes because of a purge. They must not be
+    /// published, even if the purge is lifted before the upload ends. The blocking mutex is held
+    /// for one set operation at a time.
     voided_uploads: Mutex<HashSet<PathBuf>>,
 }
 
@@ -30,7 +31,7 @@ impl Purged {
         self.purges.store(Arc::new(hashes));
     }
 
-    /// Like [`Self::load`], for a caller that keeps the set for long.
+    /// Like [`Self::load`], for a caller that holds the set for a long time.
     pub(crate) fn snapshot(&self) -> Arc<PurgedHashes> {
         self.purges.load_full()
     }
@@ -47,13 +48,14 @@ impl Purged {
         self.voided_uploads.lock().insert(path.to_owned());
     }
 
-    /// `true` if an upload was voided, which is forgotten then.
+    /// Returns `true` if the upload at `path` was voided by a purge, and clears that state.
     pub(crate) fn take_voided(&self, path: &Path) -> bool {
         self.voided_uploads.lock().remove(path)
     }
 }
 
-/// `true` if a record must not be written.
+/// Returns `true` if a record must not be written, because it is a purged blob or contains one
+/// inline.
 pub(crate) fn covers(purges: &PurgedHashes, record: &NewRecord) -> bool {
     !purges.is_empty()
         && (purges.contains(&record.digest.hash)

@@ -1,4 +1,4 @@
-//! Quarantine: damaged replicas are taken out of the index, set aside and reported.
+//! Quarantine: removes damaged replicas from the index, moves their files away and reports them.
 
 use std::{
     collections::VecDeque,
@@ -23,22 +23,21 @@ use crate::{
     volume::Volume,
 };
 
-/// Damaged blobs that are remembered by digest; a volume with more of them
-/// than this needs a new disk, not a longer list.
+/// Maximum number of damaged blobs whose digests are remembered. A volume with more than this needs
+/// a new disk, not a longer list.
 const REMEMBERED_MAX: usize = 10_000;
 
-/// Reason why a replica counts as damaged.
+/// The reason why a replica counts as damaged.
 #[derive(Debug)]
 pub(crate) enum Defect {
-    /// The disk gave other bytes than were stored; the text names the check that
-    /// failed.
+    /// The bytes read differ from those that were stored. The text names the check that failed.
     Bytes(&'static str),
-    /// The disk could not read.
+    /// The disk returned a read error.
     Unread(io::Error),
 }
 
 impl Defect {
-    /// A checksum that was written with the bytes does not match them.
+    /// The bytes do not match the checksum that was written with them.
     pub(crate) const CHECKSUM: Self = Self::Bytes("checksum does not match");
     /// The bytes do not hash to the digest.
     pub(crate) const HASH: Self = Self::Bytes("hash does not match");
@@ -76,7 +75,8 @@ impl Quarantine {
         }
     }
 
-    /// Reports a damaged replica; `digest` is `None` if it is not known whose.
+    /// Logs and counts a damaged replica. `digest` is `None` if it is not known which blob the
+    /// damaged bytes belong to.
     pub(crate) fn note(&self, digest: Option<Digest>, place: &str) {
         match digest {
             Some(digest) => tracing::error!(%digest, place, "damaged copy set aside"),
@@ -97,25 +97,25 @@ impl Quarantine {
         self.noted.notify_one();
     }
 
-    /// The digests that are remembered, oldest first.
+    /// Returns the remembered digests, oldest first.
     #[cfg(test)]
     pub(crate) fn digests(&self) -> Vec<Digest> {
         self.held.lock().iter().copied().collect()
     }
 
-    /// Number of damages reported since the start.
+    /// Returns the number of damage reports since startup.
     pub(crate) fn total(&self) -> u64 {
         self.total.load(Relaxed)
     }
 
-    /// Notified after each report.
+    /// Returns a `Notify` that fires after each damage report.
     pub(crate) fn notify(&self) -> Arc<Notify> {
         self.noted.clone()
     }
 
-    /// Quarantines a damaged small replica, if it is still the one at `location`.
-    /// Returns the error for the reader: [`Error::Corrupt`], or that the volume is
-    /// fenced, and then no replica is given up.
+    /// Quarantines a damaged small replica, if it is still at `location`. Returns the error for the
+    /// reader: [`Error::Corrupt`], or the volume's error if the whole volume has failed, in which
+    /// case the replica stays.
     pub(crate) fn small(&self, digest: &Digest, location: Location, defect: &Defect) -> Error {
         if let Err(fenced) = self.check_defect(defect) {
             return fenced;
@@ -130,8 +130,8 @@ impl Quarantine {
         Error::Corrupt(*digest)
     }
 
-    /// Quarantines a damaged large replica: the file that was read, if one could be
-    /// opened. Returns an error as [`Self::small`].
+    /// Quarantines a damaged large replica. `read` is the file that was read, if it could be
+    /// opened. Returns the same errors as [`Self::small`].
     pub(crate) fn large(
         &self,
         digest: &Digest,
@@ -142,14 +142,15 @@ impl Quarantine {
             return fenced;
         }
         let _name = self.names.lock(digest);
-        // Meanwhile the replica may have been evicted and a good one stored under
-        // its name, whose upload was acknowledged.
+        // In the meantime, the replica may have been evicted and an acknowledged, intact one stored
+        // under the same name.
         let now = self.volume.disk.open(&files::path(digest));
         let is_another = now.and_then(|now| match read {
             Some(read) => Ok(now.id()? != read.id()?),
             None => Ok(trailer::read(&*now, digest)?.is_some()),
         });
-        // Without a descriptor that cannot be told; the next read finds the damage again.
+        // Without a free file descriptor this cannot be checked. The next read finds the damage
+        // again.
         let stays = is_another.unwrap_or_else(|error| is_process_limit(&error));
         if !stays && let Some(extent) = self.index.remove_large_if(digest, |_| true) {
             self.volume.free(extent.stored_len());
@@ -158,10 +159,10 @@ impl Quarantine {
         Error::Corrupt(*digest)
     }
 
-    /// Fences the volume if it has failed as a whole. Otherwise what the disk could
-    /// not read is damaged. Of a failed volume nobody knows what it holds, and the
-    /// tempting answer, to set it aside as well, would have every owner say
-    /// NOT_FOUND of what a power cut took from all of them at once.
+    /// Decides whether a defect belongs to one replica or to the whole volume, and fences the
+    /// volume in the latter case. The contents of a failed volume are unknown. Quarantining its
+    /// replicas too is tempting, but if a power cut hit all owners at the same time, each of them
+    /// would then respond with NOT_FOUND.
     fn check_defect(&self, defect: &Defect) -> Result<(), Error> {
         match defect {
             Defect::Bytes(_) => Ok(()),
@@ -176,8 +177,8 @@ impl Quarantine {
         }
     }
 
-    /// Moves a damaged file into the quarantine directory. Best effort: where the
-    /// volume cannot be written to, the file stays and is found damaged again.
+    /// Moves a damaged file into the quarantine directory. This is best effort: if the volume is
+    /// not writable, the file stays and is found damaged again.
     pub(crate) fn move_file(&self, digest: &Digest, why: &str) {
         self.note(Some(*digest), &format!("file: {why}"));
         if self.volume.fenced().is_some() {

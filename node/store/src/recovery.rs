@@ -1,9 +1,8 @@
-//! Recovery at the start: rebuilds the index from checkpoint, segments and files.
+//! Recovery at startup: rebuilds the index from the checkpoint, the segments and the files.
 //!
-//! The disk is the truth. A write that was cut off is dropped, a damaged record
-//! is set aside and costs itself only. Whatever becomes visible here is synced
-//! first: after the death of the process alone, the kernel may still hold it
-//! in memory only.
+//! The data on disk is authoritative. A torn write is dropped. A damaged record is quarantined and
+//! affects no other record. Everything that recovery makes visible is synced first, because if only
+//! the process crashed, the data may still be only in the kernel's page cache.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -39,20 +38,21 @@ use crate::{
     volume::Volume,
 };
 
-/// Findings of a recovery besides the blobs.
+/// The information that recovery collects in addition to the index.
 #[derive(Debug, Default)]
 struct Findings {
-    /// Newest store time that was written down.
+    /// The latest store time found on disk.
     time: u32,
-    /// Records and files that are damaged.
+    /// The number of damaged records and files.
     bad: u64,
-    /// Extent and lease of large blobs, from the checkpoint. The files decide
-    /// which blobs exist.
+    /// The extents and leases of the large blobs in the checkpoint. The files on disk decide which
+    /// blobs exist.
     large: HashMap<Digest, (FileExtent, LeaseState)>,
-    /// Leases of small blobs whose segment is gone, from the checkpoint. A rewritten blob's record
-    /// may have an older one, and has no mark.
+    /// The checkpoint's leases for small blobs whose segment no longer exists. If such a blob was
+    /// rewritten, its new record may have an older lease, and has no retention mark.
     displaced: Vec<(SmallKey, LeaseState)>,
-    /// Records whose times a client may have made up, with these.
+    /// Records whose timestamps a client may have forged, each with its claimed write time and
+    /// lease state.
     doubtful: Vec<(Digest, u32, LeaseState)>,
 }
 
@@ -171,8 +171,8 @@ impl Recovery<'_> {
         Ok(findings.time)
     }
 
-    /// Gives doubtful records their last use and lease. They do not move the store time: one
-    /// that claims to be from later counts as written now.
+    /// Restores the last use and lease of records with untrusted timestamps. They do not advance
+    /// the store time: a record that claims a later time counts as written now.
     fn restore_doubtful(&self, findings: &Findings) {
         let now = findings.time;
         for (digest, time, claimed) in &findings.doubtful {
@@ -187,7 +187,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Removes files of uploads that never ended.
+    /// Removes the temporary files of unfinished uploads.
     fn sweep_uploads(&self) -> Result<(), OpenError> {
         let disk = &*self.volume.disk;
         let dir = Path::new(files::TEMP_DIR);
@@ -201,7 +201,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The lengths of the segments, by number.
+    /// Returns the length of each segment on disk, keyed by segment number.
     fn find_segments(&self) -> Result<BTreeMap<u32, u64>, OpenError> {
         let disk = &*self.volume.disk;
         let listed = disk
@@ -226,7 +226,8 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Fills the index from the checkpoint; `None` if all segments must be scanned.
+    /// Fills the index from the checkpoint and returns its header. Returns `None` if all segments
+    /// must be scanned.
     fn load_checkpoint(
         &self,
         found: &BTreeMap<u32, u64>,
@@ -259,8 +260,9 @@ impl Recovery<'_> {
             }
         }
         findings.time = reader.head.time;
-        // Numbers up to its position were given, also if that segment is gone. One that is
-        // given again would have records that the checkpoint seems to cover.
+        // Segment numbers up to the checkpoint's position have been used, even if that segment no
+        // longer exists. If a number were reused, the checkpoint would seem to cover the new
+        // records.
         let Location { segment, offset } = reader.head.position;
         let next = segment.saturating_add(u32::from(offset > 0));
         self.segments.skip_to(next);
@@ -301,12 +303,11 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Indexes the records from `start`; returns where the segment ends.
+    /// Indexes the records from `start`, and returns the offset at which the segment ends.
     ///
-    /// A write that was cut off can only be at the end of the newest segment, as
-    /// each was synced before the next began. Anything else that is no record is
-    /// damage: it is reported and left where it is, and what cannot be read now is
-    /// never cut off, since it may hold records.
+    /// A torn write can only be at the end of the newest segment, because each segment was synced
+    /// before the next began. Any other invalid data is damage, which is reported and left in
+    /// place. Data that is currently unreadable is never truncated, since it may hold records.
     fn scan_segment(
         &self,
         number: u32,
@@ -420,7 +421,7 @@ impl Recovery<'_> {
                 findings.time = findings.time.max(trailer.time);
                 self.index
                     .put_large(digest, trailer.extent, trailer.lease_state);
-                // It was compressed since the checkpoint. The trailer has no mark.
+                // The file was compressed after the checkpoint. Its trailer has no retention mark.
                 if let Some((_, lease_state)) = listed {
                     self.index.restore_lease_of(&digest, lease_state);
                 }

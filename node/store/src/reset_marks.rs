@@ -1,7 +1,7 @@
 //! Removal of retention marks when a node leaves a lost cluster with `--keep-blobs`.
 //!
-//! The next cluster counts its retention passes from 1, so a mark of the old one would keep a
-//! blob for as many passes as that had made.
+//! The next cluster numbers its retention passes from 1, so a mark from the old cluster would
+//! protect a blob for as many passes as the old cluster had run.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -20,10 +20,10 @@ use crate::{
     volume::Volume,
 };
 
-/// Lease of what was kept, in which rules and pins can be restored: a week.
+/// The lease that replaces a retention mark. A week leaves time to restore rules and pins.
 const GRACE_SECONDS: u32 = 7 * 24 * 60 * 60;
 
-/// Replaces the marks of retention passes by a lease. The store must not be open. Blocks.
+/// Replaces all retention marks with a lease. The store must not be open. Blocks.
 pub fn reset_retention_marks(config: &StoreConfig, directory: &Path) -> Result<(), OpenError> {
     config.check()?;
     let volume = Arc::new(Volume::new(Arc::new(RealDisk::new(directory)), config));
@@ -39,7 +39,7 @@ pub fn reset_retention_marks(config: &StoreConfig, directory: &Path) -> Result<(
     if newest == 0 {
         return Ok(());
     }
-    // The newest pass may not have ended: then the one before it counts as well.
+    // The newest pass may not have finished, so marks of the previous pass count too.
     let oldest = (newest - 1).max(1);
     let grace = LeaseGrant::until(lease_end(clock.now(), GRACE_SECONDS));
     each_lease_state(&index, |lease_state| {
@@ -47,7 +47,7 @@ pub fn reset_retention_marks(config: &StoreConfig, directory: &Path) -> Result<(
             lease_state.extend_lease(grace);
         }
     });
-    // The journal has marks, too. Once it is closed, the checkpoint begins an empty one.
+    // The journal also contains marks. Once it is closed, the checkpoint starts an empty one.
     leases.close();
     let doing = "cannot reset the retention marks";
     marker::remove(&*volume.disk).map_err(OpenError::io(doing))?;

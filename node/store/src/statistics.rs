@@ -1,16 +1,17 @@
-//! Write and eviction statistics of a store, in all and in the last hour.
+//! Write and eviction statistics of a store, in total and for the last hour.
 
 use parking_lot::Mutex;
 use weir_core::report::Usage;
 
 const MINUTES: usize = 60;
 const HOURS: usize = 24;
-/// Shortest time that allows a forecast.
+/// Minimum number of seconds over which the write rate is averaged to forecast when the store is
+/// full.
 const MIN_SECONDS: u64 = 60;
 
 /// Counters of written and evicted bytes. Times are store time.
 pub(crate) struct Statistics {
-    // A blocking mutex: held for some additions.
+    // A blocking mutex, held only for a few additions.
     counters: Mutex<Counters>,
 }
 
@@ -24,19 +25,19 @@ struct Counters {
     evicted_idle: Option<u32>,
 }
 
-/// Bytes of each minute of the last hour.
+/// Byte counts for each minute of the last hour.
 type Hour = Window<60, MINUTES>;
-/// Bytes of each hour of the last day.
+/// Byte counts for each hour of the last day.
 type Day = Window<3_600, HOURS>;
 
-/// Bytes in the last so many steps of so many seconds.
+/// A sliding window of byte counts, with `STEPS` buckets of `SECONDS` seconds each.
 struct Window<const SECONDS: u32, const STEPS: usize> {
     steps: [u64; STEPS],
     newest: u32,
 }
 
 impl Statistics {
-    /// Counters of a store that is opened at that time.
+    /// Creates empty counters for a store that was opened at the store time `opened`.
     pub(crate) fn from(opened: u32) -> Self {
         Self {
             counters: Mutex::new(Counters {
@@ -65,8 +66,7 @@ impl Statistics {
         counters.evicted_idle = Some(idle);
     }
 
-    /// Usage report of a store that uses so many bytes, and evicts above
-    /// `high_water`.
+    /// Returns the usage report of a store that uses `used` bytes and evicts above `high_water`.
     pub(crate) fn usage(&self, now: u32, used: u64, high_water: u64) -> Usage {
         let mut counters = self.counters.lock();
         let written = counters.written.sum(now);
@@ -115,7 +115,7 @@ impl<const SECONDS: u32, const STEPS: usize> Window<SECONDS, STEPS> {
         self.steps.iter().sum()
     }
 
-    /// Clears what is too old; returns the index of this step.
+    /// Clears the buckets that have left the window, and returns the index of the current bucket.
     fn advance(&mut self, now: u32) -> usize {
         let step = now / SECONDS;
         let over = step.saturating_sub(self.newest).min(STEPS as u32);
@@ -143,7 +143,7 @@ mod tests {
         let usage = at(600);
         assert_eq!(usage.written_bytes_hour, 600);
         assert_eq!(usage.full_in_seconds, Some(9_000));
-        // A minute at a time is forgotten.
+        // The window drops one minute at a time.
         assert_eq!(at(3_500).written_bytes_hour, 600);
         assert_eq!(at(3_700).written_bytes_hour, 200);
         assert_eq!(at(4_300).written_bytes_hour, 0);

@@ -1,13 +1,12 @@
-//! Volume under the store: space accounting, and fencing after the first write
-//! error.
+//! The volume under the store: space accounting, and fencing after the first write error.
 //!
-//! - The first failed write or sync fences the volume: nothing is written to it
-//!   any more, reads go on. The tempting alternative, to sync again, reports
-//!   success for pages that the kernel has already dropped.
-//! - A lack of space is no fault: it rejects the write that asked for the space.
+//! - The first failed write or sync fences the volume: nothing more is written to it, but reads
+//!   continue. The tempting alternative, to sync again, reports success for pages that the kernel
+//!   has already dropped.
+//! - Running out of space is not a fault: only the write that needed the space is rejected.
 //! - A disk that hangs stalls the volume: writes are rejected until it responds.
-//! - Everything is done in the directory that was opened. If its path leads
-//!   elsewhere one day, the volume is fenced.
+//! - All I/O happens in the directory that was opened. If its path comes to refer to another
+//!   directory, the volume is fenced.
 
 use std::{
     io,
@@ -36,39 +35,41 @@ use crate::{
     stall::{StallDetector, WatchedDisk},
 };
 
-/// Age up to which a rejected write counts as the state of the volume.
+/// How long a rejected write is reflected in the reported state of the volume.
 pub(crate) const REJECTION_AGE: Duration = Duration::from_secs(20);
 
-/// Volume under a store.
+/// The volume that holds a store, with its space accounting and health state.
 pub(crate) struct Volume {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) stall: Arc<StallDetector>,
     configured: Capacity,
-    /// The capacity in bytes, as of the last [`Self::refresh_limit`]; 0 before.
+    /// The capacity in bytes as of the last [`Self::refresh_limit`], or 0 before the first call.
     capacity: AtomicU64,
-    /// The largest that it may grow to.
+    /// The maximum that the capacity may grow to, in bytes.
     capacity_max: u64,
-    /// Bytes kept free for the rest of the active segment and for blobs that
-    /// survive an eviction.
+    /// The bytes reserved for the rest of the active segment and for blobs that survive an
+    /// eviction.
     reserve: u64,
-    /// Most bytes that may be used: as configured, or what the volume has if that
-    /// is less. 0 before the first [`Self::refresh_limit`].
+    /// Maximum number of bytes that blobs may use, derived from the configured capacity or from the
+    /// volume's space if that is less. It is 0 before the first [`Self::refresh_limit`].
     limit: AtomicU64,
-    /// Size and free space of the disk, if they and not the capacity set the limit. A blocking
-    /// mutex: held to read or replace it.
+    /// The disk's size and free space, if the disk rather than the configured capacity determines
+    /// the limit. The blocking mutex is held only to read or replace it.
     short_disk: Mutex<Option<DiskSpace>>,
-    /// Bytes written to segments and files, or reserved for writes under way.
+    /// The bytes written to segments and files, or reserved for writes in progress.
     used: AtomicU64,
-    /// As of the last [`Self::refresh_limit`], less those of uploads that have begun since.
+    /// The free inodes as of the last [`Self::refresh_limit`], minus those of uploads that have
+    /// started since.
     free_inodes: AtomicU64,
-    /// The last write that was rejected for lack of space. A blocking mutex: held to read
+    /// The last write that was rejected for lack of space. The blocking mutex is held only to read
     /// or replace it.
     refused: Mutex<Option<Rejection>>,
     fenced: OnceLock<String>,
     closed: AtomicBool,
 }
 
-/// Bytes of a disk that has less space for the store than its capacity.
+/// The total and free bytes of a disk that has less space for the store than the configured
+/// capacity.
 #[derive(Clone, Copy)]
 pub(crate) struct DiskSpace {
     pub(crate) total: u64,
@@ -77,14 +78,13 @@ pub(crate) struct DiskSpace {
 
 struct Rejection {
     at: Instant,
-    /// Space that it asked for; none where the disk itself had no more, whatever it
-    /// says of its free space.
+    /// The space that the write requested. It is `None` if the disk itself reported that it is
+    /// full, whatever free space it claims to have.
     bytes: Option<u64>,
     why: String,
 }
 
-/// Space reserved for a write; released when dropped, but for the part that was
-/// kept.
+/// Space reserved for a write. On drop, it releases the part that was not turned into stored bytes.
 pub(crate) struct Reservation {
     volume: Arc<Volume>,
     bytes: u64,
@@ -112,7 +112,7 @@ impl Volume {
         }
     }
 
-    /// Fails if the volume is fenced or stalled, or the store closed.
+    /// Fails if the volume is fenced or stalled, or if the store is closed.
     pub(crate) fn check_writable(&self) -> Result<(), Error> {
         if let Some(why) = self.fenced.get() {
             return Err(Error::Fenced(why.clone()));
@@ -123,13 +123,13 @@ impl Volume {
         self.stalled().map_or(Ok(()), |why| Err(Error::Fenced(why)))
     }
 
-    /// Reason why the volume is stalled, if it is.
+    /// Returns the reason why the volume is stalled, or `None` if it is not.
     pub(crate) fn stalled(&self) -> Option<String> {
         self.stall.is_stalled().then(|| self.stall_text())
     }
 
-    /// Waits for something that needs the disk; fails as soon as the volume is stalled. Work
-    /// that was handed over already may still happen then.
+    /// Waits for an operation that needs the disk, but fails as soon as the volume is stalled. Work
+    /// that was already submitted may still complete afterwards.
     pub(crate) async fn unless_stalled<T>(
         &self,
         wait: impl Future<Output = Result<T, Error>>,
@@ -146,7 +146,7 @@ impl Volume {
         format!("the disk does not respond: a write has been pending for {seconds} s")
     }
 
-    /// Reason why the volume is fenced, if it is.
+    /// Returns the reason why the volume is fenced, or `None` if it is not.
     pub(crate) fn fenced(&self) -> Option<&str> {
         self.fenced.get().map(String::as_str)
     }
@@ -155,14 +155,13 @@ impl Volume {
         self.closed.load(SeqCst)
     }
 
-    /// Rejects writes from here on.
+    /// Marks the store as closed, so that all further writes are rejected.
     pub(crate) fn close(&self) {
         self.closed.store(true, SeqCst);
     }
 
-    /// Turns the I/O error of a write into an [`Error`]. A lack of space, or of
-    /// file handles, rejects this write only; anything else fences the volume for
-    /// good.
+    /// Converts the I/O error of a write into an [`Error`]. Running out of space or file
+    /// descriptors rejects only this write. Any other error fences the volume permanently.
     pub(crate) fn failed(&self, doing: &str, error: &io::Error) -> Error {
         if is_open_file_limit(error) {
             shortage::note(Resource::OpenFiles);
@@ -178,8 +177,8 @@ impl Volume {
         self.fence(doing, error)
     }
 
-    /// Rejects a write for lack of space and remembers it for the status report.
-    /// `bytes` is the space it asked for, if that is known.
+    /// Returns the error for a write that is rejected for lack of space, and remembers it for the
+    /// status report. `bytes` is the space that the write requested, if known.
     pub(crate) fn refuse(&self, bytes: Option<u64>, why: String) -> Error {
         let refusal = Rejection {
             at: Instant::now(),
@@ -190,7 +189,8 @@ impl Volume {
         Error::Exhausted(why)
     }
 
-    /// Lets a rejection that is shown now last its time, whatever space there is meanwhile.
+    /// Keeps the current rejection in the status report for its full duration, even if space
+    /// becomes free in the meantime.
     pub(crate) fn keep_rejecting(&self) {
         let mut refused = self.refused.lock();
         if let Some(bytes) = refused.as_mut().and_then(|refusal| refusal.bytes.as_mut()) {
@@ -198,8 +198,8 @@ impl Volume {
         }
     }
 
-    /// Reason why writes are rejected now: one was rejected a moment ago, and there
-    /// is still no space for it.
+    /// Returns the reason why writes are currently being rejected, if a write was rejected recently
+    /// and there is still no space for it.
     pub(crate) fn refuses(&self) -> Option<String> {
         let refused = self.refused.lock();
         let refusal = refused.as_ref()?;
@@ -208,13 +208,14 @@ impl Volume {
         (refusal.at.elapsed() < REJECTION_AGE && refuses).then(|| refusal.why.clone())
     }
 
-    /// Forgets that the disk was full: it has taken a new file with all its bytes.
+    /// Clears a rejection caused by a full disk, because the disk has just allocated a new file in
+    /// full.
     pub(crate) fn file_created(&self) {
         let mut refused = self.refused.lock();
         refused.take_if(|refusal| refusal.bytes.is_none());
     }
 
-    /// Fences the volume for good: something that was written may be lost.
+    /// Fences the volume permanently, because written data may have been lost.
     pub(crate) fn fence(&self, doing: &str, error: &io::Error) -> Error {
         let why = self.fenced.get_or_init(|| {
             tracing::error!(doing, %error, "volume fenced; the node goes on without it");
@@ -223,9 +224,9 @@ impl Volume {
         Error::Fenced(why.clone())
     }
 
-    /// Fences the volume if its directory is no longer where it was: what is
-    /// written from then on would be lost to the next start, or land below the
-    /// mount point of a volume that has gone.
+    /// Fences the volume if the store's directory is no longer at its path. Later writes would
+    /// otherwise not be found at the next start, or would land on the disk below the mount point of
+    /// an unmounted volume.
     pub(crate) fn check_root(&self) -> Result<(), Error> {
         self.disk.check_root().map_err(|error| {
             if is_process_limit(&error) {
@@ -236,9 +237,9 @@ impl Volume {
         })
     }
 
-    /// Fences the volume if it does not take a write either: called after a failed
-    /// read, which may be one bad block or the end of the whole disk. Writes
-    /// `path`, which nobody else uses, and removes it.
+    /// Tests the volume with a write, and fences it if that fails. Call this after a failed read,
+    /// which may be one bad block or the failure of the whole disk. It creates and removes `path`,
+    /// which must not be in use.
     pub(crate) fn check_alive(&self, path: &Path) -> Result<(), Error> {
         self.check_writable()?;
         let written = self.disk.create(path).and_then(|file| {
@@ -252,7 +253,7 @@ impl Volume {
                     error,
                 ));
             }
-            // A lack of space says nothing of what is stored.
+            // Running out of space does not indicate that the stored data is affected.
             Err(error) => {
                 let doing = "the volume neither reads nor writes";
                 if let fenced @ Error::Fenced(_) = self.failed(doing, &error) {
@@ -266,8 +267,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Removes a file. A file that is already gone is no error, unless the whole store directory
-    /// is gone too.
+    /// Removes a file. A missing file is not an error, unless the whole store directory is missing
+    /// too.
     pub(crate) fn remove_file(&self, path: &Path, doing: &str) -> Result<(), Error> {
         match self.disk.remove(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.check_root(),
@@ -275,7 +276,7 @@ impl Volume {
         }
     }
 
-    /// Reserves space for a write, if no more than `limit` is used then.
+    /// Reserves `bytes` for a write. Returns `None` if the used space would then exceed `limit`.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Reservation> {
         self.used
             .fetch_update(Relaxed, Relaxed, |used| {
@@ -288,13 +289,13 @@ impl Volume {
         })
     }
 
-    /// Counts bytes that were not reserved: segment headers, blobs moved by an
-    /// eviction.
+    /// Adds bytes that were written without a reservation to the used space, such as segment
+    /// headers and blobs moved by an eviction.
     pub(crate) fn add(&self, bytes: u64) {
         self.used.fetch_add(bytes, Relaxed);
     }
 
-    /// Counts bytes that were deleted.
+    /// Subtracts deleted bytes from the used space.
     pub(crate) fn free(&self, bytes: u64) {
         let _ = self
             .used
@@ -320,7 +321,7 @@ impl Volume {
         }
     }
 
-    /// Most bytes that blobs may use.
+    /// Returns the maximum number of bytes that blobs may use.
     pub(crate) fn limit(&self) -> u64 {
         self.limit.load(Relaxed)
     }
@@ -329,19 +330,20 @@ impl Volume {
         self.capacity.load(Relaxed)
     }
 
-    /// The space of the disk, if a larger capacity would not raise the limit.
+    /// Returns the disk's size and free space if the disk is the limiting factor, so that a larger
+    /// capacity would not raise the limit.
     pub(crate) fn short_disk(&self) -> Option<DiskSpace> {
         *self.short_disk.lock()
     }
 
-    /// High-water mark: eviction begins above it, before a write has to wait.
+    /// Returns the high-water mark in bytes. Eviction begins above it, before a write has to wait.
     pub(crate) fn high_water(&self) -> u64 {
         let limit = self.limit();
         limit - limit / 16
     }
 
-    /// Adapts capacity and limit to the size and the free space of the volume, beside two
-    /// checkpoints of so many bytes, of which one is there.
+    /// Recomputes the capacity and the limit from the volume's size and free space. It leaves space
+    /// for two checkpoints of `checkpoint` bytes, one of which already exists.
     pub(crate) fn refresh_limit(&self, checkpoint: u64) {
         self.refresh_inodes();
         let space = self.disk.total_bytes();
@@ -361,7 +363,7 @@ impl Volume {
 }
 
 impl Reservation {
-    /// Takes over another reservation on the same volume.
+    /// Adds another reservation on the same volume to this one.
     pub(crate) fn merge(&mut self, mut other: Self) {
         self.bytes += std::mem::take(&mut other.bytes);
     }
@@ -378,8 +380,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Marks the error of a sync as fatal. A sync that failed is never tried again: if
-/// the error still looked like a lack of space, the volume would not be fenced.
+/// Marks the error of a sync as fatal. A failed sync must never be retried, and if the error still
+/// looked like a lack of space, the volume would not be fenced.
 pub(crate) fn sync_failed(error: io::Error) -> io::Error {
     io::Error::other(error)
 }

@@ -1,6 +1,6 @@
 //! Compression of a large blob: a new file replaces the plain one under the same name.
 //!
-//! A reader that has the plain file open finishes with that.
+//! A reader that already has the plain file open continues to read that file.
 
 use std::ops::Range;
 
@@ -23,11 +23,13 @@ use crate::{
     read::large::OpenFile,
 };
 
-/// Frames, spread over a file, of which one must shrink for the rest to be tried.
+/// The number of evenly spaced frames that are compressed as a sample. A file is rewritten only if
+/// at least one of them shrinks.
 const SAMPLES: usize = 16;
 
 impl Compressor {
-    /// Compresses a large blob, or takes it out of the backlog, or postpones it for lack of space.
+    /// Compresses a large blob. If that saves too little, removes the blob from the backlog. If
+    /// there is not enough space, postpones it.
     pub(super) fn compress_file(
         &self,
         digest: &Digest,
@@ -35,7 +37,7 @@ impl Compressor {
     ) -> Result<(), Abort> {
         let opened = OpenFile::open(self.reader.clone(), digest).map_err(Abort::from);
         match opened.and_then(|plain| self.rewrite_file(digest, &plain, throttle)) {
-            // It was removed meanwhile, or is quarantined now.
+            // The blob was removed in the meantime, or has just been quarantined.
             Err(Abort::Failed(Error::NotFound(_) | Error::Corrupt(_))) => Ok(()),
             outcome => outcome,
         }
@@ -85,7 +87,8 @@ impl Compressor {
         }
     }
 
-    /// Quarantines the plain file if it is the reason why its compressed form is wrong.
+    /// Handles a compressed file that failed verification. Quarantines the plain file if that is
+    /// corrupt, and otherwise leaves the blob uncompressed.
     fn handle_mismatch(
         &self,
         digest: &Digest,
@@ -125,7 +128,8 @@ impl Compressor {
             return Ok(());
         }
         output.rename(&path)?;
-        // A purge may have taken it out of the index meanwhile. Its erasure removes the file.
+        // A purge may have removed the blob from the index in the meantime. The purge then erases
+        // the file.
         if let Some(old) = self.index.change_file(digest, |_| extent) {
             self.volume.free(old.stored_len() - extent.stored_len());
         }
@@ -133,7 +137,7 @@ impl Compressor {
     }
 }
 
-/// Reads a compressed file back. Returns its extent if it holds the blob.
+/// Reads a compressed file back. Returns its extent if its content matches the digest.
 fn verify(
     output: &Output<'_>,
     digest: &Digest,

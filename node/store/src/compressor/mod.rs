@@ -1,13 +1,13 @@
 //! Compressor: a background thread that rewrites plain blobs as zstd frames.
 //!
-//! Uploads that no gateway has compressed form the *backlog*. A round takes the most recently used
-//! [segments](segment) and [files](mod@file) of the backlog, since those will stay longest. Each is
-//! rewritten into a temporary file, verified against the digests, synced and renamed. Only then
-//! does the plain form go, so a power cut leaves either form or both.
+//! Uploads that no gateway has compressed form the *backlog*. Each round takes the most recently
+//! used [segments](segment) and [files](mod@file) of the backlog, since those will stay longest.
+//! Each is rewritten into a temporary file, verified against the digests, synced and renamed. Only
+//! then is the plain form removed, so a power cut leaves either form or both.
 //!
-//! The temporary file does not count as used space, or it would cause the evictions that
-//! compression is meant to prevent. It may take what uploads could still use, and one segment of
-//! the store's reserve.
+//! The temporary file does not count as used space, because it would then cause the evictions that
+//! compression is meant to prevent. It may use the space still available to uploads, plus one
+//! segment of the store's reserve.
 
 mod file;
 mod segment;
@@ -40,26 +40,27 @@ use crate::{
     volume::Volume,
 };
 
-/// zstd level. Level 1 is a third faster, and stores 5 % more.
+/// The zstd compression level. Level 1 is a third faster, but stores 5 % more.
 const LEVEL: i32 = 3;
 
-/// Part of the examined bytes that a rewrite must save: a 64th.
+/// A rewrite must save at least 1/`MIN_SAVING` of the examined bytes.
 const MIN_SAVING: u64 = 64;
 
 /// Interval between two checks for a backlog.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Time that a backlog collects before a round, unless the store is nearly full. Also the shortest
-/// interval at which the active segment is sealed for compression.
+/// How long a backlog accumulates before a round starts, unless the store is nearly full. This is
+/// also the minimum interval at which the active segment is sealed for compression.
 const COLLECT: Duration = Duration::from_secs(15);
 
-/// Pause after a failure, such as a full disk.
+/// The delay before the next round after a failure, such as a full disk.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// Most segments and files of one round. Newer uploads come first in the next.
+/// Maximum number of segments and files in one round. The next round starts again with the newest
+/// uploads.
 const ROUND_LEN: usize = 256;
 
-/// See the [module](self). All methods block.
+/// Rewrites plain blobs as zstd frames, as described in the [module](self). All methods block.
 pub(crate) struct Compressor {
     pub(crate) segment_bytes: u64,
     pub(crate) control: Arc<CompressorControl>,
@@ -75,12 +76,12 @@ pub(crate) struct Compressor {
     pub(crate) candidates: Arc<CandidateList>,
     pub(crate) remover: Arc<Remover>,
     pub(crate) guard: Arc<FormatGuard>,
-    /// Files that did not fit, with the space that each probably needs. A blocking mutex: only
-    /// whoever compresses takes it.
+    /// Files that were skipped because their temporary file did not fit, each with the estimated
+    /// space that it needs. Only the compressing thread takes this blocking mutex.
     pub(crate) postponed: Mutex<HashMap<Digest, u64>>,
 }
 
-/// Reason why work was abandoned.
+/// The reason why compression work was abandoned.
 enum Abort {
     /// The compressor was paused or stopped.
     Interrupted,
@@ -100,7 +101,7 @@ enum Work {
 }
 
 impl Compressor {
-    /// Runs until it is stopped.
+    /// Runs the compressor's main loop until the compressor is stopped.
     pub(crate) fn run(&self) {
         let (task, mut throttle) = (Task::new("compression"), Throttle::background(self));
         let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
@@ -115,7 +116,8 @@ impl Compressor {
                 && self.volume.check_writable().is_ok()
                 && let Some(_working) = self.control.begin_work()
             {
-                // Under load the active segment fills up soon enough.
+                // Under upload load, the active segment fills up soon enough without being sealed
+                // early.
                 let with_active = is_needed || (is_collected && !is_busy);
                 let saved = self.index.counts().footprint().saved;
                 let run = task.begin();
@@ -129,7 +131,7 @@ impl Compressor {
                 if is_collected {
                     collecting_since = Instant::now();
                 }
-                // Writes go on waiting as long as rounds save space.
+                // Writes keep waiting as long as each round saves space.
                 let is_waiting = self.control.release_writes(self.free_bytes());
                 if !is_waiting || self.index.counts().footprint().saved > saved {
                     continue;
@@ -141,7 +143,7 @@ impl Compressor {
         }
     }
 
-    /// Compresses the whole backlog without rests.
+    /// Compresses the whole backlog without pausing.
     pub(crate) fn compress_all(&self) -> Result<(), Error> {
         let _paused = self.control.pause();
         match self.compress(&mut Throttle::none(self), true) {
@@ -151,7 +153,7 @@ impl Compressor {
         }
     }
 
-    /// Runs rounds until one has covered all that was left.
+    /// Runs compression rounds until one of them covers the whole remaining backlog.
     fn compress(&self, throttle: &mut Throttle<'_>, mut with_active: bool) -> Result<(), Abort> {
         throttle.start();
         loop {
@@ -170,7 +172,8 @@ impl Compressor {
         }
     }
 
-    /// The most recently used segments and files of the backlog.
+    /// Returns the most recently used segments and files in the backlog, at most `ROUND_LEN` of
+    /// them.
     fn plan_round(&self, with_active: bool) -> Vec<Work> {
         let keep_newest = |found: &mut Vec<(u32, Work)>| {
             found.sort_by_key(|(last_use, _)| Reverse(*last_use));
@@ -200,17 +203,17 @@ impl Compressor {
         found.into_iter().map(|(_, work)| work).collect()
     }
 
-    /// Space that is left for uploads.
+    /// Returns the number of bytes still available to uploads.
     fn free_bytes(&self) -> u64 {
         self.volume.limit().saturating_sub(self.volume.used())
     }
 
-    /// Space that a temporary file may take.
+    /// Returns the maximum size of the compressor's temporary file.
     fn temporary_bytes(&self) -> u64 {
         self.free_bytes() + self.segment_bytes
     }
 
-    /// `true` if eviction is near.
+    /// Returns `true` if the used space is close to the level at which eviction starts.
     fn is_nearly_full(&self) -> bool {
         self.volume.used() > self.volume.high_water() / 8 * 7
     }

@@ -1,8 +1,8 @@
 //! Compression of small blobs: their records are written to a new segment, which replaces the old.
 //!
-//! The tempting alternative is to pass them to the appender. But a segment is evicted by the latest
-//! use of its blobs, so old blobs would become as young as the uploads beside them; and uploads
-//! would wait for the compressor's bytes in their group commits.
+//! The tempting alternative is to pass them to the appender. But a segment is evicted according to
+//! the latest use of its blobs, so old blobs would become as young as the uploads next to them.
+//! Uploads would also wait for the compressor's bytes in their group commits.
 //!
 //! When uploads trickle in, each round makes a short segment. So a new segment absorbs short ones
 //! that are next to it in the order of last use and at most twice its size. A record that is copied
@@ -29,19 +29,20 @@ use crate::{
     segments::{self, Segment},
 };
 
-/// Part of `store.segment_bytes` below which a segment is short: a quarter.
+/// A segment counts as short if it is smaller than `store.segment_bytes` divided by this.
 const SHORT: u64 = 4;
 
-/// The factor on [`MIN_SAVING`] for compressed blobs that a rewrite would only copy.
+/// The weight of already compressed bytes, which a rewrite only copies, when [`MIN_SAVING`] is
+/// applied.
 const COPY_COST: u64 = 4;
 
-/// Bytes of the blobs that are hashed together.
+/// The total size of the blobs that are hashed in one batch.
 const GROUP_BYTES: u64 = 1 << 20;
 
-/// A record and its bytes.
+/// A record and its encoded bytes.
 type Encoded = (NewRecord, Bytes);
 
-/// A segment that is being written. It gets its number when it is complete.
+/// A replacement segment that is being written. It gets its number when it is complete.
 struct NewSegment<'a> {
     output: Output<'a>,
     contents: Contents,
@@ -50,14 +51,16 @@ struct NewSegment<'a> {
     replaces: Vec<Arc<Segment>>,
 }
 
-/// The other segments, by their distance from one in the order of last use; the nearest last.
+/// The segments before and after one segment in order of last use. In each list, the nearest
+/// segment is last.
 struct Neighbours {
     older: Vec<SegmentUse>,
     newer: Vec<SegmentUse>,
 }
 
 impl Compressor {
-    /// Rewrites a segment, or takes its blobs out of the backlog if that would save too little.
+    /// Rewrites a segment with compression. If that would save too little, removes its blobs from
+    /// the backlog instead.
     pub(super) fn compress_segment(
         &self,
         number: u32,
@@ -66,7 +69,7 @@ impl Compressor {
         let Some(segment) = self.segments.get(number) else {
             return Ok(());
         };
-        // Sealing is what makes short segments, so it must not be done for incompressible blobs.
+        // Sealing early creates short segments, so avoid it for incompressible blobs.
         let is_worthwhile = self.examine(&segment, throttle)?;
         let is_short = !segment.is_active() && segment.end() < self.segment_bytes / SHORT;
         if !is_worthwhile && !is_short {
@@ -95,8 +98,8 @@ impl Compressor {
         Ok(self.install(new)?)
     }
 
-    /// Compresses the backlog of a segment until it is clear that a rewrite saves enough. If it
-    /// does not, the blobs leave the backlog and this returns `false`.
+    /// Compresses a segment's backlog until it is clear that a rewrite would save enough, and then
+    /// returns `true`. Otherwise removes the blobs from the backlog and returns `false`.
     fn examine(&self, segment: &Arc<Segment>, throttle: &mut Throttle<'_>) -> Result<bool, Abort> {
         let mut backlog = self.segments.blobs_in(&self.index, segment);
         let cost = |blob: &SmallEntry| match blob.extent.encoding() {
@@ -142,7 +145,8 @@ impl Compressor {
         Neighbours { older, newer }
     }
 
-    /// A neighbour that a new segment of `len` bytes absorbs.
+    /// Returns a neighbouring segment that is small enough to be merged into a new segment of `len`
+    /// bytes.
     fn next_to_absorb(&self, neighbours: &Neighbours, len: u64) -> Option<Arc<Segment>> {
         let most = (2 * len)
             .min(self.segment_bytes / SHORT)
@@ -154,7 +158,7 @@ impl Compressor {
             .find(|it| !it.is_active() && it.end() <= most)
     }
 
-    /// Adds the blobs of a sealed segment to the new one, and compresses its backlog on the way.
+    /// Copies the blobs of a sealed segment into the new segment, compressing those in the backlog.
     fn copy_blobs(
         &self,
         segment: Arc<Segment>,
@@ -188,7 +192,8 @@ impl Compressor {
         (record, bytes)
     }
 
-    /// Appends the new records of blobs, which are hashed together.
+    /// Verifies the new records of a group of blobs in one hashing batch, and appends them to the
+    /// new segment.
     fn append_verified(
         &self,
         segment: &Arc<Segment>,
@@ -215,8 +220,8 @@ impl Compressor {
         Ok(())
     }
 
-    /// The verified record of a blob in its stored form; `None` if the blob was quarantined. It
-    /// counts as damaged only if it fails in this form.
+    /// Re-encodes a blob in its currently stored form and verifies it. Returns `None` if it was
+    /// quarantined. A blob counts as damaged only if it fails verification in this form.
     fn copy_unchanged(
         &self,
         segment: &Arc<Segment>,
@@ -232,7 +237,8 @@ impl Compressor {
         Ok(copy)
     }
 
-    /// Gives the new segment its name, points the index to it, and removes those that it replaces.
+    /// Renames the new segment into place, points the index to it, and removes the segments that it
+    /// replaces.
     fn install(&self, new: NewSegment<'_>) -> Result<(), Error> {
         let NewSegment {
             mut output,
@@ -243,21 +249,22 @@ impl Compressor {
         output.append(&contents.finish())?;
         output.sync()?;
         self.guard.write()?;
-        // A checkpoint in progress would list a moved blob at neither place, and lose its lease.
+        // A concurrent checkpoint could list a moved blob at neither location, and lose its lease.
         let _no_checkpoint = self.checkpointer.exclude();
         let _emptying = self.remover.emptying.lock();
         if replaces
             .iter()
             .any(|it| self.segments.get(it.number).is_none())
         {
-            // One was evicted meanwhile, and a crash must not bring its blobs back.
+            // One of the old segments was evicted in the meantime, and a crash must not bring its
+            // blobs back.
             return Ok(());
         }
         let number = self.queue.take_number()?;
         output.overwrite(&header(number), 0)?;
         output.sync()?;
         output.rename(&segments::path(number))?;
-        // From here on the store knows the file, so that it is counted, purged and evicted.
+        // Register the file immediately, so that it is counted, purged and evicted like any other.
         let segment = Segment::new(number, output.len(), output.len());
         self.segments.insert(Arc::new(segment), output.file.clone());
         self.volume.add(output.len());
@@ -272,7 +279,7 @@ impl Compressor {
         });
         self.candidates.add_segment(number);
         self.maintenance.segment_began();
-        // It is removed if no blob has moved into it.
+        // Maintenance removes the new segment if no blob was moved into it.
         self.maintenance.dropped(&[number]);
         outcome
     }
@@ -285,7 +292,7 @@ impl Neighbours {
     }
 }
 
-/// Compresses a plain body. It stays plain if no frame shrinks.
+/// Compresses a plain body. Returns it unchanged if no frame shrinks.
 fn compress(body: Body) -> Body {
     let Body::Plain(bytes) = &body else {
         return body;

@@ -1,4 +1,5 @@
-//! Throttle of the compressor: it works in slices, and rests longer the more requests there are.
+//! Throttles the compressor: it works in short slices, and pauses longer between them when the
+//! store is busy.
 
 use std::time::{Duration, Instant};
 
@@ -6,27 +7,28 @@ use weir_core::throttle::DutyCycle;
 
 use super::{Abort, Compressor};
 
-/// Work between two rests.
+/// How long the compressor works between two pauses.
 const SLICE: Duration = Duration::from_millis(10);
 
-/// Longest rest, so that one slow sync does not stop compression for long.
+/// Maximum length of a pause, so that one slow sync does not stop compression for long.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// Shortest time over which the load is measured.
+/// Minimum time over which the load is measured.
 const SAMPLE: Duration = Duration::from_millis(100);
 
-/// Loads of uploads and of reads, in bytes a second, from which the store counts as busy with them.
+/// The upload rate and the read rate, in bytes per second, above which the store counts as busy.
 const BUSY_LOADS: [u64; 2] = [4 << 20, 64 << 20];
 
-/// Time for which it then stays busy, since requests come in bursts.
+/// How long the store still counts as busy after the load has dropped, since requests come in
+/// bursts.
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
-/// See the [module](self).
+/// Paces the compressor according to the store's load. See the [module](self).
 pub(super) struct Throttle<'a> {
     compressor: &'a Compressor,
     is_background: bool,
     slice_began: Instant,
-    /// Time and total loads of the last sample.
+    /// The time of the last load sample, and the load counters at that time.
     sampled: (Instant, [u64; 2]),
     busy_until: [Instant; 2],
 }
@@ -43,7 +45,7 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    /// A throttle that never rests.
+    /// Creates a throttle that never pauses.
     pub(super) fn none(compressor: &'a Compressor) -> Self {
         Self {
             is_background: false,
@@ -51,12 +53,13 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    /// Begins the first slice.
+    /// Starts a new slice of work.
     pub(super) fn start(&mut self) {
         self.slice_began = Instant::now();
     }
 
-    /// Rests if a slice is over. Call it after each small piece of work, without holding a lock.
+    /// Pauses if the current slice has ended. Call this after each small piece of work, without
+    /// holding a lock.
     pub(super) fn pace(&mut self) -> Result<(), Abort> {
         let (compressor, worked) = (self.compressor, self.slice_began.elapsed());
         if worked < SLICE {
@@ -74,7 +77,7 @@ impl<'a> Throttle<'a> {
         Ok(())
     }
 
-    /// What the store has been busy with lately.
+    /// Returns the kind of load that the store has had recently.
     pub(super) fn load(&mut self) -> Load {
         let (now, (since, before)) = (Instant::now(), self.sampled);
         if now - since >= SAMPLE {
@@ -95,7 +98,7 @@ impl<'a> Throttle<'a> {
     }
 }
 
-/// The requests that the compressor yields to.
+/// The kind of client load on the store, which determines how long the compressor pauses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Load {
     Light,
@@ -103,7 +106,7 @@ pub(super) enum Load {
     Uploads,
 }
 
-/// Rest after so much work.
+/// Returns how long to pause after working for `worked`.
 fn rest(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
     let factor = match (load, is_nearly_full) {
         (Load::Uploads, false) => 31.0,

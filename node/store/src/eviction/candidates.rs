@@ -16,25 +16,25 @@ use crate::{
     segments::Segments,
 };
 
-/// Everything that may be evicted, in order.
+/// All segments and files that may be evicted, in eviction order.
 pub(crate) struct CandidateList {
     index: Arc<Index>,
     segments: Arc<Segments>,
-    /// Candidates not in the order yet: no more than fit on the volume. A blocking
-    /// mutex: held to add and to take.
+    /// New candidates that have not been added to `order` yet. The list is bounded by what fits on
+    /// the volume. The blocking mutex is held only to add or take entries.
     arrived: Mutex<Vec<(Rank, u32)>>,
-    /// A blocking mutex: held during a whole eviction. No thread that an eviction waits
-    /// for needs it.
+    /// The eviction order. This blocking mutex is held during a whole eviction. No thread that an
+    /// eviction waits for ever takes it.
     order: Mutex<EvictionOrder>,
-    /// `true` if a retention pass has ended since the order was locked last.
+    /// `true` if a retention pass has ended since `order` was last locked.
     is_released: AtomicBool,
-    /// Store time at which the first leased candidate may go, as of the last eviction; 0 if
-    /// there is none.
+    /// The store time at which the first leased candidate becomes evictable, as of the last
+    /// eviction, or 0 if there is none.
     next_lease_end: AtomicU32,
 }
 
 impl CandidateList {
-    /// Lists all segments and files of a store that is not in use yet.
+    /// Builds the list from all segments and files. The store must not be in use yet.
     pub(crate) fn new(index: Arc<Index>, segments: Arc<Segments>) -> Self {
         let list = Self {
             index,
@@ -56,7 +56,7 @@ impl CandidateList {
         list
     }
 
-    /// Adds a new file.
+    /// Adds the file of a new large blob as a candidate.
     pub(crate) fn add_file(&self, digest: &Digest, lease_state: LeaseState) {
         let rank = (
             lease_state.last_use(),
@@ -65,14 +65,14 @@ impl CandidateList {
         self.arrived().push((rank, lease_state.protected_until()));
     }
 
-    /// Adds a segment that was sealed.
+    /// Adds a newly sealed segment as a candidate.
     pub(crate) fn add_segment(&self, number: u32) {
         let (last_use, leased_until) = self.index.counts().eviction_rank(number);
         let rank = (last_use, CandidateId::Segment(number));
         self.arrived().push((rank, leased_until));
     }
 
-    /// Has a sealed segment examined again, since blobs were dropped from it.
+    /// Schedules a sealed segment to be examined again, because blobs were dropped from it.
     pub(crate) fn reconsider(&self, number: u32) {
         if self.segments.get(number).is_some_and(|it| !it.is_active()) {
             let (last_use, _) = self.index.counts().eviction_rank(number);
@@ -81,12 +81,12 @@ impl CandidateList {
         }
     }
 
-    /// Has what was kept examined again, as a retention pass has ended.
+    /// Schedules all retained candidates to be examined again, because a retention pass has ended.
     pub(crate) fn release(&self) {
         self.is_released.store(true, Relaxed);
     }
 
-    /// Remembers when leases next free some space, for those who cannot wait for the order.
+    /// Records when the next lease expires, for callers that cannot wait to lock `order`.
     pub(super) fn note_next_lease_end(&self, order: &EvictionOrder) {
         let end = order.next_lease_end().unwrap_or(0);
         self.next_lease_end.store(end, Relaxed);
@@ -96,7 +96,7 @@ impl CandidateList {
         self.next_lease_end.load(Relaxed)
     }
 
-    /// Locks the order, with the newest candidates in it.
+    /// Locks the eviction order, after adding the newly arrived candidates to it.
     pub(crate) fn order(&self) -> MutexGuard<'_, EvictionOrder> {
         let mut order = self.order.lock();
         let arrived = std::mem::take(&mut *self.arrived());
@@ -113,7 +113,7 @@ impl CandidateList {
         order
     }
 
-    /// Reads the state of candidates as of `moment`.
+    /// Returns a reader that evaluates candidates as of `moment`.
     pub(super) fn reader(&self, moment: Moment) -> CandidateReader<'_> {
         CandidateReader {
             index: &self.index,
@@ -128,12 +128,12 @@ impl CandidateList {
     }
 }
 
-/// Reads candidates from the index, at one moment.
+/// Loads the state of candidates from the index, evaluated at a fixed `Moment`.
 pub(crate) struct CandidateReader<'a> {
     index: &'a Index,
     segments: &'a Segments,
     moment: Moment,
-    /// Blobs of the last one.
+    /// The blobs of the most recently loaded candidate.
     loaded: Vec<Digest>,
 }
 

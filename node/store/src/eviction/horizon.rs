@@ -1,23 +1,23 @@
 //! Eviction horizon: a full store declines blobs that it would evict again.
 //!
-//! A store that has evicted blobs would evict others that were used no later as
-//! well: it declines them, or repair would bring again and again what eviction
-//! takes away. The horizon is the latest use of what was evicted, or rejected for
-//! lack of space, since the store was opened. It never goes back, but counts only
-//! while space is short.
+//! A store that has evicted a blob would also evict any blob that was used no later. It therefore
+//! declines such replicas. Otherwise repair would keep restoring what eviction removes. The horizon
+//! is the latest use time of any blob that was evicted, or rejected for lack of space, since the
+//! store was opened. It never moves back, but applies only while space is short.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// Part of the bytes up to the high-water mark that must be free for a blob behind
-/// the horizon to be taken: an eighth. Eviction frees a segment or a file at a
-/// time; if that were enough, the same blobs would come back at once.
+/// A blob older than the horizon is accepted only if 1/`HYSTERESIS` of the space below the
+/// high-water mark is free. Eviction frees one segment or file at a time, and if that were enough,
+/// the same blobs would come back immediately.
 const HYSTERESIS: u64 = 8;
 
-/// Blobs last used before this store time are declined; 0 is none of them.
+/// The store time before which a blob's last use causes it to be declined. With 0, no blob is
+/// declined.
 #[derive(Default)]
 pub(crate) struct Horizon(AtomicU32);
 
-/// Fill level of a store, in bytes.
+/// The used space and the high-water mark of a store, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FillLevel {
     pub(crate) used: u64,
@@ -25,12 +25,13 @@ pub(crate) struct FillLevel {
 }
 
 impl Horizon {
-    /// Moves the horizon to the last use of a blob that was evicted or rejected.
+    /// Advances the horizon past the last use of a blob that was evicted or rejected.
     pub(crate) fn raise(&self, last_use: u32) {
         self.0.fetch_max(last_use.saturating_add(1), Relaxed);
     }
 
-    /// `true` if a blob that is not leased would be evicted by now.
+    /// Returns `true` if an unleased blob with this last use and size would already have been
+    /// evicted.
     pub(crate) fn declines(&self, last_use: u32, bytes: u64, fill: FillLevel) -> bool {
         let low_water = fill.high_water - fill.high_water / HYSTERESIS;
         last_use < self.0.load(Relaxed) && fill.used.saturating_add(bytes) > low_water
@@ -78,7 +79,7 @@ mod tests {
         leased: bool,
     }
 
-    /// A store of files that is offered blobs.
+    /// A model of a store that holds only files and is offered replicas.
     #[derive(Default)]
     struct Model {
         held: Vec<Blob>,
@@ -141,7 +142,7 @@ mod tests {
             true
         }
 
-        /// `true` if the offer changed anything.
+        /// Offers a replica to the model. Returns `true` if that changed anything.
         fn offer(&mut self, blob: &Blob) -> bool {
             let fill = FillLevel {
                 used: self.used(),
@@ -177,7 +178,7 @@ mod tests {
                 .map(|(id, (bytes, last_use, leased))| Blob { id, bytes, last_use, leased })
                 .collect();
             let mut model = Model::default();
-            // Each round settles at least one blob for good.
+            // Each round permanently settles at least one blob.
             let at_rest = (0..=blobs.len()).any(|_| {
                 let came_of = blobs.iter().filter(|blob| model.offer(blob)).count();
                 came_of == 0

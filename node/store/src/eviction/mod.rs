@@ -28,12 +28,12 @@ use crate::{
     volume::Volume,
 };
 
-/// Result of an eviction.
+/// The result of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Evicted {
-    /// Bytes that were freed.
+    /// The number of bytes that were freed.
     pub(crate) freed: u64,
-    /// Bytes that could have been freed, at most.
+    /// The upper bound of the bytes that the eviction could have freed.
     pub(crate) evictable: u64,
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct Eviction {
 }
 
 impl Eviction {
-    /// Frees as many bytes as `demand` asks for, or as many as possible; none at all if
-    /// that is less than `need`, since then it would help nobody.
+    /// Frees the number of bytes in `demand`, or as many as possible. Evicts nothing if fewer than
+    /// `need` bytes can be freed, since that would not help the waiting write.
     pub(crate) fn evict(&self, need: u64, demand: Demand) -> Result<Evicted, Error> {
         self.volume.check_writable()?;
         self.permit.check()?;
@@ -92,7 +92,8 @@ impl Eviction {
             }
             is_cold
         };
-        // On a full disk no blob can be moved. What goes as a whole makes the space for that.
+        // On a full disk, surviving blobs cannot be moved. Evicting candidates without survivors
+        // frees the space for that.
         let (mut refused, mut is_any_gone) = (None, false);
         for rank in victims {
             let gone = match rank.1 {
@@ -129,8 +130,8 @@ impl Eviction {
         })
     }
 
-    /// Frees so many bytes of instances that are over their share, or as many as possible.
-    /// Returns `true` if they have given enough: so many, or all that was over.
+    /// Frees up to `want` bytes from instances that are over their share. Returns `true` if it
+    /// freed that much, or if no instance is over its share any more.
     pub(crate) fn evict_over_shares(&self, want: u64) -> Result<bool, Error> {
         self.volume.check_writable()?;
         self.permit.check()?;
@@ -141,7 +142,7 @@ impl Eviction {
         }
     }
 
-    /// `true` if the eviction of a segment would move some of its blobs.
+    /// Returns `true` if evicting a segment would require moving some of its blobs.
     fn has_survivors(&self, number: u32, now: u32) -> bool {
         let moment = self.index.moment(now);
         self.segments.get(number).is_some_and(|segment| {

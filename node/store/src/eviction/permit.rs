@@ -1,18 +1,18 @@
-//! The permit to evict. A store knows only the marks that have reached it, so its node decides
-//! whether they are all.
+//! The permit that allows a store to evict. A store knows only the retention marks that have
+//! reached it, so its node decides whether it has them all.
 //!
-//! A permit expires by itself: a node that was frozen must not evict before it notices.
+//! A permit expires by itself, so that a node that was frozen does not evict before it notices.
 
 use std::time::{Duration, Instant};
 
 use tokio::{sync::watch, time::timeout};
 use weir_core::Error;
 
-/// Time after the end of a permit for which writes wait for the next: enough for an election. Later
-/// ones are rejected at once.
+/// How long after a permit expires writes still wait for the next one. This is enough for an
+/// election. Later writes are rejected immediately.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The end of the permit; none for never.
+/// The store's permission to evict. It holds the expiry time, or `None` if it never expires.
 pub(crate) struct EvictionPermit(watch::Sender<Option<Instant>>);
 
 impl EvictionPermit {
@@ -20,7 +20,8 @@ impl EvictionPermit {
         Self(watch::Sender::new((!is_granted).then(Instant::now)))
     }
 
-    /// Makes the permit last this long from now. One that has ended stays so if that is zero.
+    /// Sets the permit to expire after `duration`. A zero duration leaves the expiry time of an
+    /// already expired permit unchanged.
     pub(crate) fn set(&self, duration: Duration) {
         if !duration.is_zero() || self.holds() {
             self.0.send_replace(Some(Instant::now() + duration));
@@ -40,7 +41,7 @@ impl EvictionPermit {
         }
     }
 
-    /// As [`Self::check`], but waits for a permit that has ended recently.
+    /// Like [`Self::check`], but if the permit expired recently, first waits for it to be renewed.
     pub(crate) async fn wait(&self) -> Result<(), Error> {
         let mut ends = self.0.subscribe();
         let lapse = ends.borrow().map_or(Duration::ZERO, |end| end.elapsed());

@@ -1,20 +1,20 @@
 //! Eviction policy: least recently used first, with leases and a second chance.
 //!
-//! A candidate is what can be removed at a time: a segment (whose blobs that stay
-//! move to a new one first) or a file. Leased blobs never go. The candidate used
-//! least recently goes first. Blobs used since they were written, or since eviction
-//! last spared them, get a second chance: they move to the new segment, and a
-//! candidate that has little else gets a later rank instead.
+//! A candidate is the unit of removal: a segment (whose surviving blobs are first moved to a new
+//! one) or a file. Leased blobs are never evicted. The least recently used candidate is evicted
+//! first. Blobs that were used since they were written, or since eviction last spared them, get a
+//! second chance: they move to the new segment, and a candidate that contains little else is given
+//! a later rank instead.
 //!
-//! Candidates are kept in order, and examined one after another until enough is
-//! found. What is leased is not examined again before the leases end, and what a retention
-//! pass keeps not before another one has ended, and then a few at a time. So the cost of
-//! evicting a byte does not depend on how much the store holds. The tempting
-//! alternative, to add up all candidates and sort them, is simpler, and walks over
-//! 100 million blobs for a file of 4 MiB.
+//! Candidates are held in sorted order, and examined one by one until enough space is found. A
+//! leased candidate is not examined again until its leases expire. A retained candidate is not
+//! examined again until another retention pass has ended, and then only a few at a time. So the
+//! cost of evicting a byte does not depend on how much the store holds. The tempting alternative,
+//! to total and sort all candidates each time, is simpler, but walks over 100 million blobs to
+//! store a file of 4 MiB.
 //!
-//! Another one, to go by age alone, copies a segment of leased blobs again and
-//! again to gain a few bytes each time; hence the least yield.
+//! Another alternative, to evict by age alone, copies a segment of leased blobs repeatedly to gain
+//! a few bytes each time. That is why there is a minimum yield.
 
 use std::{
     collections::BTreeSet,
@@ -27,66 +27,66 @@ use crate::{
     lease_state::{AtomicLeaseState, EvictionClass, KEPT, Moment},
 };
 
-/// Part of a candidate that must be freed for the copying to be worth it: a
-/// quarter.
+/// A candidate is worth evicting if that frees at least 1/`GOOD_YIELD` of it, which pays for
+/// copying the rest.
 const GOOD_YIELD: u64 = 4;
-/// The same when there is nothing better: a 32nd.
+/// If there is no better candidate, one is evicted if that frees at least 1/`MIN_YIELD` of it.
 const MIN_YIELD: u64 = 32;
 
-/// Candidates that an eviction examines first which a retention pass may have let go: few, so
-/// that no write waits for all.
+/// The number of possibly no longer retained candidates that an eviction examines in its first
+/// step. It is small, so that a write does not wait for all of them.
 const RELEASE_BATCH_SIZE: usize = 16;
 
-/// Stale ranks, beyond as many as there are candidates, before they are swept: so
-/// many that small stores never do it.
+/// The number of stale ranks that are tolerated, in addition to one per candidate, before they are
+/// swept. It is large enough that small stores never sweep.
 const MAX_STALE_RANKS: usize = 1_024;
 
-/// Identity of a candidate: a segment by its number, a file by the prefix of its hash and
-/// its namespace.
+/// Identifies a candidate: a segment by its number, or a file by its hash prefix and namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CandidateId {
     Segment(u32),
     File(Prefix, u32),
 }
 
-/// Rank of a candidate in the order: by last use.
+/// A candidate's position in the eviction order: its last use, then its id.
 pub(crate) type Rank = (u32, CandidateId);
 
-/// Space and last use of one candidate, in bytes on disk and store time.
+/// The space usage and last use times of one candidate, in bytes on disk and store time.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Candidate {
     bytes: u64,
-    /// Bytes of these with a second chance and no lease.
+    /// The bytes of the unleased blobs that have a second chance.
     touched: u64,
-    /// Latest use of what is neither leased nor touched.
+    /// The latest use of the blobs that have neither a lease nor a second chance.
     last_use: u32,
-    /// Latest use of what is touched and not leased.
+    /// The latest use of the unleased blobs that have a second chance.
     last_touch: u32,
-    /// Ends of leases, and the bytes that each holds.
+    /// The expiry time and the size in bytes of each protected blob.
     leases: Vec<(u32, u64)>,
 }
 
-/// Source of the current state of candidates.
+/// Provides the current state of eviction candidates.
 pub(crate) trait CandidateSource {
-    /// The candidate as it is now; `None` if it was removed.
+    /// Loads the current state of a candidate. Returns `None` if it was removed.
     fn load(&mut self, id: CandidateId) -> Option<Candidate>;
 
     /// Ends the second chance of all blobs in the candidate that was loaded last.
     fn clear_second_chance(&mut self);
 }
 
-/// Space that is needed.
+/// A request to free space.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
     pub(crate) bytes: u64,
-    /// Only blobs last used before this store time go.
+    /// Only blobs that were last used before this store time may be evicted.
     pub(crate) before: u32,
-    /// `true` if entries of the index are needed, of which a file has only one.
+    /// `true` to evict only segments. This is used to free index entries, since a file has only
+    /// one.
     pub(crate) only_segments: bool,
 }
 
 impl Demand {
-    /// So many bytes, of any blobs.
+    /// Returns a demand for `bytes` that any blobs may satisfy.
     pub(crate) fn of(bytes: u64) -> Self {
         Self {
             bytes,
@@ -96,29 +96,29 @@ impl Demand {
     }
 }
 
-/// Plan of an eviction: the candidates to remove, in this order.
+/// An eviction plan: the candidates to remove, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) victims: Vec<Rank>,
-    /// Bytes this frees.
+    /// The number of bytes that the plan frees.
     pub(crate) freed: u64,
 }
 
 /// All candidates, in the order in which they may be evicted.
 ///
-/// A candidate that was removed otherwise is noticed when its turn comes.
+/// A candidate that was removed by other means is discarded when it is next examined.
 #[derive(Debug, Default)]
 pub(crate) struct EvictionOrder {
-    /// Candidates that may go, by last use.
+    /// The candidates that may be evicted, ordered by last use.
     idle: BTreeSet<Rank>,
-    /// Leased candidates, by the time when enough of their leases end; then by last
-    /// use.
+    /// The leased candidates, ordered by the time at which enough of their leases have expired, and
+    /// then by last use.
     leased: BTreeSet<(u32, Rank)>,
-    /// Segments among the leased ones that would free a little.
+    /// The leased segments whose eviction would free only a little space.
     low_yield: BTreeSet<Rank>,
-    /// Candidates that the last retention pass may have let go.
+    /// The candidates that may no longer be retained since the last retention pass.
     released: BTreeSet<Rank>,
-    /// Number of ranks after the last sweep.
+    /// The number of ranks that remained after the last sweep.
     swept: usize,
 }
 
@@ -130,7 +130,7 @@ impl Candidate {
         }
     }
 
-    /// Counts a blob of the candidate.
+    /// Adds one of the candidate's blobs to its totals.
     pub(crate) fn count(&mut self, bytes: u64, lease_state: &AtomicLeaseState, moment: Moment) {
         match lease_state.eviction_class(moment) {
             EvictionClass::Kept => self.leases.push((KEPT, bytes)),
@@ -143,7 +143,7 @@ impl Candidate {
         }
     }
 
-    /// Bytes that no lease holds.
+    /// Returns the number of bytes that neither a lease nor a retention mark protects.
     fn idle(&self) -> u64 {
         let leased = self.leases.iter().map(|(_, bytes)| bytes).sum();
         self.bytes.saturating_sub(leased)
@@ -153,8 +153,8 @@ impl Candidate {
         gain > 0 && gain >= self.bytes / least
     }
 
-    /// Store time from which enough leases have ended for the eviction to be worth
-    /// it.
+    /// Returns the store time at which enough leases have expired to make evicting this candidate
+    /// worthwhile.
     fn worthwhile_from(&mut self) -> u32 {
         self.leases.sort_unstable();
         let mut idle = self.idle();
@@ -169,7 +169,7 @@ impl Candidate {
 }
 
 impl EvictionOrder {
-    /// Adds a candidate of which nothing can go before `leased_until`.
+    /// Adds a candidate, none of whose blobs can be evicted before `leased_until`.
     pub(crate) fn add(&mut self, rank: Rank, leased_until: u32) {
         match leased_until {
             0 => self.idle.insert(rank),
@@ -177,19 +177,20 @@ impl EvictionOrder {
         };
     }
 
-    /// Store time before which no leased candidate can go; none if all of them are kept.
+    /// Returns the store time at which the first leased candidate becomes evictable, or `None` if
+    /// there is none or all are retained.
     pub(crate) fn next_lease_end(&self) -> Option<u32> {
         let (until, _) = self.leased.first()?;
         (*until != KEPT).then_some(*until)
     }
 
-    /// Forgets a candidate that was removed.
+    /// Removes an evicted candidate from the order.
     pub(crate) fn remove(&mut self, rank: &Rank) {
         self.idle.remove(rank);
         self.low_yield.remove(rank);
     }
 
-    /// Goes through the candidates that may go, until there are enough.
+    /// Examines the evictable candidates in order until they satisfy `demand`.
     fn examine(&mut self, demand: Demand, source: &mut impl CandidateSource) -> Plan {
         let mut plan = Plan::default();
         let mut at = None;
@@ -202,24 +203,26 @@ impl EvictionOrder {
         plan
     }
 
-    /// Has all that was kept examined again: a retention pass has ended.
+    /// Schedules all retained candidates to be examined again, because a retention pass has ended.
     pub(crate) fn release(&mut self) {
         let kept = self.leased.split_off(&(KEPT, (0, CandidateId::Segment(0))));
         self.released.extend(kept.into_iter().map(|(_, rank)| rank));
     }
 
-    /// Has a candidate examined before its leases end, since blobs were dropped from it.
+    /// Schedules a candidate to be examined before its leases expire, because blobs were dropped
+    /// from it.
     pub(crate) fn reconsider(&mut self, rank: Rank) {
         self.released.insert(rank);
     }
 
-    /// Puts the next candidates that may have been let go among those that may go.
+    /// Moves the next batch of released candidates into the evictable set.
     fn take_released(&mut self, most: usize) {
         let released = std::iter::from_fn(|| self.released.pop_first());
         self.idle.extend(released.take(most));
     }
 
-    /// Plans to free so many bytes; fewer if there is no more to free.
+    /// Plans an eviction that satisfies `demand`, or frees as much as possible if that cannot be
+    /// done.
     pub(crate) fn plan(
         &mut self,
         demand: Demand,
@@ -236,7 +239,8 @@ impl EvictionOrder {
         self.take_released(released);
         let mut plan = self.examine(demand, source);
         while plan.freed < demand.bytes && !self.released.is_empty() {
-            // Before anything is rejected all of them are examined, in few steps.
+            // Examine all released candidates before a write is rejected. Growing the batch keeps
+            // the number of steps small.
             released *= 4;
             self.take_released(released);
             plan = self.examine(demand, source);
@@ -251,8 +255,8 @@ impl EvictionOrder {
         plan
     }
 
-    /// Bytes that evicting the candidate frees, if it is its turn; else it gets
-    /// another rank.
+    /// Returns the bytes that evicting the candidate would free, if it should be evicted now.
+    /// Otherwise gives it a new rank and returns `None`.
     fn evaluate(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
         let (turn, id) = rank;
         self.low_yield.remove(&rank);
@@ -283,8 +287,8 @@ impl EvictionOrder {
         Some(gain)
     }
 
-    /// Bytes that evicting a segment of little yield frees, where nothing better is
-    /// left.
+    /// Returns the bytes that evicting a low-yield segment would free. This is used when no better
+    /// candidate is left.
     fn evaluate_low_yield(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
         let candidate = source.load(rank.1);
         let gain = candidate.as_ref().map_or(0, Candidate::idle);
@@ -296,8 +300,8 @@ impl EvictionOrder {
         Some(gain)
     }
 
-    /// Forgets candidates that were removed without an eviction, once they may be
-    /// many.
+    /// Discards the ranks of candidates that were removed without an eviction, once there may be
+    /// many of them.
     pub(crate) fn sweep(&mut self, is_there: impl Fn(&CandidateId) -> bool) {
         let ranks = |order: &Self| order.idle.len() + order.leased.len() + order.released.len();
         if ranks(self) <= 2 * self.swept + MAX_STALE_RANKS {
@@ -311,7 +315,7 @@ impl EvictionOrder {
     }
 }
 
-/// Next rank after `at` that the demand allows.
+/// Returns the next rank after `at` that `demand` allows to be evicted.
 fn next(ranks: &BTreeSet<Rank>, at: Option<Rank>, demand: Demand) -> Option<Rank> {
     let after = ranks.range((at.map_or(Unbounded, Excluded), Unbounded));
     let mut early = after.take_while(|(last_use, _)| *last_use < demand.before);

@@ -3,13 +3,13 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::lease_state::LeaseState;
 
-/// Bytes of each candidate.
+/// The size of each candidate in bytes.
 const BYTES: u64 = 100;
 
-/// Blobs of a candidate: bytes, last use and lease.
+/// The blobs of a candidate, each with its size and lease state.
 type Blobs = Vec<(u64, LeaseState)>;
 
-/// Candidates in memory, and a count of loads.
+/// An in-memory source of candidates that counts how often they are loaded.
 struct Held {
     candidates: BTreeMap<CandidateId, Blobs>,
     loaded: Option<CandidateId>,
@@ -69,7 +69,8 @@ fn file(id: u8) -> CandidateId {
     CandidateId::File([id; 16], 0)
 }
 
-/// Store of these candidates, each with the last use that it was written with.
+/// Builds an eviction order and a candidate source. Each candidate is given with the last use that
+/// it was written with.
 fn store(candidates: &[(CandidateId, u32, Blobs)]) -> (EvictionOrder, Held) {
     let mut order = EvictionOrder::default();
     let mut held = Held {
@@ -86,7 +87,7 @@ fn store(candidates: &[(CandidateId, u32, Blobs)]) -> (EvictionOrder, Held) {
     (order, held)
 }
 
-/// Plans at a time, and removes what is to go.
+/// Plans an eviction at the given time, and removes its victims.
 fn evict(
     order: &mut EvictionOrder,
     held: &mut Held,
@@ -148,7 +149,7 @@ fn what_is_leased_stays_whatever_is_needed_and_goes_in_its_time() {
     let (mut order, mut held) = store(&[
         (CandidateId::Segment(1), 1, vec![leased(BYTES, 1, 60)]),
         (file(2), 2, vec![leased(BYTES, 2, 70)]),
-        // Too little to be worth it, until the second lease ends.
+        // Frees too little to be worth evicting until the second lease expires.
         (
             CandidateId::Segment(3),
             3,
@@ -211,7 +212,8 @@ fn segments_that_yield_little_wait_until_there_is_nothing_better() {
     assert_eq!(last, [CandidateId::Segment(1)]);
 }
 
-/// Nothing is examined again before a retention pass has ended, and then a few at a time.
+/// Retained candidates are not examined again until a retention pass has ended, and then only a few
+/// at a time.
 #[test]
 fn what_a_retention_pass_lets_go_is_found_whatever_else_it_keeps() {
     const KEPT_ONES: u32 = 1_000;
@@ -237,7 +239,7 @@ fn what_a_retention_pass_lets_go_is_found_whatever_else_it_keeps() {
     assert_eq!(evict(&mut order, &mut held, 6_000, 1_000, ALL), []);
 }
 
-/// However many candidates there are, and however many of them are leased.
+/// An eviction loads few candidates, however many there are and however many of them are leased.
 #[test]
 fn evicting_looks_at_little_else() {
     const UNITS: u32 = 10_000;

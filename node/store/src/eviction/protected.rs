@@ -1,7 +1,8 @@
-//! Leased and kept bytes by namespace, which decide whether an instance may exceed its share.
+//! Counts the leased and retained bytes of each namespace, which decide whether an instance may
+//! exceed its share.
 //!
-//! Leases end without an event, so only a scan of the index can count these. Between two scans,
-//! whatever is added counts as protected.
+//! Leases expire without an event, so only a scan of the index can count these bytes. Everything
+//! added between two scans counts as protected.
 
 use std::{
     collections::HashMap,
@@ -12,15 +13,15 @@ use weir_core::throttle::DutyCycle;
 
 use crate::{index::Index, lease_state::Moment};
 
-/// Of scans of the whole index.
+/// The duty cycle of full index scans. They take at most a twentieth of the time.
 pub(super) const SCANS: DutyCycle =
     DutyCycle::new(19.0, Duration::from_secs(600)).at_least(Duration::from_secs(1));
 
-/// The last scan.
+/// The protected bytes of each namespace, as of the last index scan.
 #[derive(Default)]
 pub(super) struct ProtectedBytes {
     scanned: HashMap<u32, u64>,
-    /// The bytes that had been added when it began.
+    /// The cumulative bytes added to each namespace when the scan started.
     added: HashMap<u32, u64>,
     again_at: Option<Instant>,
 }

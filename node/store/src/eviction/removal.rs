@@ -1,7 +1,8 @@
 //! Removal of segments and files.
 //!
 //! A segment is deleted only after its surviving blobs are durable elsewhere. The condition for
-//! removing a blob is checked under the index's lock, so a lease granted meanwhile holds.
+//! removing a blob is checked under the index's lock, so a lease that is granted concurrently is
+//! honoured.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,10 +31,11 @@ use crate::{
     volume::Volume,
 };
 
-/// Bytes of surviving blobs that are moved at a time; also the memory it takes.
+/// The number of bytes of surviving blobs that are moved in one batch. This also bounds the memory
+/// that a move uses.
 const COPY_BYTES: u64 = 4 << 20;
 
-/// Condition for the eviction of a blob, by its namespace.
+/// A predicate that decides from a blob's namespace and lease state whether to evict it.
 pub(super) type EvictIf<'a> = &'a dyn Fn(u32, &AtomicLeaseState) -> bool;
 
 /// Removes blobs from the index and the disk. All methods block.
@@ -50,13 +52,14 @@ pub(crate) struct Remover {
     pub(crate) headroom: Arc<Headroom>,
     /// Records which action results were evicted.
     pub(crate) results: ResultEvents,
-    /// Held while a segment is emptied and removed, since the compressor does that too. A blocking
-    /// mutex: the appender, which its holders wait for, never takes it.
+    /// This lock is held while a segment is emptied and removed, to exclude the compressor, which
+    /// does the same. Its holders wait for the appender, which never takes it.
     pub(crate) emptying: Mutex<()>,
 }
 
 impl Remover {
-    /// Condition for the eviction of one blob of so many bytes, which counts it.
+    /// Wraps `should_evict` for one blob of size `bytes`, so that an eviction is also recorded in
+    /// the statistics.
     fn counted<'a>(
         &'a self,
         digest: &Digest,
@@ -75,7 +78,8 @@ impl Remover {
         }
     }
 
-    /// Evicts a segment; its blobs that do not go move to a new one.
+    /// Evicts the blobs of a segment that match `should_evict`, moves the others to a new segment,
+    /// and deletes the old one.
     pub(super) fn evict_segment(
         &self,
         number: u32,
@@ -103,28 +107,29 @@ impl Remover {
             !is_gone
         });
         self.move_blobs(&segment, &held)?;
-        // The moved blobs are in newer segments; with the durability of the operating
-        // system these must be on disk before the old ones go.
+        // The moved blobs are in newer segments. Even with `os` durability, those must be on disk
+        // before the old segment is deleted.
         self.queue.durable_position()?;
         self.remove_segment(&segment)?;
         Ok(true)
     }
 
-    /// Moves all blobs of a sealed segment to a new one and removes it, with its dead records. The
-    /// appender leaves out what is purged.
+    /// Moves all blobs of a sealed segment to a new one, and deletes the old segment with its dead
+    /// records. The appender omits purged blobs.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
         self.volume.check_writable()?;
         self.evict_segment(number, self.clock.now(), &|_, _| false)
             .map(drop)
     }
 
-    /// Removes a segment that nothing in the index leads to.
+    /// Deletes a segment to which no index entry points. Fails if the volume is not writable.
     fn remove_segment(&self, segment: &Segment) -> Result<(), Error> {
         self.volume.check_writable()?;
         self.delete_segment(segment)
     }
 
-    /// The same without a check of the volume, to finish a rewrite while the store closes.
+    /// Deletes a segment without checking that the volume is writable, so that a rewrite can finish
+    /// while the store is closing.
     pub(crate) fn delete_segment(&self, segment: &Segment) -> Result<(), Error> {
         let number = segment.number;
         self.volume
@@ -134,11 +139,11 @@ impl Remover {
         Ok(())
     }
 
-    /// Removes segments whose last blob was dropped; returns those that are still
-    /// active and must be checked again once they are sealed.
+    /// Deletes those of the given segments that no longer contain a blob. Returns the ones that are
+    /// still active and must be checked again once they are sealed.
     ///
-    /// Only for segments that blobs were dropped from: another in which nothing is
-    /// found may be one that could not be read.
+    /// Pass only segments from which blobs were dropped. Any other segment without index entries
+    /// may simply have been unreadable.
     pub(crate) fn remove_emptied(&self, numbers: &BTreeSet<u32>) -> Result<Vec<u32>, Error> {
         let _emptying = self.emptying.lock();
         let mut growing = Vec::new();
@@ -155,8 +160,8 @@ impl Remover {
         Ok(growing)
     }
 
-    /// Reads a small blob as it is stored, and passes it to `check`. `None` if it is damaged, and
-    /// then it is quarantined.
+    /// Reads a small blob in its stored form and validates it with `check`. If it is damaged,
+    /// quarantines it and returns `None`.
     pub(crate) fn read_to_move(
         &self,
         segment: &Arc<Segment>,
@@ -176,14 +181,14 @@ impl Remover {
         }
     }
 
-    /// Moves blobs to a new segment, compressed if they were. A damaged one is quarantined.
+    /// Moves blobs to a new segment, preserving their compression. Damaged blobs are quarantined.
     fn move_blobs(&self, segment: &Arc<Segment>, held: &[(Digest, Extent)]) -> Result<(), Error> {
         let mut records = Vec::new();
         let mut bytes = 0;
         for (index, (digest, extent)) in held.iter().enumerate() {
             let is_intact = |body: &Body| body.is_of(digest);
             if let Some(body) = self.read_to_move(segment, (digest, *extent), is_intact)? {
-                // One that was removed meanwhile is not appended.
+                // The appender skips a blob that was removed in the meantime.
                 let lease_state = self.index.lease_state(digest).unwrap_or_default();
                 let mut record = NewRecord::copy(*digest, body, self.clock.now(), lease_state);
                 if extent.encoding() == Encoding::Examined {
@@ -195,7 +200,7 @@ impl Remover {
             if !records.is_empty() && (bytes >= COPY_BYTES || index + 1 == held.len()) {
                 bytes = 0;
                 let records = std::mem::take(&mut records);
-                // A record has no mark of a retention pass.
+                // Records do not store retention marks, so write those to the journal.
                 let marks: Vec<_> = records.iter().filter_map(|(it, _)| it.mark()).collect();
                 self.leases.persist_blocking(&marks)?;
                 self.queue.copy(records)?;
@@ -214,8 +219,7 @@ impl Remover {
         self.remove_file(digest, self.counted(digest, bytes, now, should_evict))
     }
 
-    /// Removes a large blob if `condition` holds for it; returns `true` if it was
-    /// removed.
+    /// Removes a large blob if it satisfies `condition`. Returns `true` if it was removed.
     pub(crate) fn remove_file(
         &self,
         digest: &Digest,

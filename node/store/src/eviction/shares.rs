@@ -1,13 +1,14 @@
-//! Shares: isolated instances that take more than theirs give first.
+//! Storage shares: isolated instances that exceed their share are evicted from first.
 //!
-//! Each isolated instance has a namespace of its own, so its bytes can be told from those of
-//! others. One that is over its share of a full store loses what it used least recently, before
-//! anything of others goes; and its uploads take the place of its own blobs alone, or are
-//! rejected. Shares are soft: while there is space, everybody has more. But leased and kept blobs
-//! cannot give way, so these must leave the others their unused shares.
+//! Each isolated instance has its own namespace, so its bytes can be counted separately. In a full
+//! store, an instance that is over its share loses its least recently used blobs before any other
+//! instance loses anything. Its uploads may replace only its own blobs, and are otherwise rejected.
+//! Shares are soft limits: while there is free space, every instance may exceed its share. However,
+//! leased and retained blobs cannot be evicted, so they must not occupy the unused shares of other
+//! instances.
 //!
-//! Candidates for eviction are found by a scan of the index, since nobody needs that order
-//! otherwise. They are remembered, and a scan takes a twentieth of the time at most.
+//! Eviction candidates are found by scanning the index, since nothing else needs that order. The
+//! result is cached, and scans take at most a twentieth of the time.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -32,30 +33,32 @@ use crate::{
     volume::{REJECTION_AGE, Volume},
 };
 
-/// Parts of a segment that have to be over a share for the copying of the rest to be worth it: a
-/// quarter or, if no segment has so much, a 32nd.
+/// Divisors of the segment size. Evicting a segment is worth copying the rest if a quarter of it is
+/// over a share or, if no segment has that much, a 32nd.
 const YIELDS: [u64; 2] = [4, 32];
 
-/// The shares of isolated instances, by the namespaces of their blobs.
+/// Enforces the storage shares of isolated instances, which are identified by their namespace.
 pub(crate) struct Shares {
     segment_bytes: u64,
     volume: Arc<Volume>,
     clock: Arc<Clock>,
     index: Arc<Index>,
     segments: Arc<Segments>,
-    /// Percent of the bytes up to the high-water mark. A blocking lock: held to read it.
+    /// Each namespace's share, as a percentage of the high-water mark. The blocking lock is held
+    /// only briefly.
     percent: RwLock<HashMap<u32, u8>>,
-    /// A blocking mutex: held during an eviction.
+    /// The cached eviction candidates. This blocking mutex is held during an eviction.
     last_scan: Mutex<OverShareScan>,
-    /// A blocking lock: held to read or replace it.
+    /// The result of the last scan for protected bytes. The blocking lock is held only to read or
+    /// replace it.
     protected: RwLock<ProtectedBytes>,
-    /// A blocking mutex: held during a scan for `protected`, on a thread that may block.
+    /// This blocking mutex is held during a scan for `protected`, on a thread that may block.
     scanning: Mutex<()>,
-    /// Time of the last rejection. A blocking mutex: held to read or replace it.
+    /// The time of the last rejection. The blocking mutex is held only to read or replace it.
     rejected: Mutex<Option<Instant>>,
 }
 
-/// Candidates of instances over their share, the last to go first.
+/// The eviction candidates of instances that are over their share, in reverse eviction order.
 #[derive(Default)]
 struct OverShareScan {
     candidates: Vec<(u32, CandidateId)>,
@@ -88,7 +91,7 @@ impl Shares {
         *self.percent.write() = percent;
     }
 
-    /// Namespaces that take more than their share.
+    /// Returns the namespaces that use more than their share.
     fn over_share(&self) -> HashSet<u32> {
         let high_water = self.volume.high_water();
         let percent = self.percent.read();
@@ -99,29 +102,31 @@ impl Shares {
         over.map(|(namespace, _)| *namespace).collect()
     }
 
-    /// `true` for a blob of an instance that is over its share, which would be evicted again.
+    /// Returns `true` if the store is nearly full and the namespace is over its share, so that a
+    /// new replica in it would be evicted again.
     pub(crate) fn is_over_share(&self, namespace: u32) -> bool {
         namespace > 0
             && self.volume.used() > self.volume.high_water() / 8 * 7
             && self.over_share().contains(&namespace)
     }
 
-    /// `true` if an upload has to evict blobs of its own instance first: the store is full, and the
-    /// instance is over its share.
+    /// Returns `true` if an upload must first evict blobs of its own instance, because the store is
+    /// full and the instance is over its share.
     pub(crate) fn must_evict_own(&self, namespace: u32, bytes: u64) -> bool {
         namespace > 0
             && self.volume.used().saturating_add(bytes) > self.volume.high_water()
             && self.over_share().contains(&namespace)
     }
 
-    /// `false` if an upload would leave the others their shares even if all blobs were protected.
+    /// Returns `true` if an upload might take up the unused shares of other instances. This is a
+    /// cheap check that assumes that all blobs are protected.
     pub(crate) fn may_crowd_others(&self, namespace: u32, bytes: u64) -> bool {
         let stored = |namespace| self.index.counts().bytes_of(namespace);
         namespace > 0 && self.crowds_others(namespace, bytes, self.volume.used(), stored)
     }
 
-    /// Rejects an upload with which the protected blobs of its instance would take the unused
-    /// share of another.
+    /// Rejects an upload if its instance's protected blobs would then take up another instance's
+    /// unused share.
     pub(crate) fn check_reserved(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
         let protected = self.protected.read().estimate(&self.index);
         let of = |namespace| protected.get(&namespace).copied().unwrap_or(0);
@@ -134,8 +139,9 @@ impl Shares {
         }
     }
 
-    /// `true` if `bytes` more exceed the share of a namespace, and leave less than the unused shares
-    /// of the others. `of` gives the bytes of each, of `all`.
+    /// Returns `true` if adding `bytes` would exceed the namespace's share and leave less free
+    /// space than the unused shares of the others. `of` returns the bytes of one namespace, and
+    /// `all` is their total.
     fn crowds_others(&self, namespace: u32, bytes: u64, all: u64, of: impl Fn(u32) -> u64) -> bool {
         let (high_water, percent) = (self.volume.high_water(), self.percent.read());
         let share = |percent: &u8| high_water / 100 * u64::from(*percent);
@@ -152,7 +158,7 @@ impl Shares {
         self.protected.read().is_current()
     }
 
-    /// Counts the protected bytes, unless that was done a moment ago. Blocks.
+    /// Counts the protected bytes of each namespace, unless the last scan is still current. Blocks.
     pub(crate) fn scan(&self) {
         let _scanning = self.scanning.lock();
         if !self.has_current_scan() {
@@ -161,8 +167,8 @@ impl Shares {
         }
     }
 
-    /// Rejects an upload of an instance that is over its share. That is a configured limit, and no
-    /// trouble of the volume.
+    /// Returns the error for an upload of an instance that is over its share. This is a configured
+    /// limit, so it is not reported as a problem of the volume.
     pub(crate) fn reject(&self, bytes: u64, why: &str) -> Error {
         *self.rejected.lock() = Some(Instant::now());
         Error::Exhausted(format!(
@@ -179,7 +185,7 @@ impl Shares {
             .is_some_and(|at| at.elapsed() < REJECTION_AGE)
     }
 
-    /// Looks for what may go of these namespaces.
+    /// Scans the index for evictable segments and files in the namespaces in `over`.
     fn find_over_share(&self, over: &HashSet<u32>) -> Vec<(u32, CandidateId)> {
         let mut segments: HashMap<u32, (u64, u32)> = HashMap::new();
         let mut found = Vec::new();
@@ -216,8 +222,8 @@ impl Shares {
         found
     }
 
-    /// Frees so many bytes of instances that are over their share, or as many as possible.
-    /// Returns `true` if they have given enough: so many, or all that was over.
+    /// Frees up to `want` bytes from instances that are over their share. Returns `true` if it
+    /// freed that much, or if no instance is over its share any more.
     pub(super) fn evict(&self, remover: &Remover, want: u64) -> Result<bool, Error> {
         if self.percent.read().is_empty() {
             return Ok(true);
@@ -240,13 +246,14 @@ impl Shares {
             };
             let now = self.clock.now();
             let should_evict = |namespace: u32, lease_state: &AtomicLeaseState| {
-                // Its lease may have been renewed since, and the moment with it.
+                // Read the time and the retention pass again, because the lease may have been
+                // renewed since the scan.
                 let moment = self.index.moment(self.clock.now());
                 over.contains(&namespace) && !lease_state.load().is_protected(moment)
             };
             match id {
                 CandidateId::Segment(number) => {
-                    // The active one is none of the candidates.
+                    // The active segment cannot be evicted.
                     if self.segments.get(number).is_some_and(|it| !it.is_active()) {
                         remover.evict_segment(number, now, &should_evict)?;
                     }

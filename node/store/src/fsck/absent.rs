@@ -1,4 +1,4 @@
-//! Segments and files that the checkpoint lists and the disk does not have.
+//! Segments and files that the checkpoint lists but that are missing from the disk.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use weir_core::Digest;
 use super::FsckReport;
 use crate::{files, segments};
 
-/// See the [module](self).
+/// The segments and files that the checkpoint lists but that are missing from the disk.
 #[derive(Default)]
 pub(super) struct Absent {
-    /// The number of blobs in each segment.
+    /// The number of blobs that the checkpoint lists in each missing segment.
     pub(super) segments: BTreeMap<u32, u64>,
     pub(super) files: Vec<Digest>,
 }
 
 impl Absent {
-    /// They are damage after a clean stop. After a crash they may have been evicted since the
-    /// checkpoint was written.
+    /// Adds the missing segments and files to the report. They count as damage only after a clean
+    /// stop. After a crash, they may have been evicted since the checkpoint was written.
     pub(super) fn report(self, stopped_cleanly: bool, report: &mut FsckReport) {
         if !stopped_cleanly {
             report.evicted_or_missing = (self.segments.len() + self.files.len()) as u64;

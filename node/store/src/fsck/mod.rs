@@ -1,9 +1,8 @@
-//! Offline check and repair of a store (`weir fsck`), down to the digests of its
-//! blobs.
+//! Offline check and repair of a store (`weir fsck`), including the digests of its blobs.
 //!
-//! It checks that the index which a start would build is the one that the segments
-//! and files alone give. `repair` sets damaged files aside and removes the
-//! checkpoint, so that the next start rebuilds the index from the truth.
+//! The check verifies that the index built at startup would match the one derived from the segments
+//! and files alone. `repair` quarantines damaged files and removes the checkpoint, so that the next
+//! start rebuilds the index from the data on disk.
 
 mod absent;
 mod report;
@@ -35,10 +34,10 @@ use crate::{
     leases, segments,
 };
 
-/// Bytes of a file read at a time.
+/// The number of bytes read from a file at a time.
 const PIECE: u64 = 1 << 20;
 
-/// Reads everything and changes nothing. The store must not be open.
+/// Checks the whole store without modifying it. The store must not be open.
 pub fn check(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
     Ok(run(disk, false)?.0)
 }
@@ -49,14 +48,14 @@ pub fn list(disk: &dyn Disk) -> Result<(FsckReport, Holdings), OpenError> {
     run(disk, false)
 }
 
-/// Checks, sets damaged files aside and has the index rebuilt at the next start.
-/// Damaged records stay in their segments, unreachable, until these are evicted.
-/// The store must not be open.
+/// Checks the store, quarantines damaged files, and makes the next start rebuild the index. Damaged
+/// records stay in their segments, unreachable, until those are evicted. The store must not be
+/// open.
 pub fn repair(disk: &dyn Disk) -> Result<FsckReport, OpenError> {
     Ok(run(disk, true)?.0)
 }
 
-/// Digests of intact records, by place.
+/// The digests of intact records, keyed by location.
 type Records = BTreeMap<Location, Digest>;
 
 fn run(disk: &dyn Disk, repair: bool) -> Result<(FsckReport, Holdings), OpenError> {
@@ -121,8 +120,7 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
             },
         )
         .map_err(OpenError::io("cannot read a segment"))?;
-        // The newest segment may end in a write that was cut off, and that may
-        // be the one with which it begins.
+        // The newest segment may end in a torn write, which may even be the segment's first write.
         let is_newest = newest == Some(number);
         bad.retain(|(offset, _)| !(is_newest && scanned.may_be_cut(*offset)));
         for (offset, digest) in bad {
@@ -191,7 +189,7 @@ fn check_files(
     Ok(())
 }
 
-/// `true` if trailer, checksums and hash all match.
+/// Returns `true` if the file's trailer, checksums and hash are all correct.
 fn is_intact(file: &dyn DiskFile, digest: &Digest) -> io::Result<bool> {
     let Some(trailer) = trailer::read(file, digest)? else {
         return Ok(false);
@@ -209,9 +207,9 @@ fn is_intact(file: &dyn DiskFile, digest: &Digest) -> io::Result<bool> {
     Ok(hasher.finish() == digest.hash)
 }
 
-/// Every entry must lead to the intact record of its blob, unless the segment was
-/// evicted since: see [`Absent`]. Gives the small blobs that are held: what the checkpoint lists,
-/// and the records that it does not cover.
+/// Checks that every checkpoint entry points to an intact record of its blob, unless the segment
+/// has since been evicted (see [`Absent`]). Returns the small blobs that the store holds: those in
+/// the checkpoint, and those in the records written after it.
 fn check_checkpoint(
     disk: &dyn Disk,
     intact: &Records,
@@ -264,7 +262,7 @@ fn check_checkpoint(
     Ok(held(listed.iter().chain(uncovered)))
 }
 
-/// Places of the small blobs. Of two records of a blob the later one counts.
+/// Maps each small blob to its location. If a blob has two records, the later one is used.
 fn held<'a>(records: impl Iterator<Item = (&'a Location, &'a Digest)>) -> Holdings {
     let held = records.map(|(place, digest)| {
         let (segment, offset) = (place.segment, place.byte_offset());

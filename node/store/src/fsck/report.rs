@@ -5,49 +5,50 @@ use std::{collections::BTreeMap, fmt, path::PathBuf};
 use serde::Serialize;
 use weir_core::Digest;
 
-/// Most damages that are listed one by one; the count has all.
+/// Maximum number of problems that are listed individually. `FsckReport::damaged` counts all of
+/// them.
 const LISTED_MAX: usize = 1000;
 
-/// Result of a check.
+/// The result of an offline check of a store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct FsckReport {
-    /// Intact blobs in segments, each counted once.
+    /// The number of distinct intact blobs in segments.
     pub small_blobs: u64,
-    /// Intact blobs in files.
+    /// The number of intact blobs in their own files.
     pub large_blobs: u64,
-    /// Bytes of the intact blobs.
+    /// The total size of the intact blobs in bytes.
     pub bytes: u64,
-    /// Damaged records, damaged or missing files and segments, and entries of the checkpoint
-    /// that lead to no intact record.
+    /// The number of damaged records, damaged or missing files and segments, and checkpoint entries
+    /// that point to no intact record.
     pub damaged: u64,
-    /// The first of the damages, a line each.
+    /// One-line descriptions of the first problems found.
     pub damages: Vec<String>,
-    /// `true` if there is a checkpoint that can be read.
+    /// `true` if the store has a readable checkpoint.
     pub checkpoint: bool,
-    /// Segments and files of the checkpoint that are absent from a store that was not stopped
-    /// cleanly. They are no damage: they may have been evicted.
+    /// The number of segments and files in the checkpoint that are missing from a store that was
+    /// not stopped cleanly. They do not count as damage, because they may have been evicted.
     pub evicted_or_missing: u64,
 }
 
-/// Place of an intact replica.
+/// The location of an intact replica on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
     Record { segment: u32, offset: u64 },
     File(PathBuf),
 }
 
-/// Blobs that the store would serve if it were opened now. A small replica that was
-/// dropped is not among them, though its record stays until its segment is evicted.
+/// The blobs that the store would serve if it were opened now. A small replica that was dropped is
+/// not included, although its record stays on disk until its segment is evicted.
 pub type Holdings = BTreeMap<Digest, Place>;
 
 impl FsckReport {
-    /// `true` if nothing is damaged.
+    /// Returns `true` if nothing is damaged.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.damaged == 0
     }
 
-    /// Adds a damage that is listed however many others there are.
+    /// Adds a problem at the top of the list, so that it is shown however many others there are.
     pub fn damage_first(&mut self, what: String) {
         self.damaged += 1;
         self.damages.insert(0, what);

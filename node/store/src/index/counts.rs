@@ -1,8 +1,8 @@
 //! Blob counters: in total, per slot and per segment, updated with each blob that
 //! is added or removed.
 //!
-//! The counters per slot take 192 KiB, whatever the store holds. Changes of the
-//! index call this while their shard is locked.
+//! The per-slot counters take 192 KiB, however much the store holds. The index updates the counters
+//! while it holds the lock of the affected shard.
 
 use std::{
     collections::HashMap,
@@ -21,53 +21,54 @@ use weir_core::{
 
 use crate::{layout::Footprint, lease_state::LeaseState};
 
-/// See the [module](self).
+/// The blob counters of the index. See the [module](self).
 pub(crate) struct Counts {
     opened: u64,
     changes: AtomicU64,
     blobs: AtomicU64,
     bytes: AtomicU64,
-    /// Sums of the footprints.
+    /// The sum of `Footprint::saved` over all blobs. `backlog` is the sum of `Footprint::backlog`.
     saved: AtomicU64,
     backlog: AtomicU64,
     slot_blobs: Box<[AtomicU32]>,
     slot_sums: Box<[AtomicU64]>,
-    /// Segments that small blobs are in. A blocking mutex: held for one operation on
-    /// the map.
+    /// Statistics of each segment that contains small blobs. The blocking mutex is held for one map
+    /// operation at a time.
     live: Mutex<HashMap<u32, Live>>,
-    /// Bytes that were ever added to the shared namespace.
+    /// The cumulative bytes added to the shared namespace.
     added_shared: AtomicU64,
-    /// Bytes of isolated instances, by namespace. A blocking mutex: held for one operation on
-    /// the map.
+    /// The byte counts of isolated instances, keyed by namespace. The blocking mutex is held for
+    /// one map operation at a time.
     isolated: Mutex<HashMap<u32, Isolated>>,
 }
 
 #[derive(Default)]
 struct Isolated {
     stored: u64,
-    /// Also those that were removed since.
+    /// The cumulative bytes added, including blobs that have since been removed.
     added: u64,
 }
 
-/// The small blobs in one segment, never none.
+/// Statistics of the small blobs in one segment. An entry exists only while the segment has at
+/// least one blob.
 struct Live {
     blobs: u64,
-    /// Latest use that is known of one that was not used since it was written:
-    /// none of these was used later.
+    /// The latest last-use time among the blobs that had no second chance when they were written.
     last_use: u32,
-    /// First end of a lease when they were written, or [`crate::lease_state::KEPT`]; leases are
-    /// never shortened.
+    /// The earliest lease expiry of the blobs when they were written, or
+    /// [`crate::lease_state::KEPT`]. It stays a valid lower bound, because leases are never
+    /// shortened.
     leased_until: u32,
-    /// Latest use of any, when it was written.
+    /// The latest last-use time among all the blobs when they were written.
     any_use: u32,
-    /// Bytes of those that the compressor has yet to examine.
+    /// The total size of the blobs that the compressor has yet to examine.
     backlog: u64,
 }
 
-/// A segment that holds blobs, as the compressor sees it. Ordered by age.
+/// The compressor's view of a segment that holds blobs. Values are ordered by last use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentUse {
-    /// Its rank for eviction or, if all its blobs have a second chance, their last use.
+    /// The segment's eviction rank or, if all its blobs have a second chance, their latest use.
     pub(crate) last_use: u32,
     pub(crate) number: u32,
     pub(crate) backlog: u64,
@@ -90,12 +91,12 @@ impl Counts {
         }
     }
 
-    /// Number of blobs and of their bytes.
+    /// Returns the number of blobs and their total size in bytes.
     pub(crate) fn totals(&self) -> (u64, u64) {
         (self.blobs.load(Relaxed), self.bytes.load(Relaxed))
     }
 
-    /// Sum of the footprints of all blobs.
+    /// Returns the sum of the footprints of all blobs.
     pub(crate) fn footprint(&self) -> Footprint {
         Footprint {
             saved: self.saved.load(Relaxed),
@@ -103,7 +104,7 @@ impl Counts {
         }
     }
 
-    /// The segments that hold blobs, in no order.
+    /// Returns the segments that hold blobs, in arbitrary order.
     pub(crate) fn segments(&self) -> Vec<SegmentUse> {
         let live = self.live.lock();
         let segments = live.iter().map(|(number, live)| SegmentUse {
@@ -124,9 +125,9 @@ impl Counts {
         }
     }
 
-    /// Summary of each slot. The version is read first: a blob that is added or
-    /// removed meanwhile makes the summaries newer than it, never older, and a
-    /// caller that keeps them asks once more.
+    /// Returns the summary of each slot. The version is read first, so a concurrent change can only
+    /// make the summaries newer than the version. A caller that caches them then merely requests
+    /// them again.
     pub(crate) fn summaries(&self) -> Summaries {
         let mut summaries = Summaries::empty(self.version());
         let counted = self.slot_blobs.iter().zip(&self.slot_sums);
@@ -139,7 +140,7 @@ impl Counts {
         summaries
     }
 
-    /// Stored bytes of an isolated instance, by the namespace of its blobs.
+    /// Returns the stored bytes of the isolated instance with this namespace.
     pub(crate) fn bytes_of(&self, namespace: u32) -> u64 {
         self.isolated
             .lock()
@@ -147,7 +148,7 @@ impl Counts {
             .map_or(0, |it| it.stored)
     }
 
-    /// Bytes that were added since the store was opened, or with that, by namespace.
+    /// Returns the cumulative bytes added to each namespace, including the blobs loaded at startup.
     pub(crate) fn added_bytes(&self) -> HashMap<u32, u64> {
         let isolated = self.isolated.lock();
         let isolated = isolated
@@ -158,20 +159,20 @@ impl Counts {
             .collect()
     }
 
-    /// Number of small blobs in a segment.
+    /// Returns the number of small blobs in a segment.
     pub(crate) fn blobs_in(&self, segment: u32) -> u64 {
         self.live.lock().get(&segment).map_or(0, |live| live.blobs)
     }
 
-    /// Last use of the blobs in a segment that have no second chance, and the store
-    /// time until which all blobs in it are leased.
+    /// Returns the latest use of a segment's blobs that have no second chance, and the store time
+    /// until which all its blobs are leased.
     pub(crate) fn eviction_rank(&self, segment: u32) -> (u32, u32) {
         let live = self.live.lock();
         let live = live.get(&segment);
         live.map_or((0, 0), |live| (live.last_use, live.leased_until))
     }
 
-    /// Counts a new blob.
+    /// Updates the counters for a newly added blob.
     pub(crate) fn added(&self, digest: &Digest, footprint: Footprint) {
         self.add_footprint(footprint);
         self.blobs.fetch_add(1, Relaxed);
@@ -188,11 +189,12 @@ impl Counts {
         } else {
             self.added_shared.fetch_add(bytes, Relaxed);
         }
-        // Last: whoever sees the new version sees the new sums.
+        // Increment the version last, so that a reader that sees the new version also sees the new
+        // sums.
         self.changes.fetch_add(1, Release);
     }
 
-    /// Counts a blob that was removed.
+    /// Updates the counters for a removed blob.
     pub(crate) fn removed(&self, digest: &Digest, footprint: Footprint) {
         self.remove_footprint(footprint);
         self.blobs.fetch_sub(1, Relaxed);
@@ -208,7 +210,8 @@ impl Counts {
         self.changes.fetch_add(1, Release);
     }
 
-    /// Counts a blob that is stored in another way now, which is no change of content.
+    /// Updates the counters for a blob whose stored form has changed. The inventory version stays
+    /// the same.
     pub(crate) fn rewritten(&self, digest: &Digest, old: Footprint, new: Footprint) {
         self.add_footprint(new);
         self.remove_footprint(old);
@@ -219,7 +222,7 @@ impl Counts {
         }
     }
 
-    /// Counts a small blob into a segment.
+    /// Adds a small blob to the statistics of a segment.
     pub(crate) fn added_to(&self, segment: u32, lease_state: LeaseState, footprint: Footprint) {
         let mut live = self.live.lock();
         let live = live.entry(segment).or_insert(Live {
@@ -238,7 +241,7 @@ impl Counts {
         }
     }
 
-    /// Counts a small blob out of a segment.
+    /// Removes a small blob from the statistics of a segment.
     pub(crate) fn removed_from(&self, segment: u32, footprint: Footprint) {
         let mut live = self.live.lock();
         if let Some(left) = live.get_mut(&segment) {
@@ -250,7 +253,7 @@ impl Counts {
         }
     }
 
-    /// Takes a small blob out of the backlog of its segment.
+    /// Removes a small blob from the compression backlog of its segment.
     pub(crate) fn examined_in(&self, segment: u32, footprint: Footprint) {
         if let Some(live) = self.live.lock().get_mut(&segment) {
             live.backlog -= footprint.backlog;
@@ -268,7 +271,7 @@ impl Counts {
     }
 }
 
-/// Bytes of a blob on disk, without headers and checksums.
+/// Returns the size of a blob on disk, excluding headers and checksums.
 fn stored(digest: &Digest, footprint: Footprint) -> u64 {
     digest.size.saturating_sub(footprint.saved)
 }

@@ -1,4 +1,4 @@
-//! Lookups by place in a segment and by prefix of the hash.
+//! Index lookups by location in a segment and by hash prefix.
 
 use weir_core::{BlobHash, Digest, Keyspace, types::key::ActionKey};
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl SmallEntry {
-    /// The entry as it is now.
+    /// Returns a snapshot of the entry.
     fn copy(&self) -> Self {
         Self {
             lease_state: AtomicLeaseState::new(self.lease_state.load()),
@@ -19,7 +19,7 @@ impl SmallEntry {
 }
 
 impl LargeEntry {
-    /// The entry as it is now.
+    /// Returns a snapshot of the entry.
     fn copy(&self) -> Self {
         Self {
             lease_state: AtomicLeaseState::new(self.lease_state.load()),
@@ -29,7 +29,8 @@ impl LargeEntry {
 }
 
 impl Index {
-    /// The small blob of a record, if that is its copy.
+    /// Returns the index entry for a record in a segment's table of contents, if the index still
+    /// points to that record.
     pub(crate) fn small_at(&self, segment: u32, listed: &ContentsEntry) -> Option<SmallEntry> {
         let location = Location {
             segment,
@@ -46,7 +47,7 @@ impl Index {
             .map(SmallEntry::copy)
     }
 
-    /// The newest record of an action's result: the one with the highest hash.
+    /// Returns the newest record of an action's result, which is the one with the highest hash.
     pub(crate) fn newest_result(&self, space: Keyspace, action: ActionKey) -> Option<Digest> {
         let hash = start_of(&action.0);
         let shard = self.read(shard_of(&hash));
@@ -56,7 +57,7 @@ impl Index {
         records.filter(is_of).max_by_key(|digest| digest.hash)
     }
 
-    /// Size of the blob with this hash. Counts as no use.
+    /// Returns the size of the blob with this hash. Does not count as a use.
     pub(crate) fn size_of(&self, blob: &BlobHash) -> Option<u64> {
         let is_it = |digest: Digest| BlobHash::from(digest) == *blob;
         let key = self.key(&blob.hash);
@@ -69,7 +70,7 @@ impl Index {
         }
     }
 
-    /// The blobs with this hash, in all keyspaces.
+    /// Returns the blobs with this hash in all keyspaces.
     pub(crate) fn with_hash(&self, hash: &[u8; 32]) -> Vec<Digest> {
         let key = self.key(hash);
         let shard = self.read(shard_of(hash));
@@ -78,7 +79,7 @@ impl Index {
         small.chain(large).filter(|it| it.hash == *hash).collect()
     }
 
-    /// All blobs in a segment, by a search of the whole index.
+    /// Returns all blobs in a segment by scanning the whole index.
     pub(crate) fn search_segment(&self, segment: u32) -> Vec<SmallEntry> {
         let mut found = Vec::new();
         self.each_shard(|shard| {
@@ -89,7 +90,7 @@ impl Index {
         found
     }
 
-    /// Large blob of a namespace, by the prefix of its hash.
+    /// Looks up a large blob by its hash prefix and namespace.
     pub(crate) fn file(&self, prefix: &Prefix, namespace: u32) -> Option<LargeEntry> {
         let hash = start_of(prefix);
         let shard = self.read(shard_of(&hash));
@@ -100,14 +101,14 @@ impl Index {
         found.map(LargeEntry::copy)
     }
 
-    /// Extent of a large blob. Counts as no use.
+    /// Returns the extent of a large blob. Does not count as a use.
     pub(crate) fn file_extent(&self, digest: &Digest) -> Option<FileExtent> {
         let shard = self.read(shard_of(&digest.hash));
         let is_it = |entry: &LargeEntry| entry.digest == *digest;
         Some(shard.large.find(self.key(&digest.hash), is_it)?.extent)
     }
 
-    /// Restores last use, lease and mark of a blob, if it is stored.
+    /// Restores the last use, lease and retention mark of a blob, if it is stored.
     pub(crate) fn restore_lease_of(&self, digest: &Digest, written: LeaseState) {
         let shard = self.read(shard_of(&digest.hash));
         if let Some(lease_state) = self.find_lease_state(&shard, digest) {
@@ -116,8 +117,8 @@ impl Index {
         }
     }
 
-    /// Restores last use, lease and mark of a blob, in every namespace that has it, by the prefix
-    /// of its hash.
+    /// Restores the last use, lease and retention mark of the blobs with this hash prefix, in every
+    /// namespace.
     pub(crate) fn restore_lease(&self, prefix: &Prefix, written: LeaseState) {
         self.note_mark(written.pass);
         let hash = start_of(prefix);
@@ -134,7 +135,7 @@ impl Index {
     }
 }
 
-/// Hash with this prefix and zeros, which has the same key in the tables.
+/// Pads a prefix with zeros to a full hash, which has the same table key as the real hash.
 fn start_of(prefix: &Prefix) -> [u8; 32] {
     let mut hash = [0; 32];
     hash[..prefix.len()].copy_from_slice(prefix);

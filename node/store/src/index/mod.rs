@@ -1,9 +1,8 @@
-//! Index in memory: digest → extent on disk, last use and lease.
+//! The in-memory index: digest → extent on disk, last use and lease.
 //!
-//! Only durable blobs are in it. Its leases and last accesses are atomics, so
-//! that finding blobs and renewing their leases takes shared locks only; an
-//! entry is removed for eviction under the exclusive lock with its lease
-//! checked there, so a lease that was granted is never overlooked.
+//! The index contains only durable blobs. Leases and access times are atomics, so finding blobs and
+//! renewing their leases takes only shared locks. Eviction checks the lease and removes the entry
+//! under the exclusive lock, so a granted lease is never overlooked.
 
 mod counts;
 mod lookup;
@@ -35,14 +34,15 @@ use crate::{
     lease_state::{AtomicLeaseState, LeaseState},
 };
 
-/// A blob in a segment. 64 bytes; millions of them are in memory.
+/// The index entry of a blob in a segment. It takes 64 bytes, which matters because there are
+/// millions.
 pub(crate) struct SmallEntry {
     pub(crate) key: SmallKey,
     pub(crate) extent: Extent,
     pub(crate) lease_state: AtomicLeaseState,
 }
 
-/// A blob in a file of its own; its digest is its name.
+/// The index entry of a blob in its own file. The digest determines the file's name.
 pub(crate) struct LargeEntry {
     pub(crate) digest: Digest,
     pub(crate) extent: FileExtent,
@@ -55,30 +55,31 @@ pub(crate) struct Shard {
     pub(crate) large: HashTable<LargeEntry>,
 }
 
-/// Map from digest to extent, last use and lease.
+/// A sharded map from digest to extent, last use and lease.
 pub(crate) struct Index {
     shards: Box<[RwLock<Shard>]>,
-    /// Keeps clients from choosing digests that collide in the tables.
+    /// A random salt that prevents clients from choosing digests that collide in the hash tables.
     salt: [u64; 2],
-    /// Every blob counts as leased until this store time: after a crash older
-    /// leases may be unknown.
+    /// The store time until which every blob counts as leased, because earlier leases may be
+    /// unknown after a crash.
     lease_floor: AtomicU32,
-    /// Store time of the crash before this start; 0 if there was none.
+    /// The store time of the crash that preceded this start, or 0 if there was none.
     crashed: AtomicU32,
-    /// Seconds of the lease that uploads and reads grant.
+    /// The duration in seconds of the lease that uploads and reads grant.
     lease_seconds: AtomicU32,
-    /// Last retention pass that has reached this node whole.
+    /// The latest retention pass whose marks have all reached this node.
     pass: AtomicU32,
-    /// `true` if a retention pass has ever kept a blob here.
+    /// `true` if a retention pass has ever marked a blob in this store.
     has_marks: AtomicBool,
-    /// `true` if the compressor has ever examined a blob here.
+    /// `true` if the compressor has ever examined a blob in this store.
     has_encodings: AtomicBool,
     /// `true` if the cluster is known to run retention passes.
     expects_passes: AtomicBool,
-    /// Pass that renews the marks that a crash has lost; 0 if none are.
+    /// The retention pass that will restore the marks lost in a crash, or 0 if none were lost.
     marks_lost_until: AtomicU32,
     counts: Counts,
-    /// Segments that have lost superseded records. A blocking mutex: held to add and to take.
+    /// The segments from which superseded records were dropped. The blocking mutex is held only to
+    /// add or take entries.
     superseded: Mutex<BTreeSet<u32>>,
 }
 
@@ -122,34 +123,34 @@ impl Index {
         }
     }
 
-    /// Counters of the blobs.
+    /// Returns the blob counters.
     pub(crate) fn counts(&self) -> &Counts {
         &self.counts
     }
 
-    /// `true` if the blob is stored. Counts as no use.
+    /// Returns `true` if the blob is stored. Does not count as a use.
     pub(crate) fn contains(&self, digest: &Digest) -> bool {
         let shard = self.read(shard_of(&digest.hash));
         self.find_lease_state(&shard, digest).is_some()
     }
 
-    /// Upper bound of the length of a checkpoint, unless blobs are added meanwhile.
+    /// Returns an upper bound on the size of a checkpoint of the current blobs.
     pub(crate) fn checkpoint_len(&self) -> u64 {
         checkpoint::max_len(self.counts.totals().0)
     }
 
-    /// Location of a small blob. Counts as no use.
+    /// Returns the location of a small blob. Does not count as a use.
     pub(crate) fn locate(&self, digest: &Digest) -> Option<Location> {
         self.extent(digest).map(|extent| extent.location)
     }
 
-    /// Extent of a small blob. Counts as no use.
+    /// Returns the extent of a small blob. Does not count as a use.
     pub(crate) fn extent(&self, digest: &Digest) -> Option<Extent> {
         let shard = self.read(shard_of(&digest.hash));
         self.find_small(&shard, digest).map(|entry| entry.extent)
     }
 
-    /// Adds a small blob, or moves it to where it is now.
+    /// Adds a small blob, or updates its extent if it is already in the index.
     pub(crate) fn put_small(&self, digest: Digest, extent: Extent, lease_state: LeaseState) {
         self.note_mark(lease_state.pass);
         self.note_encoding(extent.encoding());
@@ -170,7 +171,7 @@ impl Index {
         }
     }
 
-    /// Adds a large blob; does nothing if it is there.
+    /// Adds a large blob, unless it is already in the index.
     pub(crate) fn put_large(&self, digest: Digest, extent: FileExtent, lease_state: LeaseState) {
         self.note_mark(lease_state.pass);
         self.note_encoding(extent.encoding());
@@ -190,7 +191,8 @@ impl Index {
         }
     }
 
-    /// Removes a small blob if it is at `location` and `condition` holds for it.
+    /// Removes a small blob if it is at `location` and satisfies `condition`. Returns `true` if it
+    /// was removed.
     pub(crate) fn remove_small_if(
         &self,
         digest: &Digest,
@@ -213,7 +215,7 @@ impl Index {
         removed.is_some()
     }
 
-    /// Removes a large blob if `condition` holds for it, and returns its extent.
+    /// Removes a large blob if it satisfies `condition`, and returns its extent.
     pub(crate) fn remove_large_if(
         &self,
         digest: &Digest,
@@ -234,7 +236,7 @@ impl Index {
         }
     }
 
-    /// Ends the second chance of blobs.
+    /// Clears the second-chance flag of these blobs.
     pub(crate) fn clear_second_chance(&self, digests: &[Digest]) {
         for digest in digests {
             let shard = self.read(shard_of(&digest.hash));
@@ -244,21 +246,20 @@ impl Index {
         }
     }
 
-    /// Visits the shards one after another, each locked against removal while
-    /// it is visited.
+    /// Calls `visit` for each shard in turn, holding that shard's read lock.
     pub(crate) fn each_shard(&self, visit: impl FnMut(&Shard)) {
         self.visit_shards(u64::MAX, visit);
     }
 
-    /// Visits the shards whose bit is set.
+    /// Calls `visit` for each shard whose bit is set in the mask `shards`.
     pub(crate) fn visit_shards(&self, shards: u64, mut visit: impl FnMut(&Shard)) {
         for shard in (0..SHARDS).filter(|shard| shards & (1 << shard) != 0) {
             visit(&self.read(shard));
         }
     }
 
-    /// Fills one shard with up to `most` small blobs it does not hold yet: what
-    /// a checkpoint restores.
+    /// Inserts small blobs from a checkpoint into one shard, after reserving capacity for `most` of
+    /// them. The blobs must not be in the shard yet.
     pub(crate) fn fill(
         &self,
         shard: usize,
@@ -278,7 +279,7 @@ impl Index {
         }
     }
 
-    /// `true` if no shard is locked.
+    /// Returns `true` if no shard is locked.
     #[cfg(test)]
     pub(crate) fn is_free(&self) -> bool {
         self.shards.iter().all(|shard| shard.try_write().is_some())
@@ -312,7 +313,7 @@ impl Index {
         (product as u64) ^ ((product >> 64) as u64)
     }
 
-    // Blocking locks: held for table operations only, never across an await.
+    // These are blocking locks, held only for table operations and never across an await.
     fn read(&self, shard: usize) -> RwLockReadGuard<'_, Shard> {
         self.shards[shard].read()
     }
@@ -322,7 +323,7 @@ impl Index {
     }
 }
 
-/// The shard a hash belongs to, the same in every process.
+/// Returns the shard that a hash belongs to. The mapping is the same in every process.
 pub(crate) fn shard_of(hash: &[u8; 32]) -> usize {
     usize::from(hash[0]) * SHARDS / 256
 }
@@ -379,7 +380,7 @@ mod tests {
         assert_eq!(eviction_class(13), [EvictionClass::Leased]);
         assert_eq!(eviction_class(14), [EvictionClass::Touched]);
         index.leases_saved(&[renewal]);
-        // A shorter lease takes nothing away.
+        // A shorter lease does not shorten the existing one.
         assert_eq!(index.touch(&digest, 12, until(13)), Touch::Present);
         assert_eq!(eviction_class(13), [EvictionClass::Leased]);
         let there = Location {

@@ -1,5 +1,5 @@
-//! Changes of where and how a blob is stored. They count as no use, and leave the version and the
-//! summaries of the inventory as they are.
+//! Index updates for blobs whose location or encoding changes. They do not count as a use, and do
+//! not affect the inventory's version or summaries.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -12,8 +12,8 @@ use crate::{
 };
 
 impl Index {
-    /// Records the new place of a small blob, unless it was removed or moved otherwise meanwhile.
-    /// Ends its second chance.
+    /// Records the new location of a small blob and clears its second chance. Does nothing if the
+    /// blob is no longer at `from`.
     pub(crate) fn move_small(&self, digest: &Digest, from: Location, to: Extent) {
         self.change_small(digest, from, |entry| {
             entry.lease_state.clear_second_chance();
@@ -30,7 +30,7 @@ impl Index {
         });
     }
 
-    /// Takes a small blob out of the compressor's backlog, if it is still at `location`.
+    /// Removes a small blob from the compressor's backlog, if it is still at `location`.
     pub(crate) fn set_examined(&self, digest: &Digest, location: Location) {
         self.note_encoding(Encoding::Examined);
         self.change_small(digest, location, |entry| {
@@ -41,7 +41,8 @@ impl Index {
         });
     }
 
-    /// Changes the extent of a large blob. Returns the old one; `None` if it is not stored.
+    /// Changes the extent of a large blob. Returns the old extent, or `None` if the blob is not
+    /// stored.
     pub(crate) fn change_file(
         &self,
         digest: &Digest,
@@ -61,7 +62,7 @@ impl Index {
         Some(old)
     }
 
-    /// The oldest version of a checkpoint that can describe this index.
+    /// Returns the oldest checkpoint format version that can describe this index.
     ///
     /// A blob that is compressed after this call is safe in an older version too: its record lies
     /// beyond the checkpoint's position, and recovery reads a file whose length has changed.

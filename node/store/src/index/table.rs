@@ -1,10 +1,9 @@
 //! Compact hash table of the small blobs in one shard: a dense list of entries, and
 //! a hash table of indices into it.
 //!
-//! The tempting alternative, entries in the hash table itself, leaves up to
-//! half of the slots empty, at 64 bytes each. Here only places of 4 bytes are
-//! spread out, and the list grows by an eighth: a blob takes about 75 bytes
-//! instead of up to 130.
+//! The tempting alternative, to store the entries in the hash table itself, leaves up to half of
+//! the slots empty, at 64 bytes each. Here the hash table holds only 4-byte indices, and the list
+//! grows by an eighth at a time. A blob thus takes about 75 bytes instead of up to 130.
 //!
 //! Invariant: `places` holds each index of `entries` once.
 
@@ -13,8 +12,8 @@ use weir_core::Digest;
 
 use super::SmallEntry;
 
-/// See the [module](self). Keys are hashes of the entries' digests, computed by
-/// the caller, the same for the same digest.
+/// A compact hash table of small blobs; see the [module](self). The caller computes each key as a
+/// hash of the entry's digest, and must always use the same key for the same digest.
 #[derive(Default)]
 pub(crate) struct Table {
     entries: Vec<SmallEntry>,
@@ -30,8 +29,8 @@ impl Table {
         self.entries.iter()
     }
 
-    /// Reserves memory for so many more entries, and an eighth beside them. That costs nothing
-    /// until it is used; without it the first uploads after a start would copy the whole index.
+    /// Reserves capacity for `more` entries, plus an eighth. Unused capacity costs no memory, and
+    /// without it the first uploads after a start would reallocate the whole index.
     pub(crate) fn reserve(&mut self, more: usize, key: impl Fn(&SmallEntry) -> u64) {
         let Self { entries, places } = self;
         entries.reserve_exact(more + more / 8);
@@ -46,7 +45,7 @@ impl Table {
         self.place(key, is_it).map(|place| &self.entries[place])
     }
 
-    /// Entries with this key, and maybe some others.
+    /// Returns the entries with this key, and possibly some others.
     pub(crate) fn iter_key(&self, key: u64) -> impl Iterator<Item = &SmallEntry> {
         let places = self.places.iter_hash(key);
         places.map(|place| &self.entries[*place as usize])
@@ -57,12 +56,12 @@ impl Table {
         Some(&mut self.entries[place])
     }
 
-    /// Adds an entry whose digest is not there yet.
+    /// Adds an entry whose digest is not in the table yet.
     pub(crate) fn insert(&mut self, entry: SmallEntry, key: impl Fn(&SmallEntry) -> u64) {
         let Self { entries, places } = self;
         let Ok(place) = u32::try_from(entries.len()) else {
-            // More than four thousand million in one shard of 64: no volume
-            // holds so many records.
+            // This needs more than four billion entries in one of 64 shards, and no volume holds
+            // that many records.
             tracing::error!("the index of a shard is full");
             return;
         };
@@ -74,7 +73,7 @@ impl Table {
         places.insert_unique(own_key, place, |place| key(&entries[*place as usize]));
     }
 
-    /// Removes an entry.
+    /// Removes the entry with this digest, if there is one.
     pub(crate) fn remove(
         &mut self,
         key: u64,
@@ -87,7 +86,7 @@ impl Table {
         let (place, _) = found.remove();
         let last = (entries.len() - 1) as u32;
         if place != last {
-            // The last entry takes the free place.
+            // `swap_remove` moves the last entry into the gap, so update its index.
             let moved = key_of(&entries[last as usize]);
             if let Some(at) = places.find_mut(moved, |at| *at == last) {
                 *at = place;
@@ -118,7 +117,7 @@ mod tests {
         Digest::of(&[number])
     }
 
-    /// Keys that collide often.
+    /// Returns a key that often collides with others.
     fn key(digest: &Digest) -> u64 {
         u64::from(digest.hash[0] % 4)
     }

@@ -10,19 +10,20 @@ use crate::{
     lease_state::{AtomicLeaseState, LeaseGrant, LeaseState, Moment, Renewal, Source, Unsaved},
 };
 
-/// Marks are lost, and the last pass that has reached this node is not known yet.
+/// The value of `marks_lost_until` when marks were lost and the node's last retention pass is not
+/// known yet.
 const UNKNOWN: u32 = u32::MAX;
 
-/// Most lookups under one lock of a shard: a writer waits for them, and a client may name only
-/// digests of one shard.
+/// Maximum number of lookups per acquisition of a shard's lock. Writers wait for the lock, and a
+/// client may send only digests of one shard.
 const LOOKUPS_PER_LOCK: usize = 1_024;
 
-/// Result of a use or of a lease renewal.
+/// The result of using a blob or renewing its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Touch {
     Absent,
     Present,
-    /// It is stored, and a crash would forget its lease or its mark.
+    /// The blob is stored, and its lease or mark must be written to disk to survive a crash.
     Renewed(Renewal),
 }
 
@@ -31,7 +32,7 @@ impl Touch {
         self != Self::Absent
     }
 
-    /// The renewal that has to be written to disk, if any.
+    /// Returns the renewal that has to be written to disk, if any.
     pub(crate) fn renewal(self) -> Option<Renewal> {
         match self {
             Self::Absent | Self::Present => None,
@@ -45,8 +46,8 @@ impl Index {
         self.lease_floor.store(end, Relaxed);
     }
 
-    /// Restores the lease floor of a checkpoint that was written at `time`. If it had not ended
-    /// by then, the marks that a crash has lost may be lacking still.
+    /// Restores the lease floor of a checkpoint that was written at `time`. If the floor had not
+    /// expired by then, the marks lost in a crash may still be missing.
     pub(crate) fn restore_lease_floor(&self, end: u32, time: u32) {
         self.set_lease_floor(end);
         if end > time {
@@ -54,16 +55,16 @@ impl Index {
         }
     }
 
-    /// Notes a crash after which older leases and marks are unknown: every blob counts as
-    /// leased for as long as it may have been, and as kept until a retention pass has ended.
+    /// Records a crash that lost the earlier leases and marks. Every blob then counts as leased for
+    /// one full lease, and as retained until a retention pass has ended.
     pub(crate) fn set_crashed(&self, time: u32) {
         self.crashed.store(time, Relaxed);
         self.marks_lost_until.store(UNKNOWN, Relaxed);
         self.set_lease_floor(self.grant(time).least);
     }
 
-    /// Sets the lease that uploads and reads grant. Older leases stay as they are;
-    /// those that a crash made unknown count as leases of this length.
+    /// Sets the lease that uploads and reads grant. Existing leases are unchanged, but leases lost
+    /// in a crash are assumed to have this length.
     pub(crate) fn set_lease(&self, lease: Lease) {
         self.lease_seconds.store(lease.seconds, Relaxed);
         let crashed = self.crashed.load(Relaxed);
@@ -72,12 +73,13 @@ impl Index {
         }
     }
 
-    /// Lease that an upload or a read grants at that time.
+    /// Returns the lease that an upload or a read grants at `time`.
     pub(crate) fn grant(&self, time: u32) -> LeaseGrant {
         LeaseGrant::of(time, self.lease_seconds.load(Relaxed))
     }
 
-    /// Store time until which every blob counts as leased. While marks are lost it moves on.
+    /// Returns the store time until which every blob counts as leased. While marks are lost, it
+    /// advances with `now`.
     pub(crate) fn lease_floor(&self, now: u32) -> u32 {
         let floor = self.lease_floor.load(Relaxed);
         match self.lacks_marks() {
@@ -86,13 +88,14 @@ impl Index {
         }
     }
 
-    /// Notes that the cluster runs retention passes, so that marks may exist before the first.
+    /// Records that the cluster runs retention passes, so blobs may have marks even before the
+    /// first pass ends.
     pub(crate) fn expect_passes(&self) {
         self.expects_passes.store(true, Relaxed);
     }
 
-    /// Sets the last retention pass that has reached this node whole: what earlier ones kept
-    /// may be evicted. Returns `true` if that is new.
+    /// Sets the latest retention pass whose marks have all reached this node. Blobs marked only by
+    /// earlier passes become evictable. Returns `true` if the value changed.
     pub(crate) fn set_pass(&self, pass: u32) -> bool {
         let lost = &self.marks_lost_until;
         if lost.load(Relaxed) == UNKNOWN {
@@ -105,12 +108,12 @@ impl Index {
         self.pass.swap(pass, Relaxed) != pass
     }
 
-    /// `true` after a crash in which marks were lost, until a pass has renewed them.
+    /// Returns `true` if marks were lost in a crash and no retention pass has restored them yet.
     pub(crate) fn lacks_marks(&self) -> bool {
         (1..UNKNOWN).contains(&self.marks_lost_until.load(Relaxed))
     }
 
-    /// `true` if a retention pass has ever kept a blob here.
+    /// Returns `true` if a retention pass has ever marked a blob in this store.
     pub(crate) fn has_marks(&self) -> bool {
         self.has_marks.load(Relaxed)
     }
@@ -121,7 +124,7 @@ impl Index {
         }
     }
 
-    /// Store time and retention pass by which blobs are judged at that time.
+    /// Returns the `Moment` that combines the store time `now` with the current retention pass.
     pub(crate) fn moment(&self, now: u32) -> Moment {
         let pass = self.pass.load(Relaxed);
         Moment { now, pass }
@@ -135,11 +138,12 @@ impl Index {
         })
     }
 
-    /// Grants a lease to those of the blobs that are stored: as a use, as the mark of a retention
-    /// pass, or as both. Returns the indices of the others, ascending, and the renewals.
+    /// Applies a lease to each of the blobs that is stored, as a use, as a retention mark, or as
+    /// both. Returns the indices of the missing blobs in ascending order, and the renewals to write
+    /// to disk.
     ///
-    /// It locks a shard for many blobs at once, since cores that take a lock for each blob spend
-    /// their time passing it between their caches.
+    /// Each shard is locked once for many blobs. With one lock acquisition per blob, the cores
+    /// would spend their time passing the lock between their caches.
     pub(crate) fn lease_all(
         &self,
         digests: &[Digest],
@@ -173,7 +177,7 @@ impl Index {
         (missing, renewed)
     }
 
-    /// Renews a blob that was sent again, if it is stored.
+    /// Renews the lease of a blob that was uploaded again, if it is stored.
     pub(crate) fn renew(&self, digest: &Digest, source: Source, now: u32) -> Touch {
         match source {
             Source::Put(seconds) => self.touch(digest, now, self.grant(now).at_most(now, seconds)),
@@ -209,7 +213,7 @@ impl Index {
         }
     }
 
-    /// Notes that these leases and marks are on disk.
+    /// Records that these leases and marks have been written to disk.
     pub(crate) fn leases_saved(&self, renewals: &[Renewal]) {
         for Renewal { digest, unsaved } in renewals {
             let shard = self.read(shard_of(&digest.hash));
@@ -219,7 +223,7 @@ impl Index {
         }
     }
 
-    /// Last use and lease of a blob.
+    /// Returns the last use, lease and retention mark of a blob.
     pub(crate) fn lease_state(&self, digest: &Digest) -> Option<LeaseState> {
         let shard = self.read(shard_of(&digest.hash));
         self.find_lease_state(&shard, digest)
@@ -227,13 +231,14 @@ impl Index {
     }
 }
 
-/// Notes a use of a blob. Returns the end of its lease if that is not on disk yet, else 0.
+/// Records a use of a blob. Returns the expiry of its lease if that is not on disk yet, and
+/// otherwise 0.
 fn use_blob(lease_state: &AtomicLeaseState, now: u32, grant: LeaseGrant) -> u32 {
     lease_state.touch(now);
     lease_state.extend_lease(grant)
 }
 
-/// Indices of `digests` in the order of their shards, by counting sort.
+/// Returns the indices of `digests` sorted by shard, using a counting sort.
 fn in_shard_order(digests: &[Digest]) -> Vec<u32> {
     let mut next = [0; SHARDS];
     for digest in digests {

@@ -1,7 +1,7 @@
 //! Versions of action results and values: only the newest few of a key stay in the index.
 //!
-//! All versions of a key share one place in the table, so each would slow down its lookups. Nothing
-//! else refers to a record, and readers want only the newest.
+//! All versions of a key have the same hash table key, so each additional version slows down
+//! lookups. Nothing else refers to a record, and readers want only the newest.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -12,12 +12,13 @@ use weir_core::{
 
 use super::{Index, Shard, SmallEntry, shard_of};
 
-/// More than one, so that the acknowledged version outlives the damage of a newer one that reached
-/// this node alone.
+/// The number of versions of a key that stay in the index. It is more than one, so that the
+/// acknowledged version survives if a newer one that reached only this node is damaged.
 const KEPT_VERSIONS: usize = 4;
 
 impl Index {
-    /// `true` for a record that the index would drop at once.
+    /// Returns `true` if the index has so many newer versions that it would drop this record
+    /// immediately.
     pub(crate) fn is_superseded(&self, digest: &Digest) -> bool {
         let shard = self.read(shard_of(&digest.hash));
         let newer = self
@@ -26,7 +27,7 @@ impl Index {
         newer.count() >= KEPT_VERSIONS
     }
 
-    /// Takes the segments that have lost records since the last call.
+    /// Returns and clears the set of segments from which superseded records were dropped.
     pub(crate) fn take_superseded(&self) -> BTreeSet<u32> {
         std::mem::take(&mut self.superseded.lock())
     }
@@ -45,7 +46,8 @@ impl Index {
         }
     }
 
-    /// The records of the same key; none for another kind of blob.
+    /// Returns the records that have the same action key as `of`. Returns nothing if `of` is not
+    /// such a record.
     fn versions<'a>(
         &self,
         shard: &'a Shard,

@@ -15,10 +15,10 @@
 //! Version 6 has no stored lengths and encodings, and version 5 no retention passes either. The
 //! oldest version that can describe the index is written, so that earlier releases read it.
 //!
-//! It lists the small blobs that lie before its position; records from there on are
-//! found by a scan. It can be rebuilt from segments and files, but for the last uses and
-//! leases of blobs: a damaged one is ignored, one of another version is rejected.
-//! Sections of other kinds of blobs may have other entries.
+//! A checkpoint lists the small blobs that lie before its position. Later records are found by a
+//! scan. It can be rebuilt from the segments and files, except for the last uses and leases of
+//! blobs. A damaged checkpoint is ignored, and one of an unknown version is rejected. Sections for
+//! other kinds of blobs may have different entries.
 //!
 //! Leases that are extended later are in a journal of their own: see `leases`.
 
@@ -38,32 +38,32 @@ use crate::{error::UnknownFormat, lease_state::LeaseState};
 
 pub(crate) const PATH: &str = "index.checkpoint";
 
-/// Shards of the index, and sections of a checkpoint: enough that two threads seldom want the same
-/// one. Each holds the blobs of 256 consecutive slots.
+/// The number of index shards, and of sections in a checkpoint. It is large enough that two threads
+/// seldom need the same shard. Each shard holds the blobs of 256 consecutive slots.
 pub(crate) const SHARDS: usize = 64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"WrIx");
 const HEADER: usize = 40;
 const SECTION_HEADER: usize = 20;
-/// Bits of the size of a large blob; those above it are for its keyspace.
+/// The bit mask for the size of a large blob. The bits above it hold the keyspace number.
 const LARGE_SIZE: u64 = (1 << 56) - 1;
-/// Bytes of the longest entry.
+/// The size in bytes of the longest entry in any version.
 const ENTRY_MAX: usize = 64;
 
-/// Version of a checkpoint. 2: shards go by the first bits of the hash. 3: numbers ascend.
-/// 4: sections name their keyspace.
+/// The format version of a checkpoint. Version 2 assigned shards by the first bits of the hash,
+/// version 3 made checkpoint numbers ascending, and version 4 added the keyspace to each section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
-    /// Entries name their namespace.
+    /// Entries include the blob's namespace.
     Namespaces = 5,
-    /// And the retention pass that keeps the blob.
+    /// Entries also include the retention pass that marked the blob.
     Passes = 6,
-    /// And its stored length and encoding.
+    /// Entries also include the blob's stored length and encoding.
     Encodings = 7,
 }
 
 impl Version {
-    /// Bytes of the entry of a small blob.
+    /// Returns the size in bytes of a small blob's entry.
     fn small(self) -> usize {
         match self {
             Self::Namespaces => 56,
@@ -72,7 +72,7 @@ impl Version {
         }
     }
 
-    /// Bytes of the entry of a large blob.
+    /// Returns the size in bytes of a large blob's entry.
     fn large(self) -> usize {
         match self {
             Self::Namespaces => 52,
@@ -82,21 +82,21 @@ impl Version {
     }
 }
 
-/// Header of a checkpoint.
+/// The header of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) version: Version,
-    /// Higher than that of every checkpoint before it.
+    /// The checkpoint's sequence number, which is higher than that of every earlier checkpoint.
     pub(crate) number: u64,
-    /// Store time at which it was written.
+    /// The store time at which the checkpoint was written.
     pub(crate) time: u32,
-    /// All records before this place are covered.
+    /// The checkpoint covers all records before this location.
     pub(crate) position: Location,
     pub(crate) lease_floor: u32,
     pub(crate) sections: u32,
 }
 
-/// Entries of one shard.
+/// The checkpoint entries of one index shard.
 pub(crate) struct Section {
     pub(crate) shard: usize,
     version: Version,
@@ -104,20 +104,20 @@ pub(crate) struct Section {
     large: Vec<u8>,
 }
 
-/// Encoder of one section. All small blobs must be added before the first large one.
+/// Encodes one section of a checkpoint. All small blobs must be added before the first large one.
 pub(crate) struct SectionWriter {
     version: Version,
     bytes: Vec<u8>,
-    /// End of the small entries in `bytes`.
+    /// The offset in `bytes` at which the small blobs' entries end.
     small_end: usize,
 }
 
-/// Upper bound of the length of a checkpoint with so many blobs.
+/// Returns an upper bound on the size of a checkpoint that lists `blobs` blobs.
 pub(crate) fn max_len(blobs: u64) -> u64 {
     (HEADER + SHARDS * SECTION_HEADER) as u64 + blobs * ENTRY_MAX as u64
 }
 
-/// An intact checkpoint, read section by section.
+/// Reads a checkpoint with an intact header, one section at a time.
 pub(crate) struct Reader {
     file: std::sync::Arc<dyn DiskFile>,
     pub(crate) head: Head,
@@ -126,7 +126,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Opens the checkpoint; `None` if there is none or it is damaged.
+    /// Opens the checkpoint. Returns `None` if there is none or its header is damaged.
     pub(crate) fn open(disk: &dyn Disk) -> io::Result<Option<Self>> {
         let file = match disk.open(Path::new(PATH)) {
             Ok(file) => file,
@@ -148,7 +148,7 @@ impl Reader {
         }))
     }
 
-    /// The next section; `None` if it is damaged.
+    /// Reads the next section. Returns `None` if it is damaged.
     pub(crate) fn section(&mut self) -> Result<Option<Section>, UnknownFormat> {
         let Some((header, mut small)) = self.intact_section() else {
             return Ok(None);
@@ -168,12 +168,13 @@ impl Reader {
         Ok(fits.then_some(section))
     }
 
-    /// Header and entries of the next section, whole by their checksum.
+    /// Reads the header and the entries of the next section. Returns `None` unless their checksum
+    /// matches.
     fn intact_section(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
         let header = read_exact_at(&*self.file, SECTION_HEADER, self.at).ok()?;
         let len = u64::from(u32_at(&header, 8)) + u64::from(u32_at(&header, 12));
         self.at += SECTION_HEADER as u64;
-        // Before anything is reserved for it.
+        // Check the length before allocating a buffer of that size.
         if len > self.len.checked_sub(self.at)? {
             return None;
         }
@@ -185,7 +186,7 @@ impl Reader {
 }
 
 impl Section {
-    /// Number of small blobs in it.
+    /// Returns the number of small blobs in the section.
     pub(crate) fn small_len(&self) -> usize {
         self.small.len() / self.version.small()
     }
@@ -234,7 +235,7 @@ impl Section {
     }
 }
 
-/// Reads last use, lease and retention pass of an entry.
+/// Decodes the last use, lease and retention pass of an entry.
 fn lease_state_at(entry: &[u8], at: usize) -> LeaseState {
     LeaseState {
         access: u32_at(entry, at),
@@ -287,7 +288,7 @@ impl Head {
 }
 
 impl SectionWriter {
-    /// Starts a section with capacity for so many entries.
+    /// Starts a section with capacity for the given numbers of small and large entries.
     pub(crate) fn new(head: &Head, small: usize, large: usize) -> Self {
         let mut bytes = vec![0; SECTION_HEADER];
         bytes.reserve((small + large) * ENTRY_MAX);

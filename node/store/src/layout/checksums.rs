@@ -1,6 +1,6 @@
-//! CRC-32C of each block of a blob, for records and files alike.
+//! Computes the CRC-32C of each block of a blob, for both records and files.
 
-/// Checksums of the blocks of a blob that comes in pieces of any length.
+/// Computes the block checksums of a blob whose bytes arrive in pieces of any length.
 pub(crate) struct Checksums {
     block_bytes: usize,
     done: Vec<u32>,
@@ -31,7 +31,7 @@ impl Checksums {
         }
     }
 
-    /// Adds a block of any length, between two others.
+    /// Adds the checksum of one complete block of any length. No partial block may be pending.
     pub(super) fn add_block(&mut self, bytes: &[u8]) {
         debug_assert_eq!(self.filled, 0);
         self.done.push(crc32c::crc32c(bytes));

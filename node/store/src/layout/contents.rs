@@ -10,11 +10,12 @@
 //! magic u32, bytes before it u32, CRC-32C of all before it u32
 //! ```
 //!
-//! Its length is no multiple of 8, and a record's is: so a blob whose bytes look
-//! like a table cannot pass for one where a segment was cut off behind it.
+//! The table's length is never a multiple of 8, whereas a record's always is. So if a segment is
+//! truncated right after a blob whose bytes look like a table, that blob cannot be mistaken for
+//! one.
 //!
-//! It is only a help. A segment whose end was cut off by a crash has none; then the
-//! whole index is searched for the blobs in it.
+//! The table is only an optimization. A segment that was truncated by a crash has none, and its
+//! blobs are then found by searching the whole index.
 
 use std::io;
 
@@ -27,26 +28,26 @@ use super::{ALIGN, Prefix, segment::SEGMENT_HEADER, u32_at};
 use crate::error::UnknownFormat;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"WrTc");
-/// Bytes before the records of a keyspace.
+/// The size in bytes of the header that precedes a keyspace's entries.
 const GROUP: usize = 16;
 const ENTRY: usize = size_of::<Prefix>() + 8;
 const FOOTER: usize = 12;
 
-/// Table of contents of the active segment.
+/// The table of contents that is being built for the active segment.
 #[derive(Default)]
 pub(crate) struct Contents {
     entries: Vec<u8>,
 }
 
-/// Table of contents of a sealed segment.
+/// The table of contents read from a sealed segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Table {
-    /// Its offset: the end of the records.
+    /// The table's offset in the segment, which is where the records end.
     pub(crate) start: u64,
     pub(crate) entries: Vec<ContentsEntry>,
 }
 
-/// Entry of a table of contents.
+/// The entry for one record in a table of contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ContentsEntry {
     pub(crate) prefix: Prefix,
@@ -67,7 +68,7 @@ impl Contents {
         self.entries.len() / ENTRY
     }
 
-    /// Length of the table with so many more records, in bytes.
+    /// Returns the size in bytes that the table would have with `more` additional records.
     pub(crate) fn len_with(&self, more: usize) -> u64 {
         (GROUP + self.entries.len() + more * ENTRY + FOOTER) as u64
     }
@@ -89,8 +90,8 @@ impl Contents {
     }
 }
 
-/// Reads the table at the end of a segment of `len` bytes; `None` if there is no
-/// intact one.
+/// Reads the table at the end of a segment of `len` bytes. Returns `None` if there is no intact
+/// table.
 pub(crate) fn read(file: &dyn DiskFile, len: u64) -> io::Result<Option<Table>> {
     let Some(end) = len.checked_sub(FOOTER as u64) else {
         return Ok(None);
@@ -115,7 +116,7 @@ pub(crate) fn read(file: &dyn DiskFile, len: u64) -> io::Result<Option<Table>> {
     Ok(entries.map(|entries| Table { start, entries }))
 }
 
-/// Parses the records of all keyspaces; `None` if they do not fill the table.
+/// Parses the entries of all keyspaces. Returns `None` if they do not fill the table exactly.
 fn parse(mut groups: &[u8]) -> Result<Option<Vec<ContentsEntry>>, UnknownFormat> {
     let mut entries = Vec::new();
     while !groups.is_empty() {

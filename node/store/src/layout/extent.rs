@@ -10,25 +10,25 @@ use super::{ALIGN, record::record_len, trailer::file_len};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Encoding {
-    /// The blob's own bytes.
+    /// The blob is stored uncompressed.
     Plain = 0,
-    /// Plain, and the compressor has found that it is not worth rewriting. Only the index and the
-    /// checkpoint know that.
+    /// The blob is stored uncompressed, and the compressor has found it not worth rewriting. This
+    /// is recorded only in the index and the checkpoint.
     Examined = 1,
-    /// [Frames](super::frames), of which at least one is compressed.
+    /// The blob is stored as [frames](super::frames), at least one of which is compressed.
     Compressed = 2,
 }
 
-/// What a stored blob adds to the statistics of compression, in bytes.
+/// A stored blob's contribution to the compression statistics, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Footprint {
-    /// Disk space that compression saves.
+    /// The disk space that compression saves.
     pub(crate) saved: u64,
-    /// Its size if the compressor has yet to examine it, else 0.
+    /// The blob's size if the compressor has yet to examine it, and otherwise 0.
     pub(crate) backlog: u64,
 }
 
-/// Start of a record in a segment.
+/// The position at which a record starts in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Location {
     pub(crate) segment: u32,
@@ -36,7 +36,8 @@ pub(crate) struct Location {
     pub(crate) offset: u32,
 }
 
-/// The record of a small blob. Packed into 12 bytes, because the index holds millions.
+/// The location, length and encoding of a small blob's record. It is packed into 12 bytes, because
+/// the index holds millions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) location: Location,
@@ -45,7 +46,8 @@ pub(crate) struct Extent {
     pub(super) encoding: Encoding,
 }
 
-/// The file of a large blob. The digest gives its name. Packed into 12 bytes, like [`Extent`].
+/// The length and encoding of a large blob's file, whose name is derived from the digest. It is
+/// packed into 12 bytes, like [`Extent`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C, packed(4))]
 pub(crate) struct FileExtent {
@@ -85,7 +87,7 @@ impl Extent {
         }
     }
 
-    /// Length and encoding, as a checkpoint has them.
+    /// Packs the length and the encoding as they are stored in a checkpoint.
     pub(super) fn pack(self) -> u32 {
         let [low, middle, high] = self.units;
         u32::from_le_bytes([low, middle, high, self.encoding as u8])
@@ -104,7 +106,8 @@ impl Extent {
         self.encoding
     }
 
-    /// The same record, once the compressor has decided to leave it as it is.
+    /// Returns this extent marked as examined, meaning that the compressor leaves the record
+    /// unchanged.
     pub(crate) fn examined(mut self) -> Self {
         if self.encoding == Encoding::Plain {
             self.encoding = Encoding::Examined;
@@ -112,7 +115,7 @@ impl Extent {
         self
     }
 
-    /// Footprint of the blob of `size` bytes in this record.
+    /// Returns the footprint of a blob of `size` bytes that is stored in this record.
     pub(crate) fn footprint(self, size: u32) -> Footprint {
         let is_backlog = self.encoding == Encoding::Plain && size as usize >= MIN_COMPRESSED_BYTES;
         Footprint {
@@ -124,19 +127,19 @@ impl Extent {
         }
     }
 
-    /// An extent for tests that never read the blob.
+    /// Returns a placeholder extent for tests that never read the blob.
     #[cfg(test)]
     pub(crate) fn example(location: Location) -> Self {
         Self::plain(location, 1)
     }
 
-    /// Bytes in the segment, including header and padding.
+    /// Returns the record's length in the segment, including header and padding.
     pub(crate) fn stored_len(self) -> u64 {
         let [low, middle, high] = self.units;
         u64::from(u32::from_le_bytes([low, middle, high, 0])) * ALIGN
     }
 
-    /// Byte range of the record in its segment.
+    /// Returns the byte range of the record in its segment.
     pub(crate) fn range(self) -> Range<u64> {
         let start = self.location.byte_offset();
         start..start + self.stored_len()
@@ -144,7 +147,8 @@ impl Extent {
 }
 
 impl FileExtent {
-    /// The file that an upload of `size` bytes writes; `None` if no file can be that long.
+    /// Returns the extent of the plain file for an upload of `size` bytes, or `None` if no file can
+    /// be that long.
     pub(crate) fn of_upload(size: u64) -> Option<Self> {
         Self::plain(size)
     }
@@ -163,7 +167,7 @@ impl FileExtent {
         }
     }
 
-    /// Length and encoding, as a checkpoint has them.
+    /// Packs the length and the encoding as they are stored in a checkpoint.
     pub(super) fn pack(self) -> u64 {
         self.stored_len | u64::from(self.encoding as u8) << 56
     }
@@ -179,7 +183,8 @@ impl FileExtent {
         self.encoding
     }
 
-    /// The same file, once the compressor has decided to leave it as it is.
+    /// Returns this extent marked as examined, meaning that the compressor leaves the file
+    /// unchanged.
     pub(crate) fn examined(mut self) -> Self {
         if self.encoding == Encoding::Plain {
             self.encoding = Encoding::Examined;
@@ -187,7 +192,7 @@ impl FileExtent {
         self
     }
 
-    /// Footprint of the blob of `size` bytes in this file.
+    /// Returns the footprint of a blob of `size` bytes that is stored in this file.
     pub(crate) fn footprint(self, size: u64) -> Footprint {
         let is_backlog = self.encoding == Encoding::Plain;
         Footprint {
@@ -196,7 +201,7 @@ impl FileExtent {
         }
     }
 
-    /// Length of the file, including its trailer.
+    /// Returns the length of the file, including its trailer.
     pub(crate) fn stored_len(self) -> u64 {
         self.stored_len
     }

@@ -1,4 +1,4 @@
-//! Frames of a compressed blob, for records and files alike.
+//! The frames of a compressed blob, in both records and files.
 //!
 //! Each 256 KiB of the blob is one frame. Frames are stored back to back, and a table lists them:
 //!
@@ -6,7 +6,8 @@
 //! for each frame: stored length u32, CRC-32C of the stored bytes u32
 //! ```
 //!
-//! A frame that is shorter than its part of the blob is a zstd frame. Any other is that part.
+//! A stored frame that is shorter than its part of the blob is a zstd frame. Otherwise it is that
+//! part, uncompressed.
 
 use std::ops::Range;
 
@@ -18,7 +19,7 @@ use weir_core::{
 
 use super::u32_at;
 
-/// Bytes of a frame in the table.
+/// The size in bytes of one frame's entry in the table.
 pub(super) const ENTRY: usize = 8;
 
 /// The bytes of a small blob as they are stored.
@@ -29,7 +30,7 @@ pub(crate) enum Body {
 }
 
 impl Body {
-    /// The whole blob; `None` if a frame is damaged.
+    /// Returns the whole blob, decompressed, or `None` if a frame is damaged.
     pub(crate) fn into_bytes(self) -> Option<Bytes> {
         match self {
             Self::Plain(bytes) => Some(bytes),
@@ -40,7 +41,7 @@ impl Body {
         }
     }
 
-    /// A part of the blob. Decompresses only the frames that hold it.
+    /// Returns a byte range of the blob, decompressing only the frames that contain it.
     pub(crate) fn into_part(self, part: Range<usize>) -> Option<Bytes> {
         match self {
             Self::Plain(bytes) => Some(bytes.slice(part)),
@@ -55,11 +56,12 @@ impl Body {
         }
     }
 
-    /// `true` if the decompressed bytes hash to `digest`.
+    /// Returns `true` if the decompressed bytes match `digest`.
     pub(crate) fn is_of(&self, digest: &Digest) -> bool {
         match self {
             Self::Plain(bytes) => digest.is_of(bytes),
-            // The key of a record is more than the hash of its bytes.
+            // Use `Digest::is_of`, because the key of an action result is more than the hash of its
+            // bytes.
             Self::Frames(_) => self
                 .clone()
                 .into_bytes()
@@ -81,24 +83,24 @@ pub(super) fn encode_entry(len: u32, crc: u32) -> [u8; ENTRY] {
     entry
 }
 
-/// Length of the table of a blob of `size` bytes.
+/// Returns the length of the frame table for a blob of `size` bytes.
 pub(super) fn table_len(size: u64) -> u64 {
     size.div_ceil(FRAME_BYTES as u64) * ENTRY as u64
 }
 
-/// Stored length and checksum of each frame in a table.
+/// Returns the stored length and the checksum of each frame in a table.
 pub(super) fn entries(table: &[u8]) -> impl Iterator<Item = (usize, u32)> {
     let entries = table.chunks_exact(ENTRY);
     entries.map(|entry| (u32_at(entry, 0) as usize, u32_at(entry, 4)))
 }
 
-/// `true` if a table can be that of a blob of `size` bytes.
+/// Returns `true` if the table's size and frame lengths are valid for a blob of `size` bytes.
 pub(super) fn is_valid(table: &[u8], size: u64) -> bool {
     let fits = |(number, (len, _))| (1..=plain_len(size, number)).contains(&len);
     table.len() as u64 == table_len(size) && entries(table).enumerate().all(fits)
 }
 
-/// The frame with this number of a blob of `size` bytes, from its stored bytes.
+/// Builds frame `number` of a blob of `size` bytes from its stored bytes.
 pub(super) fn frame(bytes: Bytes, size: u64, number: usize) -> Frame {
     let len = plain_len(size, number) as u32;
     match bytes.len() < len as usize {
@@ -107,7 +109,8 @@ pub(super) fn frame(bytes: Bytes, size: u64, number: usize) -> Frame {
     }
 }
 
-/// A part of the bytes of consecutive frames; `None` if one that holds it is damaged.
+/// Decompresses a byte range from consecutive frames. Returns `None` if a frame in that range is
+/// damaged.
 pub(super) fn decompress(frames: Vec<Frame>, part: Range<usize>) -> Option<Bytes> {
     let (mut start, mut joined) = (0, Vec::new());
     for frame in frames {

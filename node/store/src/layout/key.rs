@@ -2,16 +2,16 @@
 
 use weir_core::{Digest, DigestFunction, Keyspace, blob::SMALL_BLOB_BYTES, types::key::BlobKind};
 
-/// Bits of the size in a [`SmallKey`].
+/// The number of bits that hold the size in a [`SmallKey`].
 const SIZE_BITS: u32 = 24;
 const _: () = assert!(SMALL_BLOB_BYTES < 1 << SIZE_BITS);
 
-/// The digest of a small blob in 40 bytes.
+/// The digest of a small blob, packed into 40 bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SmallKey {
     pub(crate) hash: [u8; 32],
-    /// The size in three bytes, and above it kind and digest function: 0 for the SHA-256 blobs
-    /// of the CAS.
+    /// The size in the low three bytes. The top byte holds the blob kind and the digest function,
+    /// and is 0 for SHA-256 blobs in the CAS.
     pub(super) size_and_kind: u32,
     pub(crate) namespace: u32,
 }
@@ -44,11 +44,11 @@ impl SmallKey {
     }
 }
 
-/// Prefix of a hash, which identifies a blob in the journal of leases and in the
-/// contents of segments. Of two that share it one gains a longer lease.
+/// A hash prefix, which identifies a blob in the lease journal and in a segment's table of
+/// contents. If two blobs share a prefix, one of them merely gains a longer lease.
 pub(crate) type Prefix = [u8; 16];
 
-/// Prefix of a hash.
+/// Returns the first 16 bytes of a hash.
 pub(crate) fn prefix_of(hash: &[u8; 32]) -> Prefix {
     let mut prefix = Prefix::default();
     prefix.copy_from_slice(&hash[..size_of::<Prefix>()]);
@@ -59,14 +59,14 @@ fn size_and_kind(digest: &Digest) -> u32 {
     digest.size as u32 | number_of(digest.space) << SIZE_BITS
 }
 
-/// Bit of action results in the number of a keyspace without its namespace.
+/// The bit that marks action results in the one-byte keyspace number.
 const RESULTS: u32 = 1;
-/// Bit of BLAKE3 there.
+/// The bit that marks BLAKE3 digests in the one-byte keyspace number.
 const BLAKE3: u32 = 2;
-/// Bit of chunk lists there.
+/// The bit that marks chunk lists in the one-byte keyspace number.
 const CHUNK_LISTS: u32 = 4;
 
-/// Number of a keyspace without its namespace, in one byte.
+/// Encodes a keyspace's blob kind and digest function, but not its namespace, in one byte.
 pub(super) fn number_of(space: Keyspace) -> u32 {
     let kind = match space.kind {
         BlobKind::Cas => 0,
@@ -80,7 +80,7 @@ pub(super) fn number_of(space: Keyspace) -> u32 {
     kind | function
 }
 
-/// The keyspace with a number of [`number_of`].
+/// Decodes a keyspace from its namespace and a number returned by [`number_of`].
 pub(super) fn space_of(number: u32, namespace: u32) -> Keyspace {
     let mut space = Keyspace::of_namespace(namespace);
     if number & BLAKE3 > 0 {

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A digest does not determine how much space a stored blob takes. Other modules get an [`Extent`]
-//! or a [`FileExtent`] from here when a blob is written, scanned or loaded from a checkpoint, keep
-//! it in the index, and pass it back to read the blob. Only for a blob that is not stored yet do
-//! they ask for a length by size: [`upload_len`].
+//! or a [`FileExtent`] from here when a blob is written, scanned or loaded from a checkpoint, store
+//! it in the index, and pass it back to read the blob. They compute a length from the size only for
+//! a blob that is not stored yet, with [`upload_len`].
 
 pub(crate) mod checkpoint;
 pub(crate) mod checksums;
@@ -33,7 +33,8 @@ pub(crate) use self::{
 /// Records start at multiples of this many bytes.
 const ALIGN: u64 = 8;
 
-/// Space that a new blob of `size` bytes needs on disk; `u64::MAX` if no file can hold it.
+/// Returns the disk space that a new blob of `size` bytes needs, or `u64::MAX` if no file can hold
+/// it.
 pub(crate) fn upload_len(size: u64) -> u64 {
     match size <= SMALL_BLOB_BYTES {
         true => record::record_len(size as u32),
@@ -41,14 +42,14 @@ pub(crate) fn upload_len(size: u64) -> u64 {
     }
 }
 
-/// The little-endian number at `at`.
+/// Reads the little-endian `u32` at offset `at`.
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
-/// The little-endian number at `at`.
+/// Reads the little-endian `u64` at offset `at`.
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);

@@ -8,11 +8,12 @@
 //! 72  crc of each 64 KiB of the body u32 …, zeros to 8
 //! ```
 //!
-//! Numbers are little-endian, checksums CRC-32C. The header's checksum covers
-//! all of it but itself.
+//! Numbers are little-endian, and checksums are CRC-32C. The header's checksum covers the whole
+//! header except the checksum field.
 //!
-//! That is version 3. Version 4 is a compressed blob: its body is [frames](super::frames), and
-//! their table replaces the checksums. Zeros fill the header to the same length.
+//! The layout above is version 3. Version 4 stores a compressed blob: its body consists of
+//! [frames](super::frames), and their table replaces the checksums. Zeros pad the header to the
+//! same length.
 
 use std::{io, ops::Range};
 
@@ -29,16 +30,17 @@ use crate::{
     lease_state::{LeaseGrant, LeaseState, Renewal, Source},
 };
 
-/// Bytes of body under one checksum.
+/// The number of body bytes that one checksum covers.
 const BLOCK_BYTES: usize = 64 << 10;
 
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"WrRc");
-/// 2: with last use and lease. 3: with keyspace.
+/// The format version of a plain record. Version 2 added the last use and lease, and version 3 the
+/// keyspace.
 const VERSION: u8 = 3;
 const COMPRESSED: u8 = 4;
 const FIXED: usize = 72;
 
-/// The longest header: that of a blob of [`SMALL_BLOB_BYTES`].
+/// Maximum length of a header, which is that for a blob of [`SMALL_BLOB_BYTES`].
 pub(super) const HEADER_MAX: usize = header_len(SMALL_BLOB_BYTES as u32);
 
 /// Parsed header of a record.
@@ -47,7 +49,7 @@ pub(crate) struct Header {
     pub(crate) digest: Digest,
     /// Store time at which the record was written.
     pub(crate) time: u32,
-    /// Last use and lease at that time.
+    /// The blob's last use and lease when the record was written.
     pub(crate) lease_state: LeaseState,
     is_compressed: bool,
     /// Checksums of the body's blocks, or the table of its frames, as they are on disk.
@@ -58,7 +60,7 @@ pub(crate) struct Header {
 pub(crate) struct NewRecord {
     pub(crate) digest: Digest,
     pub(crate) header: Vec<u8>,
-    /// The bytes of the blob in pieces, or its frames.
+    /// The body to write: the blob's bytes in pieces, or its frames.
     pub(crate) body: Vec<Bytes>,
     body_len: u64,
     encoding: Encoding,
@@ -66,31 +68,32 @@ pub(crate) struct NewRecord {
     pub(crate) lease_state: LeaseState,
 }
 
-/// Length of the header of a blob of `size` bytes.
+/// Returns the header length for a blob of `size` bytes.
 const fn header_len(size: u32) -> usize {
     FIXED + ((size as usize).div_ceil(BLOCK_BYTES) * 4).next_multiple_of(ALIGN as usize)
 }
 
-/// Length of the plain record of a blob of `size` bytes.
+/// Returns the length of the plain record for a blob of `size` bytes.
 pub(super) const fn record_len(size: u32) -> u64 {
     header_len(size) as u64 + (size as u64).next_multiple_of(ALIGN)
 }
 
 impl NewRecord {
-    /// The mark of a retention pass that the blob comes with, to be written to disk beside the
-    /// record.
+    /// Returns the retention mark that the blob arrived with, if any. It must be written to the
+    /// journal, because the record does not store it.
     pub(crate) fn mark(&self) -> Option<Renewal> {
         Renewal::of_mark(self.digest, self.lease_state)
     }
 
-    /// Encodes a record, written at `time`, of a blob that is neither empty nor
-    /// above [`SMALL_BLOB_BYTES`].
+    /// Encodes a plain record with the write time `time`. The blob must be neither empty nor larger
+    /// than [`SMALL_BLOB_BYTES`].
     pub(crate) fn new(blob: impl Into<VerifiedPieces>, time: u32, lease_state: LeaseState) -> Self {
         let blob = blob.into();
         Self::plain(blob.digest(), blob.into_pieces(), time, lease_state)
     }
 
-    /// Encodes another record of a stored blob. The caller verifies that `body` is that blob.
+    /// Encodes a new record for a blob that is already stored. The caller must verify that `body`
+    /// matches `digest`.
     pub(crate) fn copy(digest: Digest, body: Body, time: u32, lease_state: LeaseState) -> Self {
         match body {
             Body::Plain(bytes) => Self::plain(digest, vec![bytes], time, lease_state),
@@ -126,14 +129,14 @@ impl NewRecord {
         }
     }
 
-    /// Notes that the compressor need not examine the blob again.
+    /// Marks the blob as examined, so that the compressor does not try it again.
     pub(crate) fn set_examined(&mut self) {
         if self.encoding == Encoding::Plain {
             self.encoding = Encoding::Examined;
         }
     }
 
-    /// The bytes of the blob; `None` if a frame is damaged.
+    /// Returns the blob's uncompressed bytes, or `None` if a frame is damaged.
     pub(crate) fn blob(&self) -> Option<Bytes> {
         if self.encoding != Encoding::Compressed {
             return Some(self.body.concat().into());
@@ -143,7 +146,7 @@ impl NewRecord {
         Body::Frames(frames.collect()).into_bytes()
     }
 
-    /// The whole record in one buffer.
+    /// Returns the whole encoded record in one buffer.
     pub(crate) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.len() as usize);
         bytes.extend_from_slice(&self.header);
@@ -152,7 +155,8 @@ impl NewRecord {
         bytes
     }
 
-    /// Encodes the record of a blob that is stored now, where a use grants `grant`.
+    /// Encodes the record of a newly received blob. `grant` is the lease that a use grants at
+    /// `now`.
     pub(crate) fn of(
         blob: VerifiedPieces,
         allows_frames: bool,
@@ -173,18 +177,18 @@ impl NewRecord {
         Self { source, ..record }
     }
 
-    /// Zeros that follow the body.
+    /// Returns the zero padding that follows the body.
     pub(crate) fn padding(&self) -> &'static [u8] {
         const ZEROS: [u8; ALIGN as usize] = [0; ALIGN as usize];
         &ZEROS[..(self.body_len.next_multiple_of(ALIGN) - self.body_len) as usize]
     }
 
-    /// Length of the whole record.
+    /// Returns the length of the whole record, including header and padding.
     pub(crate) fn len(&self) -> u64 {
         self.header.len() as u64 + self.body_len.next_multiple_of(ALIGN)
     }
 
-    /// Extent of the record once it is written at `location`.
+    /// Returns the extent that the record has once it is written at `location`.
     pub(crate) fn extent(&self, location: Location) -> Extent {
         Extent::new(location, self.len(), self.encoding)
     }
@@ -217,7 +221,7 @@ fn encode_header<const ENTRY: usize>(
 }
 
 impl Header {
-    /// Reads the header at the start of `bytes`; `None` if there is no intact one.
+    /// Parses the header at the start of `bytes`. Returns `None` if there is no intact header.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Self>, UnknownFormat> {
         let Some(header) = intact(bytes) else {
             return Ok(None);
@@ -255,7 +259,7 @@ impl Header {
         }))
     }
 
-    /// Extent of the record, if this header is at `location`.
+    /// Returns the extent of the record, given that this header is at `location`.
     pub(super) fn extent(&self, location: Location) -> Extent {
         let len = (self.body().end as u64).next_multiple_of(ALIGN);
         match self.is_compressed {
@@ -264,7 +268,7 @@ impl Header {
         }
     }
 
-    /// Byte range of the body within the record.
+    /// Returns the byte range of the body within the record.
     pub(super) fn body(&self) -> Range<usize> {
         let start = header_len(self.digest.size as u32);
         let len = match self.is_compressed {
@@ -274,7 +278,7 @@ impl Header {
         start..start + len
     }
 
-    /// `true` if the body matches size and checksums.
+    /// Returns `true` if the body has the length and the checksums that the header specifies.
     pub(super) fn matches(&self, mut body: &[u8]) -> bool {
         if self.is_compressed {
             return body.len() == self.body().len()
@@ -290,7 +294,8 @@ impl Header {
                 .all(|(block, crc)| crc32c::crc32c(block).to_le_bytes() == crc)
     }
 
-    /// `true` if the blob in a body that [matches](Self::matches) hashes to the digest.
+    /// Returns `true` if the blob in `body` hashes to the digest. The body must already have passed
+    /// [`matches`](Self::matches).
     pub(super) fn is_proven_by(&self, body: &[u8]) -> bool {
         match self.is_compressed {
             true => self.split(Bytes::copy_from_slice(body)).is_of(&self.digest),
@@ -298,7 +303,7 @@ impl Header {
         }
     }
 
-    /// Splits a body that matches into its frames, if it has any.
+    /// Splits a validated body into its frames, if it is compressed.
     fn split(&self, mut body: Bytes) -> Body {
         if !self.is_compressed {
             return Body::Plain(body);
@@ -310,7 +315,8 @@ impl Header {
     }
 }
 
-/// Reads a blob as it is stored; `None` if the record is damaged or belongs to another blob.
+/// Reads a blob in its stored form. Returns `None` if the record is damaged or belongs to another
+/// blob.
 pub(crate) fn read(
     file: &dyn DiskFile,
     digest: &Digest,
@@ -330,13 +336,14 @@ pub(crate) fn decode(record: Bytes, digest: &Digest) -> Result<Option<Body>, Unk
     Ok(header.map(|header| header.split(record.slice(header.body()))))
 }
 
-/// `true` if `bytes` start with an intact record whose blob hashes to `digest`.
+/// Returns `true` if `bytes` start with an intact record whose blob hashes to `digest`.
 pub(crate) fn verify(bytes: &[u8], digest: &Digest) -> bool {
     let header = checked_header(bytes, digest).ok().flatten();
     header.is_some_and(|header| header.is_proven_by(&bytes[header.body()]))
 }
 
-/// As [`verify`] for each record, and faster. It decompresses all of them at once.
+/// Like [`verify`] for each record, but faster, because they are hashed together. All of them are
+/// held in memory decompressed.
 pub(crate) fn verify_all(records: impl Iterator<Item = (Bytes, Digest)>) -> Vec<bool> {
     let blobs = records.map(|(record, digest)| {
         let bytes = decode(record, &digest)
@@ -349,7 +356,8 @@ pub(crate) fn verify_all(records: impl Iterator<Item = (Bytes, Digest)>) -> Vec<
     checked.iter().map(Result::is_ok).collect()
 }
 
-/// Identifies a record that is not in the index; `None` if its header is damaged.
+/// Reads the digest and extent of a record that is not in the index. Returns `None` if its header
+/// is damaged.
 pub(crate) fn identify(
     file: &dyn DiskFile,
     location: Location,
@@ -360,7 +368,7 @@ pub(crate) fn identify(
     Ok(header.map(|header| (header.digest, header.extent(location))))
 }
 
-/// Header of `record`, if the record is that of `digest` and its checksums match.
+/// Returns the header of `record` if the record belongs to `digest` and its checksums match.
 fn checked_header(record: &[u8], digest: &Digest) -> Result<Option<Header>, UnknownFormat> {
     Ok(Header::parse(record)?.filter(|header| {
         let body = record.get(header.body());
@@ -368,7 +376,7 @@ fn checked_header(record: &[u8], digest: &Digest) -> Result<Option<Header>, Unkn
     }))
 }
 
-/// The header at the start of `bytes`, whole by its checksum.
+/// Returns the bytes of the header at the start of `bytes`, if its checksum matches.
 fn intact(bytes: &[u8]) -> Option<&[u8]> {
     let fixed = bytes.get(..FIXED)?;
     let size = u32_at(fixed, 16);
@@ -451,7 +459,7 @@ mod tests {
             Header::parse(&header).unwrap_err()
         };
         assert_eq!(changed(4, 9), UnknownFormat::Version(9));
-        // Kind, digest function.
+        // Corrupt the blob kind, and then the digest function.
         for (at, to) in [(6, 9), (7, 2)] {
             let unknown = changed(at, to);
             assert!(matches!(unknown, UnknownFormat::Keyspace(_)), "{unknown}");

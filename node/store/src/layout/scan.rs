@@ -1,10 +1,10 @@
-//! Scan of a segment: finds its records without an index.
+//! Scans a segment to find its records without an index.
 //!
-//! A damaged record costs itself only: the scan goes on at the next intact
-//! header. The bytes of a blob may look like a record, so after a loss of step
-//! a record counts only if its bytes hash to its digest, and the table of contents
-//! lists it. Where there is no table, only blobs of the CAS count: their bytes prove them,
-//! while anybody can make up an action result.
+//! A damaged record affects only itself: the scan continues at the next intact header. The bytes of
+//! a blob may look like a record, so once the scan has lost track of the record boundaries, it
+//! accepts a record only if its bytes hash to its digest and the table of contents lists it. If
+//! there is no table, it accepts only CAS blobs, because their digest proves their content, whereas
+//! anybody can forge an action result.
 //!
 //! An intact record that this version does not know ends the scan with an error.
 
@@ -20,10 +20,10 @@ use super::{
 };
 use crate::{error::UnknownFormat, lease_state::LeaseState};
 
-/// Bytes read at a time; more than the longest record.
+/// The number of bytes read at a time. It is more than the longest record.
 const WINDOW: usize = 2 << 20;
 
-/// Bytes skipped after a failed read: the smallest block of a disk.
+/// The number of bytes skipped after a failed read, which is the smallest disk block.
 const UNREADABLE_STEP: u64 = 4 << 10;
 
 /// A record or a damaged range, reported in order of offset.
@@ -34,45 +34,45 @@ pub(crate) enum ScanItem {
         digest: Digest,
         time: u32,
         lease_state: LeaseState,
-        /// `true` if it may be a part of another blob, with times that a client made up.
+        /// `true` if the record may really be part of another blob's content, with timestamps
+        /// forged by a client.
         is_doubtful: bool,
     },
-    /// The bytes from `offset` on are no intact record; with the digest if its
-    /// header is intact.
+    /// The bytes at `offset` are not an intact record. `digest` is set if the record's header is
+    /// intact.
     Damaged { offset: u64, digest: Option<Digest> },
 }
 
-/// Depth of the check.
+/// How thoroughly a scan verifies each record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verify {
     Checksums,
-    /// The digest as well.
+    /// Verify the digest in addition to the checksums.
     Digests,
 }
 
-/// End of a scan.
+/// What a scan found at the end of a segment.
 pub(crate) struct Scanned {
-    /// End of the last intact record.
+    /// The offset at which the last intact record ends.
     pub(crate) end: u64,
-    /// Findings after it: a write that was cut off, or damage.
+    /// The items after the last intact record, which are either a torn write or damage.
     pub(crate) tail: Vec<ScanItem>,
     /// `true` if some of the tail could not be read, so that it may hold records.
     pub(crate) unreadable: bool,
-    /// `true` if the table of a sealed segment follows, so that nothing was cut
-    /// off.
+    /// `true` if the segment ends with a table of contents, so it cannot have a torn write.
     pub(crate) sealed: bool,
 }
 
 impl Scanned {
-    /// `true` if damage at `offset` may come from a power cut during the last group
-    /// commit, which was not acknowledged: its pages reach the disk in any order.
-    /// Only for the newest segment.
+    /// Returns `true` if damage at `offset` may have been caused by a power cut during the last
+    /// group commit. That commit was not acknowledged, and its pages reach the disk in any order.
+    /// This applies only to the newest segment.
     pub(crate) fn may_be_cut(&self, offset: u64) -> bool {
         !self.sealed && self.end.saturating_sub(offset) <= GROUP_BYTES
     }
 }
 
-/// Visits the records from `start` up to the last intact one.
+/// Calls `visit` for each record and damaged range, from `start` up to the last intact record.
 pub(crate) fn scan(
     file: &dyn DiskFile,
     segment: u32,
@@ -83,7 +83,7 @@ pub(crate) fn scan(
     let len = file.len()?;
     let table = match contents::read(file, len) {
         Err(error) if UnknownFormat::of(&error).is_some() => return Err(error),
-        // An unreadable table is scanned with the rest.
+        // If the table is unreadable, scan its bytes like the rest of the segment.
         table => table.ok().flatten(),
     };
     let records_end = table.as_ref().map(|table| table.start);
@@ -154,10 +154,10 @@ pub(crate) fn scan(
                 offset: at,
                 digest: Some(header.digest),
             });
-            // Its length is covered by the header's own checksum.
+            // The record's length can be trusted, because the header's own checksum covers it.
             at += extent.stored_len();
         } else {
-            // Out of step it may be no record at all.
+            // The record boundaries are lost, so this may not be a record at all.
             at += ALIGN;
         }
     }
@@ -169,8 +169,8 @@ pub(crate) fn scan(
     })
 }
 
-/// `true` if a file holds nothing but zeros from `start` on: space that was
-/// reserved and never written.
+/// Returns `true` if the file contains only zeros from `start` on, which is space that was
+/// allocated but never written.
 pub(crate) fn is_unwritten(file: &dyn DiskFile, start: u64) -> io::Result<bool> {
     let mut at = start;
     let mut bytes = vec![0; WINDOW];
@@ -196,7 +196,7 @@ fn note_gap(damaged: &mut Vec<ScanItem>, in_step: &mut bool, offset: u64) {
     }
 }
 
-/// Buffer with a part of the file.
+/// A read buffer that holds one range of the file.
 struct Window<'a> {
     file: &'a dyn DiskFile,
     len: u64,
@@ -205,12 +205,12 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// `len` bytes at `at`; fewer only at the end of the file.
+    /// Returns `len` bytes at offset `at`, or fewer at the end of the file.
     fn get(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
         let end = at.saturating_add(len as u64).min(self.len).max(at);
         if at < self.start || end > self.start + self.bytes.len() as u64 {
-            // A block that cannot be read must not cost what lies before it: then
-            // just what is wanted is read.
+            // An unreadable block must not hide the data before it, so fall back to reading only
+            // the requested range.
             self.fill(at, WINDOW)
                 .or_else(|_| self.fill(at, (end - at) as usize))?;
         }

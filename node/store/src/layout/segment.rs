@@ -12,19 +12,20 @@
 use super::u32_at;
 use crate::error::UnknownFormat;
 
-/// Most bytes that are written and not yet synced, and so the most that a power cut can tear. It takes a
-/// disk a few milliseconds, so no write waits long behind a large group.
+/// Maximum number of bytes that are written but not yet synced, and so the most that a power cut
+/// can tear. A disk writes this much in a few milliseconds, so no write waits long behind a large
+/// group.
 pub(crate) const GROUP_BYTES: u64 = 8 << 20;
 
-/// Offset of the first record.
+/// The length of the segment header, and so the offset of the first record.
 pub(crate) const SEGMENT_HEADER: u64 = 16;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"WrSg");
-/// 2: records have last use and lease. 3: a table of contents at the end. 4: keys name
-/// their keyspace.
+/// The segment format version. Version 2 added last use and lease to records, version 3 the table
+/// of contents, and version 4 the keyspace in keys.
 const VERSION: u32 = 4;
 
-/// Number of the format guard. Segments with records start at 1.
+/// The segment number of the format guard. Segments with records start at 1.
 pub(crate) const GUARD: u32 = 0;
 const GUARD_VERSION: u32 = 5;
 
@@ -43,8 +44,7 @@ fn version_for(number: u32) -> u32 {
     }
 }
 
-/// Format version in the header of a segment; `None` if these bytes are no intact
-/// header.
+/// Returns the format version in a segment header, or `None` if the header is not intact.
 pub(crate) fn version_of(bytes: &[u8]) -> Option<u32> {
     let intact = bytes.len() >= SEGMENT_HEADER as usize
         && u32_at(bytes, 0) == MAGIC

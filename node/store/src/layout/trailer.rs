@@ -12,8 +12,9 @@
 //!
 //! Numbers are little-endian.
 //!
-//! That is version 3. Version 4 is a compressed blob: the file holds [frames](super::frames), and
-//! their table replaces the checksums. Such a file is always shorter than the plain one.
+//! The layout above is version 3. Version 4 stores a compressed blob: the file holds
+//! [frames](super::frames), and their table replaces the checksums. Such a file is always shorter
+//! than the plain one.
 
 use std::{collections::BTreeMap, io, ops::Range};
 
@@ -27,13 +28,14 @@ use weir_core::{
 use super::{FileExtent, checksums::Checksums, frames, u32_at, u64_at};
 use crate::{error::UnknownFormat, lease_state::LeaseState};
 
-/// Bytes of the blob under one checksum.
+/// The number of blob bytes that one checksum covers.
 const BLOCK_BYTES: u64 = 256 << 10;
 const _: () = assert!(BLOCK_BYTES == FRAME_BYTES as u64);
 
 const FOOTER: usize = 80;
 const MAGIC: u32 = u32::from_le_bytes(*b"WrFl");
-/// 2: with last use and lease. 3: with keyspace.
+/// The format version of a plain file. Version 2 added the last use and lease, and version 3 the
+/// keyspace.
 const VERSION: u8 = 3;
 const COMPRESSED: u8 = 4;
 
@@ -42,13 +44,14 @@ const COMPRESSED: u8 = 4;
 pub(crate) struct Trailer {
     pub(crate) digest: Digest,
     pub(crate) extent: FileExtent,
-    /// Store time at which it was written.
+    /// The store time at which the file was written.
     pub(crate) time: u32,
-    /// Last use and lease at that time.
+    /// The blob's last use and lease when the file was written.
     pub(crate) lease_state: LeaseState,
     /// Checksum of each block.
     crcs: Vec<u32>,
-    /// Offset of each frame, and the end of the last; empty for a plain file.
+    /// The file offset of each frame, followed by the end of the last frame. Empty for a plain
+    /// file.
     offsets: Vec<u64>,
 }
 
@@ -71,13 +74,14 @@ impl NewTrailer {
         }
     }
 
-    /// The place in the file of this offset in the blob, up to which all was added.
+    /// Converts an offset in the blob to an offset in the file. `offset` must be the number of blob
+    /// bytes added so far.
     pub(crate) fn stored_offset(&self, offset: u64) -> u64 {
         offset - self.saved_bytes
     }
 
-    /// Adds the bytes of the blob from `offset` on, and returns the form in which they are stored.
-    /// `allows_frames` is asked only if that may be the compressed one.
+    /// Adds the blob's bytes at `offset`, and returns the form in which to store them.
+    /// `allows_frames` is called only if the compressed form could be used.
     pub(crate) fn add<'a>(
         &mut self,
         offset: u64,
@@ -100,7 +104,7 @@ impl NewTrailer {
         frame.plain()
     }
 
-    /// The extent of the complete file; `None` if it is plain.
+    /// Returns the extent of the complete file, or `None` if no block is compressed.
     pub(crate) fn compressed_extent(&self) -> Option<FileExtent> {
         let size = self.digest.size;
         let len = self.stored_offset(size) + frames::table_len(size) + FOOTER as u64;
@@ -127,7 +131,7 @@ impl NewTrailer {
             });
         let trailer = encode_compressed(digest, time, lease_state, entries.flatten().collect());
         file.write_at(&trailer, end)?;
-        // More was allocated.
+        // Space was allocated for the uncompressed file, so truncate the excess.
         file.set_len(end + trailer.len() as u64)
     }
 }
@@ -172,7 +176,7 @@ fn with_footer(
     out
 }
 
-/// Reads the trailer of the blob's file; `None` if it is not intact.
+/// Reads the trailer of a blob's file. Returns `None` if it is not intact.
 pub(crate) fn read(file: &dyn DiskFile, digest: &Digest) -> io::Result<Option<Trailer>> {
     let stored_len = file.len()?;
     let len = match file_len(digest.size) {
@@ -239,14 +243,14 @@ fn parse(bytes: &[u8]) -> Result<Option<Trailer>, UnknownFormat> {
 }
 
 impl Trailer {
-    /// The range of the file that holds a part of the blob: whole blocks, since checksums cover
-    /// those.
+    /// Returns the range of the file that holds a part of the blob, extended to whole blocks
+    /// because checksums cover whole blocks.
     pub(crate) fn stored_range(&self, part: &Range<u64>) -> Range<u64> {
         let blocks = blocks_of(part);
         self.offset(blocks.start)..self.offset(blocks.end)
     }
 
-    /// `true` if a part of the blob cannot be read without decompression.
+    /// Returns `true` if reading this part of the blob requires decompression.
     pub(crate) fn is_compressed(&self, part: &Range<u64>) -> bool {
         let (stored, blocks) = (self.stored_range(part), blocks_of(part));
         stored.end - stored.start < self.plain_offset(blocks.end) - self.plain_offset(blocks.start)
@@ -271,14 +275,15 @@ impl Trailer {
         frames::decompress(frames.collect(), wanted)
     }
 
-    /// Like [`Self::decode`] for exactly one block, which stays as it is stored.
+    /// Like [`Self::decode`] for exactly one block, but returns the block as stored, without
+    /// decompressing it.
     pub(crate) fn frame(&self, stored: Bytes, block: &Range<u64>) -> Option<Frame> {
         let blocks = blocks_of(block);
         let is_intact = self.matches(blocks.clone(), &stored);
         is_intact.then(|| frames::frame(stored, self.digest.size, blocks.start))
     }
 
-    /// Reads a part of the blob; `None` if a checksum does not match. Blocks.
+    /// Reads a part of the blob. Returns `None` if a checksum does not match. Blocks.
     pub(crate) fn read_part(
         &self,
         file: &dyn DiskFile,
@@ -289,7 +294,7 @@ impl Trailer {
         Ok(self.decode(stored.into(), part))
     }
 
-    /// `true` if the checksums match the stored bytes of these blocks.
+    /// Returns `true` if the checksums match the stored bytes of these blocks.
     fn matches(&self, mut blocks: Range<usize>, mut bytes: &[u8]) -> bool {
         let mut crcs = self.crcs.iter().skip(blocks.start);
         blocks.all(|block| {
@@ -302,19 +307,19 @@ impl Trailer {
         (self.offset(block + 1) - self.offset(block)) as usize
     }
 
-    /// Offset of a block in the file.
+    /// Returns the offset of a block in the file.
     fn offset(&self, block: usize) -> u64 {
         let offset = self.offsets.get(block).copied();
         offset.unwrap_or_else(|| self.plain_offset(block))
     }
 
-    /// Offset of a block in the blob.
+    /// Returns the offset of a block in the uncompressed blob.
     fn plain_offset(&self, block: usize) -> u64 {
         (block as u64 * BLOCK_BYTES).min(self.digest.size)
     }
 }
 
-/// Numbers of the blocks that hold a part of a blob.
+/// Returns the numbers of the blocks that hold a part of a blob.
 fn blocks_of(part: &Range<u64>) -> Range<usize> {
     (part.start / BLOCK_BYTES) as usize..part.end.div_ceil(BLOCK_BYTES) as usize
 }
@@ -332,7 +337,8 @@ pub(crate) fn split_at_blocks(range: Range<u64>) -> impl Iterator<Item = Range<u
     })
 }
 
-/// Length of the plain file of a blob of `size` bytes; `None` if no file can be that long.
+/// Returns the length of the plain file for a blob of `size` bytes, or `None` if no file can be
+/// that long.
 pub(super) fn file_len(size: u64) -> Option<u64> {
     size.checked_add(len(size))
         .filter(|len| i64::try_from(*len).is_ok())

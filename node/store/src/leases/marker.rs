@@ -17,25 +17,26 @@ use crate::{
 pub(crate) const PATH: &str = "leases.kept";
 
 const LEN: usize = 16;
-/// Raised with that of the journal, which `weir fsck` does not read.
+/// The marker's format version. Raise it together with the journal's version, because `weir fsck`
+/// reads only the marker.
 const VERSION: u32 = 1;
 
 pub(crate) fn write(disk: &dyn Disk, checkpoint: u64) -> io::Result<()> {
     write_at(disk, PATH, checkpoint)
 }
 
-/// As [`write()`], for another file of this format.
+/// Like [`write()`], but for another marker file of the same format.
 pub(crate) fn write_at(disk: &dyn Disk, path: &str, checkpoint: u64) -> io::Result<()> {
     replace_file(disk, Path::new(path), &encode(checkpoint))
 }
 
-/// Reads the number of the checkpoint; `None` if there is no intact marker. One of another
-/// version is an error: without it the journal would be removed.
+/// Reads the checkpoint number from the marker. Returns `None` if there is no intact marker. An
+/// unknown version is an error, because treating the marker as missing would delete the journal.
 pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
     read_at(disk, PATH)
 }
 
-/// As [`read`], for another file of this format.
+/// Like [`read`], but for another marker file of the same format.
 pub(crate) fn read_at(disk: &dyn Disk, path: &str) -> io::Result<Option<u64>> {
     let bytes = match disk.open(Path::new(path)) {
         Ok(file) => read_exact_at(&*file, LEN, 0).unwrap_or_default(),
@@ -51,12 +52,12 @@ pub(crate) fn read_at(disk: &dyn Disk, path: &str) -> io::Result<Option<u64>> {
     }
 }
 
-/// Removes the marker, durably.
+/// Removes the marker durably.
 pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
     remove_at(disk, PATH)
 }
 
-/// As [`remove`], for another file of this format.
+/// Like [`remove`], but for another marker file of the same format.
 pub(crate) fn remove_at(disk: &dyn Disk, path: &str) -> io::Result<()> {
     match disk.remove(Path::new(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

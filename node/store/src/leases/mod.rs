@@ -1,22 +1,22 @@
-//! Lease journal: leases and marks of retention passes on disk, so that they survive a crash.
+//! The lease journal, which stores leases and retention marks on disk so that they survive a crash.
 //!
-//! The lease of each blob is in memory. An upload's is also in its record, and
-//! a checkpoint has all of them. What was extended since the last checkpoint is
-//! in a journal here, so that after a crash a full store goes on evicting what
-//! was idle before it, and keeps what was in use.
+//! The lease of each blob is held in memory. An upload's initial lease is also in its record, and a
+//! checkpoint contains all leases. Extensions since the last checkpoint are written to this
+//! journal, so that after a crash a full store can still evict idle blobs while protecting those
+//! that were in use.
 //!
 //! ```text
 //! record:  version u8 │ zero u8 │ packed keyspace [6] │ retention pass u32 │ store time u32 │
 //!          for each blob: first 16 bytes of its hash, end of its lease u32
 //! ```
 //!
-//! The pass is 0 in a record of leases. Otherwise it keeps the blobs, and no lease is
-//! meant.
+//! The pass is 0 in a record of leases. Otherwise the record marks the blobs as retained by that
+//! pass, and its lease field is unused.
 //!
-//! `leases.kept` names the checkpoint that the journal goes on from. Without it, or
-//! without that checkpoint, leases from before the start are not known, and every
-//! blob counts as leased for as long as one may have been. It is removed as soon as
-//! there is no space to write leases, and comes back with the next checkpoint.
+//! `leases.kept` names the checkpoint that the journal continues from. Without that file, or
+//! without that checkpoint, the leases from before the start are unknown, and every blob counts as
+//! leased for one full lease. The file is removed as soon as there is no space to write leases, and
+//! is written again with the next checkpoint.
 
 pub(crate) mod marker;
 mod write;
@@ -50,51 +50,56 @@ use crate::{
 const DIR: &str = "leases";
 
 const KIND: NonZeroU8 = NonZeroU8::MIN;
-/// 1: with version and keyspace.
+/// The format version of a journal record. Version 1 added the version and keyspace fields.
 const VERSION: u8 = 1;
 const HEAD: usize = 16;
 const ENTRY: usize = size_of::<Prefix>() + 4;
 
-/// Bytes of one file of the journal: some 200,000 renewals.
+/// The size of one journal file, which holds about 200,000 renewals.
 const FILE_BYTES: u64 = 4 << 20;
 
-/// Renewals in one record: 10 MiB, a third of the longest.
+/// Maximum number of renewals in one record. That is 10 MiB, a third of the journal's maximum
+/// record size.
 const RENEWAL_BATCH_SIZE: usize = 512 << 10;
 
-/// Renewals by reads that wait to be written.
+/// The number of queued renewals at which the queue is flushed to the journal.
 const QUEUED_MAX: usize = 4_096;
 
-/// Seconds that store time may lose in a crash, while anything is leased.
+/// The interval in seconds at which the store time is saved while any blob is leased. A crash sets
+/// the store time back by at most this much.
 const CLOCK_STEP: u32 = 60;
 
 /// Lease renewals since the last checkpoint, and their journal.
 pub(crate) struct JournalState {
-    /// None while there is no space for it. A blocking mutex: held to copy a handle.
+    /// The open journal, or `None` while there is no space for it. The blocking mutex is held only
+    /// to copy the handle.
     journal: Mutex<Option<Journal>>,
-    /// Renewals by reads, not written yet. A blocking mutex: held to add and to take.
+    /// Renewals caused by reads that have not been written yet. The blocking mutex is held only to
+    /// add or take entries.
     queued: Mutex<Vec<Renewal>>,
-    /// `true` if renewals by reads found no space since the last checkpoint began. The next one
-    /// has them.
+    /// `true` if renewals caused by reads did not fit into the queue since the last checkpoint
+    /// started. The next checkpoint saves them.
     overflowed: AtomicBool,
-    /// Bytes that the journal has grown by since the last checkpoint.
+    /// The number of bytes written to the journal since the last checkpoint.
     written: AtomicU64,
-    /// Number of the last checkpoint.
+    /// The sequence number of the last checkpoint.
     checkpoint: AtomicU64,
-    /// `true` while the marker file exists. A blocking mutex: held while the file is
-    /// written or removed, by threads that may block and where the disk has failed.
+    /// `true` while the marker file exists. This blocking mutex is held while the file is written
+    /// or removed, either by a thread that may block or after a disk failure.
     marked: Mutex<bool>,
-    /// Store time from which a checkpoint may be requested again.
+    /// The earliest store time at which another checkpoint may be requested.
     next_try: AtomicU32,
-    /// Newest store time on disk, and the end of the last lease.
+    /// The latest store time that has been written to disk. `last_end` is the latest lease expiry
+    /// written.
     time: AtomicU32,
     last_end: AtomicU32,
 }
 
-/// Result of replaying the journal at the start.
+/// The result of replaying the journal at startup.
 pub(crate) struct RestoredLeases {
     /// `true` if all leases from before the start are known.
     pub(crate) complete: bool,
-    /// Newest store time in it.
+    /// The latest store time found in the journal.
     pub(crate) time: u32,
 }
 
@@ -113,9 +118,9 @@ impl JournalState {
         }
     }
 
-    /// Opens the journal and replays it into the index; begins a new one if it does
-    /// not continue `checkpoint`, the number of the one that the index was filled
-    /// from.
+    /// Opens the journal and replays it into the index. `checkpoint` is the number of the
+    /// checkpoint that the index was loaded from. If the journal does not continue that checkpoint,
+    /// starts a new journal.
     pub(crate) fn open(
         &self,
         volume: &Volume,
@@ -160,7 +165,7 @@ impl JournalState {
         marker::remove(disk)
             .and_then(|()| clear(disk))
             .map_err(OpenError::io(doing))?;
-        // In an empty store nothing is leased: from here on all leases are known.
+        // An empty store has no leases, so none can be missing.
         let complete = index.counts().totals().0 == 0;
         let begun = self.begin(volume, segment_bytes, &mut |_| {});
         let begun = begun.map_err(|error| match shortage(&error) {
@@ -173,7 +178,7 @@ impl JournalState {
         });
         match marked {
             Ok(()) => *self.marked() = complete,
-            // It is tried again with the next checkpoint.
+            // The next checkpoint tries again.
             Err(error) if is_full(&error) => tracing::warn!(%error, doing),
             Err(error) => return Err(OpenError::io(doing)(error)),
         }
@@ -207,7 +212,8 @@ impl JournalState {
     }
 }
 
-/// Encodes what was made at store time `now`: leases or, with a pass, marks of it.
+/// Encodes a journal record for renewals made at store time `now`. It holds leases if `pass` is 0,
+/// and otherwise the marks of that pass.
 fn encode_record(renewals: &[Renewal], pass: u32, now: u32) -> Vec<u8> {
     let mut payload = Vec::with_capacity(HEAD + renewals.len() * ENTRY);
     payload.extend_from_slice(&[VERSION, 0]);
@@ -222,7 +228,7 @@ fn encode_record(renewals: &[Renewal], pass: u32, now: u32) -> Vec<u8> {
     payload
 }
 
-/// Replays a record into the index; returns its store time.
+/// Replays a record into the index, and returns the record's store time.
 fn replay_record(index: &Index, payload: &[u8]) -> Result<u32, UnknownFormat> {
     if payload.len() < HEAD || payload[0] != VERSION {
         let version = payload.first().copied().unwrap_or(0);
@@ -259,7 +265,8 @@ fn clear(disk: &dyn Disk) -> io::Result<()> {
     }
 }
 
-/// Lack of space, or of file handles, behind an error of the journal.
+/// Returns the I/O error behind a journal error, if the cause is a shortage of disk space or file
+/// descriptors.
 fn shortage(error: &JournalError) -> Option<&io::Error> {
     match error {
         JournalError::Fenced { source, .. } | JournalError::Io { source, .. } => {
@@ -269,8 +276,8 @@ fn shortage(error: &JournalError) -> Option<&io::Error> {
     }
 }
 
-/// Message of a journal error. That of [`JournalError`] itself speaks of Raft's
-/// votes.
+/// Formats a journal error. The message of [`JournalError`] itself is not used, because it refers
+/// to Raft votes.
 fn describe(error: &JournalError) -> String {
     match error {
         JournalError::Damaged { file, offset, what } => {
@@ -306,7 +313,8 @@ mod tests {
         let expected = [&head[..], &[0xab; 16], &[0x84, 3, 0, 0]].concat();
         assert_eq!(record, expected);
         let index = Index::new();
-        // The lease is that of the bytes, in every namespace that has them.
+        // The journal identifies blobs by hash prefix, so the lease applies in every namespace that
+        // has the blob.
         let both = [digest, digest.within(Keyspace::of_namespace(7))];
         for digest in both {
             index.put_large(

@@ -1,8 +1,8 @@
-//! Writes to the lease journal, and its part in a checkpoint.
+//! Writes to the lease journal, and coordinates the journal with checkpoints.
 //!
-//! A lease or mark is extended in memory first, then written to disk, and only then
-//! promised. So a checkpoint, which reads the index after it has found its place in
-//! the journal, misses none.
+//! A lease or mark is first extended in memory, then written to disk, and only then confirmed to
+//! the caller. A checkpoint records its position in the journal before it reads the index, so it
+//! misses none.
 
 use std::{
     collections::BTreeMap,
@@ -33,9 +33,9 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
-    /// `true` if a checkpoint should be written now, for leases to survive a crash
-    /// or because the journal has grown to `most` bytes; then not again for a
-    /// while, in case that there is no space for one.
+    /// Returns `true` if a checkpoint should be written now, either so that leases survive a crash
+    /// or because the journal has grown beyond `most` bytes. It then returns `false` for a while,
+    /// in case there is no space for a checkpoint.
     pub(crate) fn checkpoint_due(&self, now: u32, most: u64) -> bool {
         let wanted = !*self.state.marked()
             || self.state.overflowed.load(Relaxed)
@@ -49,20 +49,21 @@ impl Leases {
         wanted
     }
 
-    /// Notes a write that has the store time in it, and a lease until `end`.
+    /// Records that the store time `now` and a lease that expires at `end` have been written to
+    /// disk.
     pub(crate) fn wrote(&self, now: u32, end: u32) {
         self.state.time.fetch_max(now, Relaxed);
         self.state.last_end.fetch_max(end, Relaxed);
     }
 
-    /// Closes the journal; leases that are extended from here on are forgotten.
+    /// Closes the journal. Leases that are extended afterwards are not persisted.
     pub(crate) fn close(&self) {
         let journal = self.state.journal.lock().take();
         drop(journal);
     }
 
-    /// Writes renewed leases to the journal; returns when they are durable, as far
-    /// as this store is. Fails while the volume is stalled.
+    /// Writes renewed leases to the journal, and returns when they are as durable as the store is
+    /// configured to be. Fails while the volume is stalled.
     pub(crate) async fn persist(&self, renewals: &[Renewal]) -> Result<(), Error> {
         if renewals.is_empty() {
             return Ok(());
@@ -75,10 +76,10 @@ impl Leases {
 
     async fn save_leases(&self, renewals: &[Renewal]) -> Result<(), Error> {
         if self.volume.fenced().is_some() {
-            // Nothing is evicted from it any more.
+            // A fenced volume never evicts, so its leases need not be saved.
             return Ok(());
         }
-        // Marks are always waited for: once a pass has ended, the older ones keep nothing.
+        // Always wait for marks to be written: once a pass has ended, older marks protect nothing.
         let may_queue =
             self.durability == Durability::Os && renewals.iter().all(|it| it.unsaved.pass == 0);
         if may_queue && self.try_queue(renewals) {
@@ -92,20 +93,21 @@ impl Leases {
         Ok(())
     }
 
-    /// [`Self::persist`] on a thread that may block, also for the length of a stall.
+    /// The blocking version of [`Self::persist`]. It also blocks for the whole duration of a disk
+    /// stall.
     pub(crate) fn persist_blocking(&self, renewals: &[Renewal]) -> Result<(), Error> {
         crate::blocking::block_on(self.save_leases(renewals))
     }
 
-    /// Queues renewed leases to be written within seconds: for reads, which promise
-    /// nothing. A renewal that promises something meanwhile writes them itself.
+    /// Queues renewed leases to be written within seconds. This is for reads, which do not
+    /// guarantee a lease. If a later request needs the guarantee first, it writes the lease itself.
     pub(crate) fn queue(&self, renewals: &[Renewal]) {
         if !renewals.is_empty() && !self.try_queue(renewals) {
             self.state.overflowed.store(true, Relaxed);
         }
     }
 
-    /// Queues renewals; `false` if this queue and that of the journal are both full.
+    /// Queues renewals. Returns `false` if both this queue and the journal's queue are full.
     fn try_queue(&self, renewals: &[Renewal]) -> bool {
         if self.state.queued().len() >= QUEUED_MAX && !self.hand_over_leases(false) {
             return false;
@@ -121,13 +123,13 @@ impl Leases {
         true
     }
 
-    /// Writes the queued leases, and the store time if that is due, without waiting
-    /// for the disk. The time is written so that old leases do not begin anew after
-    /// a crash. A write that fails is noticed by the next call, which blocks then.
+    /// Submits the queued leases to the journal without waiting for the disk. Also saves the store
+    /// time when that is due, so that old leases do not restart after a crash. A failed write is
+    /// detected by the next call, which then blocks.
     pub(crate) fn write_queued(&self) {
         let journal = self.state.journal.lock().clone();
         if let Some(error) = journal.as_ref().and_then(Journal::fenced) {
-            // Nobody waits for an answer; a failure has fenced the volume.
+            // No caller is waiting for the result, and a failure has already fenced the volume.
             let _ = self.leases_not_written(error);
         }
         let (now, written) = (self.clock.now(), self.state.time.load(Relaxed));
@@ -156,15 +158,15 @@ impl Leases {
         is_taken
     }
 
-    /// Takes all space in the journal's queue, until the disk has written a record.
+    /// Fills the journal's queue completely, until the disk has written a record.
     #[cfg(test)]
     pub(crate) fn fill_journal_queue(&self) {
         let journal = self.state.journal.lock().clone().unwrap();
         assert!(journal.try_append(1 << 30, || vec![self.record(&[], 0)]));
     }
 
-    /// Appends records; returns the position of the first, or `None` if there is none or no
-    /// space for a journal.
+    /// Appends records to the journal. Returns the position of the first, or `None` if there are no
+    /// records or there is no space for a journal.
     async fn write_leases(&self, records: Vec<Record>) -> Result<Option<Position>, Error> {
         let journal = self.state.journal.lock().clone();
         let Some(journal) = journal.filter(|_| !records.is_empty()) else {
@@ -172,7 +174,7 @@ impl Leases {
         };
         let (done, written) = oneshot::channel();
         let done = move |positions| {
-            // The caller may have gone.
+            // The caller may have been cancelled.
             let _ = done.send(positions);
         };
         let written = match journal.append(records, Box::new(done)).await {
@@ -189,7 +191,7 @@ impl Leases {
         }
     }
 
-    /// Records of the leases among the renewals, and of the marks of each pass.
+    /// Builds one record for the leases in `renewals`, and one record for the marks of each pass.
     fn records(&self, renewals: &[Renewal]) -> Vec<Record> {
         let leases = renewals.iter().copied();
         let leases: Vec<_> = leases.filter(|it| it.unsaved.lease_end > 0).collect();
@@ -222,9 +224,9 @@ impl Leases {
         }
     }
 
-    /// Handles a failed write. Without space the store goes on without the journal,
-    /// and removes the marker first, so that after a crash every blob counts as
-    /// leased. Any other error fences the volume.
+    /// Handles a failed journal write. If space has run out, the store continues without the
+    /// journal and removes the marker, so that every blob counts as leased after a crash. Any other
+    /// error fences the volume.
     fn leases_not_written(&self, error: &JournalError) -> Result<(), Error> {
         let doing = "cannot write leases";
         match shortage(error) {
@@ -240,8 +242,8 @@ impl Leases {
         })
     }
 
-    /// Begins a checkpoint, before the index is read. Renewals from here on are in
-    /// the journal, from the returned file on.
+    /// Prepares the journal for a checkpoint. Call this before reading the index. All later
+    /// renewals are written to the returned journal file or a newer one.
     pub(crate) fn begin_checkpoint(&self) -> Result<Checkpointed, Error> {
         let volume = &self.volume;
         self.state.overflowed.store(false, Relaxed);
@@ -264,7 +266,8 @@ impl Leases {
         })
     }
 
-    /// Ends a checkpoint, once it is durable: the journal continues it.
+    /// Completes a checkpoint that is durable: points the marker to it, and removes the older
+    /// journal files.
     pub(crate) fn end_checkpoint(&self, checkpointed: &Checkpointed) -> Result<(), Error> {
         let mut marked = self.state.marked();
         // The journal may have run out of space meanwhile.
@@ -278,15 +281,16 @@ impl Leases {
         })?;
         *marked = true;
         self.state.written.store(0, Relaxed);
-        // Files that stay are read in vain at the next start.
+        // If the removal fails, the old files are merely replayed needlessly at the next start.
         let _ = journal.remove_before(file, Box::new(drop));
         Ok(())
     }
 }
 
-/// Checkpoint that is being written.
+/// The journal's state for a checkpoint that is being written.
 pub(crate) struct Checkpointed {
     pub(crate) number: u64,
-    /// First journal file after it; none if there is no space for a journal.
+    /// The first journal file with renewals after the checkpoint, or `None` if there is no space
+    /// for a journal.
     file: Option<u64>,
 }

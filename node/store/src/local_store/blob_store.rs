@@ -13,7 +13,7 @@ use weir_core::{
 use super::LocalStore;
 use crate::{error::closed, index::Touch, lease_state::Source};
 
-/// Bytes that cost about as much to read as the lookup of a blob.
+/// The cost of one index lookup, expressed as the number of bytes that cost about as much to read.
 const LOOKUP_BYTES: u64 = 512;
 
 #[async_trait]
@@ -28,11 +28,11 @@ impl BlobStore for LocalStore {
         let (missing, renewed) = self.index.lease_all(digests, lease, now);
         self.leases.persist(&renewed).await?;
         if !lease.is_use() {
-            // A fenced volume has written no mark. If the pass counted as having reached it, the
-            // older marks on its disk would keep nothing after a restart.
+            // A fenced volume has not written the marks. If the pass counted as complete here, the
+            // older marks on disk would protect nothing after a restart.
             self.volume.check_writable()?;
         }
-        // A lease renewed after the last checkpoint would be forgotten.
+        // A lease renewed after the final checkpoint would be lost.
         if self.volume.is_closed() {
             return Err(closed());
         }
@@ -97,7 +97,7 @@ impl BlobStore for LocalStore {
                     && let here = self.renew(&digest, source)
                     && here.is_present()
                 {
-                    // It needs no space.
+                    // The blob is already stored, so it needs no space.
                     renewed.extend(here.renewal());
                     Ok(())
                 } else {
@@ -122,7 +122,7 @@ impl LocalStore {
         self.begin(digest, source).await
     }
 
-    /// Renews a blob that is uploaded again, if it is stored.
+    /// Renews the lease of a blob that is uploaded again, if it is stored.
     fn renew(&self, digest: &Digest, source: Source) -> Touch {
         match digest.is_empty_blob() {
             true => Touch::Present,
@@ -169,8 +169,8 @@ impl LocalStore {
         self.leases.queue(&renewed);
     }
 
-    /// Marks the blob as used, if it is stored, and renews its lease as the cluster
-    /// has agreed.
+    /// Marks the blob as used, if it is stored, and renews its lease for the cluster's configured
+    /// duration.
     pub(crate) fn touch(&self, digest: &Digest) -> Touch {
         self.renew(digest, Source::UPLOAD)
     }

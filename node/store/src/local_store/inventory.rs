@@ -1,18 +1,17 @@
 //! [`Inventory`] of the local disk: what repair lists, reads, adopts and drops.
 //!
-//! Beside what [`Inventory`] promises:
+//! In addition to the guarantees of [`Inventory`]:
 //!
-//! - summaries are counted as blobs come and go and cost the same however many
-//!   there are; listing slots visits only the shards that they lie in;
-//! - a closed or fenced store claims to hold nothing, so that nobody drops a
-//!   copy on its word;
-//! - a small copy that was dropped leaves its record behind. The space comes back
-//!   when the segment holds nothing else any more, or when it is evicted. If the
-//!   node dies before the next checkpoint, the copy is found again; it is offered
-//!   and dropped once more;
-//! - times are whole seconds. A renewal of a lease after the list may be missed for
-//!   as long as the list is old, if the blob had been used just before it: callers
-//!   of `drop_copies` subtract the age of the list from `lease_seconds`.
+//! - summaries are updated as blobs are added and removed, so their cost does not depend on the
+//!   number of blobs; listing slots visits only the shards that contain them;
+//! - a closed or fenced store claims to hold nothing, so that no other node drops a copy because of
+//!   it;
+//! - dropping a small copy leaves its record on disk. The space is reclaimed when the segment holds
+//!   no other blob, or when it is evicted. If the node crashes before the next checkpoint, the copy
+//!   is found again, and is offered and dropped once more;
+//! - times are whole seconds. If a blob was used just before it was listed, a later lease renewal
+//!   may go unnoticed by as much as the age of the list. Callers of `drop_copies` therefore
+//!   subtract the age of the list from `lease_seconds`.
 
 use std::sync::Arc;
 
@@ -40,10 +39,10 @@ use crate::{
     volume::Volume,
 };
 
-/// Most blobs listed on the async thread: some 100 µs.
+/// Maximum number of blobs that are listed on the async thread, which takes about 100 µs.
 const MAX_INLINE_LISTING: u64 = 4_096;
 
-/// Lookups of a replica that an eviction moves meanwhile.
+/// Maximum number of attempts to drop a replica that an eviction keeps moving.
 const DROP_TRIES: u32 = 8;
 
 #[async_trait]
@@ -101,7 +100,8 @@ impl Inventory for LocalStore {
             .map(|blob| blob.digest.is_empty_blob() || hold(blob))
             .collect();
         let kept = self.leases.persist(&renewed).await;
-        // After the leases: a store that was closed meanwhile forgets them.
+        // Check this after saving the leases, because a store that was closed in the meantime has
+        // not saved them.
         match kept.and_then(|()| self.volume.check_writable()) {
             Ok(()) => held,
             Err(_) => vec![false; blobs.len()],
@@ -172,13 +172,13 @@ impl Inventory for LocalStore {
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
-        // A store that is out of use does not know of newer ones.
+        // A store that accepts no writes may be missing newer results.
         self.volume.check_writable()?;
         while let Some(digest) = self.index.newest_result(space, action) {
             let read = self.get_batch(&[digest]).await.pop();
             match read {
                 Some(Ok(bytes)) => return Ok(Some(Verified::of_within(bytes, space))),
-                // It was evicted meanwhile.
+                // The result was evicted in the meantime, so look for the next newest.
                 Some(Err(Error::NotFound(_))) | None => {}
                 Some(Err(error)) => return Err(error),
             }
@@ -187,7 +187,7 @@ impl Inventory for LocalStore {
     }
 
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
-        // Owners decline a copy that has no mark.
+        // Owners may decline a copy that has no mark, so this store's marks must be complete first.
         self.eviction.permit.wait().await?;
         let dropper = Dropper {
             volume: self.volume.clone(),
@@ -235,7 +235,7 @@ fn list(index: &Index, clock: &Clock, wanted: &SlotSet) -> Vec<Held> {
     held
 }
 
-/// Drops replicas, on a blocking thread.
+/// Removes replicas on behalf of repair. It runs on a blocking thread.
 struct Dropper {
     volume: Arc<Volume>,
     clock: Arc<Clock>,
@@ -262,14 +262,15 @@ impl Dropper {
             Ok(())
         });
         self.maintenance.dropped(&segments);
-        // Replicas that were dropped count, whatever failed after them.
+        // Report the replicas that were dropped, even if a later one failed.
         match outcome {
             Err(error) if dropped == 0 => Err(error),
             _ => Ok(dropped),
         }
     }
 
-    /// Removes a small replica from the index; returns its segment.
+    /// Removes a small replica from the index, unless it was used since it was listed. Returns its
+    /// segment.
     fn drop_small(&self, blob: &Held, now: Moment) -> Option<u32> {
         for _ in 0..DROP_TRIES {
             let location = self.index.locate(&blob.digest)?;
@@ -283,7 +284,7 @@ impl Dropper {
             match gone {
                 true => return Some(location.segment),
                 false if !unchanged => return None,
-                // It moved.
+                // The blob was moved to another segment, so look it up again.
                 false => {}
             }
         }
@@ -291,10 +292,10 @@ impl Dropper {
     }
 }
 
-/// Set of slots, and the index shards that they lie in.
+/// A set of slots, and the index shards that contain them.
 struct SlotSet {
     bits: Box<[u64; SLOTS / 64]>,
-    /// A bit for each.
+    /// A bit mask with one bit for each shard.
     shards: u64,
 }
 

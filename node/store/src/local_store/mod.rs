@@ -44,12 +44,13 @@ use crate::{
     write::{large::LargeWriter, small::SmallWriter},
 };
 
-/// Effect and progress of compression in a store.
+/// The space savings and the remaining work of compression in a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CompressionStats {
-    /// Disk space that the stored blobs would take in addition without compression.
+    /// The additional disk space that the stored blobs would take without compression.
     pub saved_bytes: u64,
-    /// Size of the blobs that the compressor has not examined yet, also while it is disabled.
+    /// The total size of the blobs that the compressor has not examined yet. It is counted even
+    /// while compression is disabled.
     pub backlog_bytes: u64,
 }
 
@@ -78,13 +79,14 @@ pub struct LocalStore {
     pub(crate) eraser: Arc<Eraser>,
     pub(crate) scrub: Arc<Scrub>,
     pub(crate) compressor: Arc<Compressor>,
-    /// The background threads, maintenance first. A blocking mutex: held to take the handles.
+    /// The background threads, starting with the maintenance thread. The blocking mutex is held
+    /// only to take the handles.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl LocalStore {
-    /// Status report: blobs, space, health of the volume, progress of scrubbing. Never waits
-    /// for the disk.
+    /// Returns a status report with the blob count, space usage, volume health and scrub progress.
+    /// Never waits for the disk.
     #[must_use]
     pub fn report(&self) -> Report {
         let volume = &self.volume;
@@ -116,7 +118,7 @@ impl LocalStore {
         report.with_compression(compression.saved_bytes, compression.backlog_bytes)
     }
 
-    /// Statistics of compression. Reads two counters.
+    /// Returns the compression statistics. This is cheap: it reads two counters.
     #[must_use]
     pub fn compression(&self) -> CompressionStats {
         let footprint = self.index.counts().footprint();
@@ -126,43 +128,45 @@ impl LocalStore {
         }
     }
 
-    /// Starts compression in the background, and keeps the frames of uploads, unless
-    /// [`StoreConfig::compression`] is off. From then
-    /// on, releases without compression may reject the store.
+    /// Starts background compression, and stores compressed uploads as they arrive, unless
+    /// [`StoreConfig::compression`] is off. Afterwards, releases without compression support may
+    /// reject the store.
     ///
     /// [`StoreConfig::compression`]: crate::StoreConfig::compression
     pub fn enable_compression(&self) {
         self.compressor.control.enable();
     }
 
-    /// Compresses the backlog at full speed and waits for the end, for tests and benchmarks. Works
-    /// without [`Self::enable_compression`], and has the same consequence for earlier releases.
+    /// Compresses the whole backlog at full speed and waits until that is done, for tests and
+    /// benchmarks. It works without [`Self::enable_compression`], and likewise makes earlier
+    /// releases reject the store.
     pub async fn compress_now(&self) -> Result<(), Error> {
         let compressor = self.compressor.clone();
         blocking(move || compressor.compress_all()).await?
     }
 
-    /// Memory of what became of action results. The store notes which it evicts.
+    /// Returns the log of recent events about action results. The store records in it which results
+    /// it evicts.
     #[must_use]
     pub fn result_events(&self) -> ResultEvents {
         self.remover.results.clone()
     }
 
-    /// Digests of replicas found damaged since the start, oldest first.
+    /// Returns the digests of the replicas found damaged since startup, oldest first.
     #[cfg(test)]
     pub(crate) fn quarantined(&self) -> Vec<weir_core::Digest> {
         self.quarantine.digests()
     }
 
-    /// Closes the store: rejects new writes, finishes those that are with the
-    /// appender, and writes a checkpoint. Blocks. Reads go on. Dropping a store
-    /// that was not closed is like a crash: it is recovered at the next start.
+    /// Closes the store: rejects new writes, finishes those queued for the appender, and writes a
+    /// checkpoint. Blocks. Reads still work afterwards. Dropping a store without closing it is like
+    /// a crash, and it is recovered at the next start.
     pub fn close(&self) {
         self.volume.close();
         if !self.stop(true) || self.volume.fenced().is_some() {
             return;
         }
-        // The appender has sealed its segment: all that is there is covered.
+        // The appender has sealed its segment, so the checkpoint covers every record.
         let position = Location::at(self.segments.next(), 0);
         // No file that the checkpoint lists may be removed after it.
         self.names.wait_for_changes();
@@ -179,9 +183,9 @@ impl LocalStore {
         self.leases.close();
     }
 
-    /// Stops the threads; `true` if they were running.
+    /// Stops the background threads. Returns `true` if they were running.
     fn stop(&self, drain: bool) -> bool {
-        // Maintenance first: it waits for the appender's answers.
+        // Stop maintenance first, because it waits for responses from the appender.
         self.maintenance.stop();
         self.scrub.stop(drain);
         self.compressor.control.stop();
@@ -197,23 +201,23 @@ impl LocalStore {
         running
     }
 
-    /// Tells that the cluster runs retention passes. Then blobs may have had marks even if no
-    /// pass has reached this node yet, as they come with pushes and copies. Call it before
-    /// [`Self::set_retention_pass`].
+    /// Informs the store that the cluster runs retention passes. Blobs may then have had marks even
+    /// if no pass has reached this node yet, because marks also arrive with pushes and replicas.
+    /// Call this before [`Self::set_retention_pass`].
     pub fn expect_retention_passes(&self) {
         self.index.expect_passes();
     }
 
-    /// Tells the last retention pass that has reached this node whole: what only earlier
-    /// ones kept may be evicted from now on.
+    /// Sets the latest retention pass whose marks have all reached this node. Blobs marked only by
+    /// earlier passes become evictable.
     pub fn set_retention_pass(&self, pass: u32) {
         if self.index.set_pass(pass) {
             self.candidates.release();
         }
     }
 
-    /// Allows eviction, and dropping copies that owners decline, for this long from now. Zero ends
-    /// it at once.
+    /// Allows the store to evict blobs, and to drop copies that their owners decline, for
+    /// `duration` from now. A zero duration revokes the permission immediately.
     pub fn permit_eviction(&self, duration: Duration) {
         let was_permitted = self.eviction.permit.holds();
         self.eviction.permit.set(duration);
@@ -222,31 +226,32 @@ impl LocalStore {
         }
     }
 
-    /// Limits the memory of the index, before the store is used. An index that is larger already
-    /// keeps its size.
+    /// Limits the memory of the index to `bytes`. Call this before the store is used. An index that
+    /// is already larger keeps its size.
     pub fn limit_index(&self, bytes: u64) {
         self.admission.headroom.limit_index(bytes);
     }
 
-    /// Sets the shares of isolated instances: percent of this store, by namespace.
+    /// Sets the shares of isolated instances, as percentages of this store keyed by namespace.
     pub fn set_shares(&self, percent: HashMap<u32, u8>) {
         self.shares.set(percent);
     }
 
-    /// Sets what a rejected upload says of the space that retention keeps, such as `pins 3 GiB`.
+    /// Sets the summary of retained space that is quoted when an upload is rejected, such as `pins
+    /// 3 GiB`.
     pub fn set_kept_text(&self, kept: String) {
         *self.admission.kept.lock() = kept;
     }
 
-    /// `true` after a crash that has lost what retention passes keep. Nothing is evicted
-    /// before another one has ended.
+    /// Returns `true` if retention marks were lost in a crash. Nothing is evicted until another
+    /// retention pass has ended.
     #[must_use]
     pub fn lacks_retention(&self) -> bool {
         self.index.lacks_marks()
     }
 
-    /// Sets the lease that uploads and reads grant from now on; older leases stay
-    /// as they are. [`Lease::SHORT`] before this is called.
+    /// Sets the lease that uploads and reads grant from now on. Existing leases are unchanged. The
+    /// default is [`Lease::SHORT`].
     pub fn set_lease(&self, lease: Lease) {
         self.index.set_lease(lease);
     }
@@ -258,35 +263,36 @@ impl LocalStore {
         self.eraser.remove_from_index()
     }
 
-    /// Removes all purged blobs from the disk, and the action results and values that have one
-    /// inside. On OK no file of the store contains them, also after a power cut.
+    /// Removes all purged blobs from the disk, along with the action results and values that
+    /// contain one inline. On success, no file of the store contains them, even after a power cut.
     ///
-    /// Reads the table of each segment and all action results. Needs free space for one segment,
-    /// which a full store has in reserve.
+    /// This reads the table of contents of each segment, and all action results. It needs free
+    /// space for one segment, which even a full store has in reserve.
     pub async fn erase_purged(&self) -> Result<(), Error> {
         let eraser = self.eraser.clone();
         blocking(move || eraser.erase()).await?
     }
 
-    /// Sets the time in which all replicas are verified once; zero for never.
+    /// Sets the interval within which every replica is verified once. Zero disables periodic
+    /// scrubbing.
     pub fn set_scrub_interval(&self, interval: Duration) {
         self.scrub
             .set_interval((!interval.is_zero()).then_some(interval));
     }
 
-    /// Starts to verify all replicas now, as fast as the throttle allows.
+    /// Starts verifying all replicas now, as fast as the throttle allows.
     pub fn scrub_now(&self) {
         self.scrub.begin();
     }
 
-    /// Progress of scrubbing. Damage counts however it was found.
+    /// Returns the progress of scrubbing. The damage count includes damage found by other reads.
     #[must_use]
     pub fn scrub_report(&self) -> ScrubReport {
         self.scrub.report()
     }
 
-    /// Notified when a replica was quarantined; for one listener. A notification that arrives while
-    /// nobody listens is kept for the next listener.
+    /// Returns a `Notify` that fires when a replica is quarantined. It supports one listener. A
+    /// notification that arrives while nobody is waiting is delivered to the next waiter.
     #[must_use]
     pub fn damage_notify(&self) -> Arc<Notify> {
         self.quarantine.notify()

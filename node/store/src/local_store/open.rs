@@ -52,8 +52,8 @@ impl LocalStore {
         Self::open_within(config, disk, OpenFiles::of_process(), true)
     }
 
-    /// As [`Self::open`], for a member of a cluster: it may have missed marks while it was closed,
-    /// so it evicts nothing before [`Self::permit_eviction`].
+    /// Like [`Self::open`], but for a cluster member. The store may have missed retention marks
+    /// while it was closed, so it evicts nothing until [`Self::permit_eviction`] is called.
     pub fn open_member(config: StoreConfig, disk: Arc<dyn Disk>) -> Result<Arc<Self>, OpenError> {
         Self::open_within(config, disk, OpenFiles::of_process(), false)
     }

@@ -1,5 +1,4 @@
-//! Evictor: frees space for writes that wait for it, and remembers when there was
-//! none.
+//! Frees space for waiting writes, and briefly remembers when no space could be freed.
 
 use std::sync::Arc;
 
@@ -13,26 +12,26 @@ use crate::{
     volume::Volume,
 };
 
-/// Seconds for which a vain search for space is not repeated.
+/// The number of seconds for which a failed search for space is not repeated.
 const REJECTION_SECONDS: u32 = 10;
 
-/// Segments that one round frees beyond what is needed: writes and the close of the store
-/// wait for its end.
+/// Maximum number of segments that one round frees beyond what is needed. Writes and closing the
+/// store wait for the round to finish.
 const ROUND_SEGMENTS: u64 = 8;
 
-/// See the [module](self).
+/// Runs evictions on the maintenance thread. See the [module](self).
 pub(crate) struct Evictor {
     segment_bytes: u64,
     volume: Arc<Volume>,
     clock: Arc<Clock>,
     eviction: Arc<Eviction>,
     admission: Arc<Admission>,
-    /// Most bytes that could be freed at the last vain attempt. Valid up to the
-    /// store time `until`, so that writes that need more are rejected at little
-    /// cost.
+    /// The number of bytes that were evictable at the last failed attempt. It is valid until the
+    /// store time `until`, so that writes that need more are rejected cheaply.
     evictable: u64,
     until: u32,
-    /// Replicas last used then or earlier are rejected until that store time.
+    /// The last use time of the last rejected replica, and the store time until which replicas no
+    /// newer than it are rejected without a search.
     refused: Option<(u32, u32)>,
 }
 
@@ -68,16 +67,16 @@ impl Evictor {
             return Ok(());
         }
         let want = used.saturating_sub(most.min(volume.high_water()));
-        // Blobs used at the last moment have stayed: then the writer asks again.
+        // If blobs were used at the last moment and therefore survived, the writer tries again.
         match self.evict(need, want)? >= need || self.volume.used() <= most {
             true => Ok(()),
             false => Err(self.admission.no_space(bytes)),
         }
     }
 
-    /// Frees space for a replica, below the high-water mark and from blobs used
-    /// before it only. Where there are none, the replica would be the next to be
-    /// evicted: from here on it is declined.
+    /// Frees space for a replica below the high-water mark, evicting only blobs that were used
+    /// before it. If there are none, the replica would itself be evicted next, so it is declined
+    /// from now on.
     pub(super) fn free_for_replica(&mut self, bytes: u64, last_use: u32) -> Result<(), Error> {
         let volume = &self.volume;
         let refused = || {
@@ -107,7 +106,7 @@ impl Evictor {
         if evicted.freed > 0 {
             (self.evictable, self.until) = (u64::MAX, 0);
         }
-        // Uploads may have taken the space meanwhile: then the writer asks again.
+        // If uploads have taken the space in the meantime, the writer tries again.
         if evicted.evictable >= want.bytes || volume.used() <= most {
             return Ok(());
         }
@@ -116,8 +115,8 @@ impl Evictor {
         Err(refused())
     }
 
-    /// Frees space for an upload of an instance that is over its share, from such instances
-    /// alone.
+    /// Frees space for an upload of an instance that is over its share, evicting only from such
+    /// instances.
     pub(super) fn free_of_shares(&self, bytes: u64) -> Result<(), Error> {
         let volume = &self.volume;
         let most = volume.high_water().saturating_sub(bytes);
@@ -128,7 +127,7 @@ impl Evictor {
         }
     }
 
-    /// Evicts until an upload of so many blobs has enough of a resource.
+    /// Evicts until enough of `resource` is available for an upload of `blobs` blobs.
     pub(super) fn free_resource(&self, resource: Resource, blobs: u64) -> Result<(), Error> {
         while !self.admission.headroom.fits(resource, blobs) {
             if !self.evict_one(resource)? {
@@ -138,8 +137,8 @@ impl Evictor {
         Ok(())
     }
 
-    /// Evicts a round towards the high-water marks of the other resources. Returns `true` if another
-    /// should follow.
+    /// Runs one round of eviction to bring index memory and inodes below their high-water marks.
+    /// Returns `true` if another round should follow.
     pub(super) fn free_resources_ahead(&self) -> bool {
         let has_evicted = |resource| {
             self.admission.headroom.is_above_high_water(resource)
@@ -149,7 +148,7 @@ impl Evictor {
         Resource::ALL.map(fills_round).contains(&true)
     }
 
-    /// Evicts the segment or file that is next; `false` if there is none.
+    /// Evicts the next segment or file. Returns `false` if there is none.
     fn evict_one(&self, resource: Resource) -> Result<bool, Error> {
         let demand = Demand {
             only_segments: resource == Resource::Index,
@@ -160,11 +159,12 @@ impl Evictor {
         Ok(evicted.evictable > 0)
     }
 
-    /// Evicts towards the high-water mark, before a write has to wait. Returns `true` if
-    /// another round should follow. A failure is reported to the next write that asks.
+    /// Runs one round of eviction towards the high-water mark, so that writes do not have to wait.
+    /// Returns `true` if another round should follow. Errors are left for the next write that needs
+    /// space to report.
     pub(super) fn free_ahead(&mut self) -> bool {
         let volume = &self.volume;
-        // What compression will probably free is not evicted, as long as uploads have space left.
+        // Do not evict what compression will probably free, as long as uploads still have space.
         let spare = volume.limit().saturating_sub(volume.high_water());
         let expected = self.admission.compressible_bytes().min(spare) / 2;
         let want = volume.used().saturating_sub(volume.high_water() + expected);
@@ -176,7 +176,8 @@ impl Evictor {
         ROUND_SEGMENTS * self.segment_bytes
     }
 
-    /// Evicts a round of `want` bytes, if at least `need` can go; returns how many could.
+    /// Runs one round of eviction towards `want` bytes, provided that at least `need` bytes can be
+    /// freed. Returns the number of evictable bytes found.
     fn evict(&mut self, need: u64, want: u64) -> Result<u64, Error> {
         let known = self.clock.now() < self.until;
         if want == 0 || (known && self.evictable < need) {
@@ -185,7 +186,8 @@ impl Evictor {
         let demand = Demand::of;
         let round = want.min(need.saturating_add(self.round_bytes()));
         let evicted = match self.eviction.evict(need, demand(round)) {
-            // On a full disk only what goes as a whole helps, and that may come later.
+            // On a full disk, only candidates without surviving blobs help, and those may come
+            // later in the order.
             Err(Error::Exhausted(_)) if round < want => self.eviction.evict(need, demand(want))?,
             evicted => evicted?,
         };

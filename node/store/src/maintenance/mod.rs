@@ -22,16 +22,16 @@ use crate::{
     volume::Volume,
 };
 
-/// Segments after which a checkpoint is written, so that opening scans at most
-/// about so many.
+/// Minimum number of new segments between two checkpoints. Opening the store scans only the
+/// segments written since the last one.
 const CHECKPOINT_SEGMENTS: u64 = 8;
 
-/// A checkpoint is written after this many times its own size was appended:
-/// at most a fifth of what is written are checkpoints.
+/// A checkpoint is written only after this many times its own size has been appended, so
+/// checkpoints are at most a fifth of all writes.
 const CHECKPOINT_SHARE: u64 = 4;
 
-/// Bytes of renewed leases after which a checkpoint is written, or its own size
-/// if that is more.
+/// The growth of the lease journal, in bytes, that triggers a checkpoint. If the checkpoint is
+/// larger, its size is the threshold instead.
 const LEASE_BYTES: u64 = 16 << 20;
 
 /// State of the maintenance thread.
@@ -51,15 +51,15 @@ pub(crate) struct Maintenance {
 }
 
 impl Maintenance {
-    /// Runs until the queue of requests is stopped.
+    /// Runs the maintenance loop until the request queue is stopped.
     pub(crate) fn run(mut self) {
         let (task, mut written_at) = (Task::new("eviction"), 0);
         while let Some(waiting) = self.requests.take() {
             let run = task.begin();
-            // This fences a volume that is gone; the steps below notice that.
+            // This fences the volume if its directory is gone, which the steps below then notice.
             let _ = self.volume.check_root();
             self.volume.refresh_limit(self.index.checkpoint_len());
-            // Sorts new candidates in, even while nothing has to be evicted.
+            // Insert new candidates into the order, even while nothing has to be evicted.
             drop(self.candidates.order());
             self.remove_emptied();
             self.decoded.trim();

@@ -1,5 +1,5 @@
-//! Protects: a write waits for little more than its own space, and is not rejected once that
-//! is made.
+//! Protects: a write waits for little more than the space that it needs, and is not rejected once
+//! that space has been freed.
 
 use std::{collections::HashMap, sync::Arc, thread};
 
@@ -22,14 +22,14 @@ fn evictor(store: &LocalStore) -> Evictor {
     )
 }
 
-/// A store in which the test alone evicts.
+/// Opens a store in which only the test triggers evictions.
 fn open() -> Arc<LocalStore> {
     let store = LocalStore::open(small(), Arc::new(SimDisk::new())).unwrap();
     store.maintenance.stop();
     store
 }
 
-/// Puts blobs, and lets their leases end.
+/// Stores blobs, and lets their leases expire.
 async fn put_idle(store: &LocalStore, space: Keyspace, count: u64, len: usize) -> Vec<Digest> {
     let mut stored = Vec::new();
     for seed in 0..count {
@@ -59,7 +59,7 @@ async fn a_replica_is_not_declined_because_an_upload_took_its_space() {
     let last = put_idle(&store, Keyspace::SHARED, 1, 2 << 20).await[0];
     let (mut evictor, volume) = (evictor(&store), &store.volume);
     volume.add(volume.high_water() - volume.used());
-    // Holds the eviction up before its last step.
+    // Holding this lock blocks the eviction before its last step.
     let name = store.names.lock(&last);
     let now = store.clock.now();
     let evicting = thread::spawn(move || evictor.free_for_replica(1 << 20, now));
@@ -76,7 +76,7 @@ async fn an_instance_that_is_within_its_share_again_is_not_refused() {
     let store = open();
     put_idle(&store, Keyspace::of_namespace(7), 1, 2 << 20).await;
     store.set_shares(HashMap::from([(7, 1)]));
-    // Uploads of others have taken more than it can give.
+    // Uploads of other instances have taken more space than this instance can free.
     let volume = &store.volume;
     volume.add(volume.limit() - volume.used());
     evictor(&store).free_of_shares(100).unwrap();

@@ -7,12 +7,12 @@ use weir_core::{Digest, Error};
 use super::Eraser;
 use crate::{files, purged::PurgedHashes};
 
-/// What a directory holds.
+/// The kind of files in a directory, which determines how they are named.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Contents {
-    /// Named `KEY`.
+    /// Stored blobs, whose files are named `KEY`.
     Blobs,
-    /// Named `NUMBER-KEY`, as are uploads.
+    /// Quarantined blobs, whose files are named `NUMBER-KEY`, like those of uploads.
     Quarantined,
     Uploads,
 }
@@ -23,12 +23,14 @@ impl Eraser {
         for first in first_bytes {
             self.erase_in(&files::directory(first), Contents::Blobs)?;
         }
-        // After the blobs, since a damaged one may move to the quarantine meanwhile.
+        // Search the quarantine after the blobs, since a damaged blob may be moved there in the
+        // meantime.
         self.erase_in(Path::new(files::QUARANTINE_DIR), Contents::Quarantined)?;
         self.erase_in(Path::new(files::TEMP_DIR), Contents::Uploads)
     }
 
-    /// Takes a large blob out of the index and of the used space, if `condition` holds.
+    /// Removes a large blob from the index and subtracts it from the used space, if `condition`
+    /// returns `true`.
     pub(super) fn remove_file_from_index(&self, digest: &Digest, condition: impl FnOnce() -> bool) {
         if let Some(extent) = self.index.remove_large_if(digest, |_| condition()) {
             self.volume.free(extent.stored_len());
@@ -66,7 +68,7 @@ impl Eraser {
             self.volume
                 .remove_file(&path, "cannot remove a purged blob")?;
         }
-        // Even if nothing was found: a power cut could undo an earlier eviction.
+        // Sync even if nothing was found, because a power cut could undo an earlier eviction.
         self.sync_removals(directory)
     }
 }

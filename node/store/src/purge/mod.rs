@@ -11,12 +11,13 @@
 //! memory        decompressed copies                      dropped
 //! ```
 //!
-//! The store keeps no record of purges: its owner sets them at each start. Erasure can be
-//! interrupted at any point and repeated.
+//! The store does not persist purges: its owner sets them at each start. Erasure can be interrupted
+//! at any point and repeated.
 //!
-//! Writers check for a purge where they commit: the appender when it plans a group, a large upload
-//! under the lock of its name. Erasure waits for both before it searches. It also pauses the
-//! compressor, which removes its temporary file and moves nothing past the search.
+//! Writers check for a purge when they commit: the appender when it plans a group, and a large
+//! upload while it holds the lock on its file name. Erasure waits for both before it searches. It
+//! also pauses the compressor, which then removes its temporary file and cannot move a blob out of
+//! the search's reach.
 
 mod files;
 mod segments;
@@ -56,17 +57,17 @@ impl Eraser {
         let _paused = self.compressor.pause();
         self.names.wait_for_changes();
         let first_clean = self.queue.seal()?;
-        // Writes that had passed their check may have added some since.
+        // Writes that had already passed their purge check may have added purged blobs since.
         self.remove_from_index();
         let purges = self.purged.snapshot();
-        // Files first: on a full disk they make space for the rewriting of segments.
+        // Erase files first, because on a full disk that frees space for rewriting segments.
         self.erase_files(&purges)?;
         self.erase_segments(&purges, first_clean)?;
         self.decoded.clear();
         self.volume.check_root()
     }
 
-    /// Removes all purged blobs from the index; `true` if it had any.
+    /// Removes all purged blobs from the index. Returns `true` if there were any.
     pub(crate) fn remove_from_index(&self) -> bool {
         let (index, purges) = (&self.index, self.purged.snapshot());
         let mut is_any_found = false;
@@ -75,7 +76,8 @@ impl Eraser {
             if digest.size > SMALL_BLOB_BYTES {
                 self.remove_file_from_index(&digest, || self.purged.contains(&digest));
             } else if let Some(location) = index.locate(&digest) {
-                // If it is being moved right now, the call from `erase` finds it at its new place.
+                // If the blob is being moved right now, the call from `erase` finds it at its new
+                // location.
                 index.remove_small_if(&digest, location, |_| self.purged.contains(&digest));
             }
         }
@@ -86,7 +88,7 @@ impl Eraser {
     fn sync_removals(&self, directory: &Path) -> Result<(), Error> {
         let doing = "cannot sync the removal of a purged blob";
         match sync_directory(&*self.volume.disk, directory) {
-            // It was empty, and synced before its removal.
+            // The directory was empty, and was synced before it was removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.volume.check_root(),
             synced => synced.map_err(|error| self.volume.failed(doing, &error)),
         }

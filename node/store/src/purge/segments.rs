@@ -1,8 +1,8 @@
-//! Erasure of small blobs: finds the segments that may contain one, and has them rewritten.
+//! Erasure of small blobs: finds the segments that may contain a purged blob, and rewrites them.
 //!
-//! The index cannot tell which these are: records that were dropped, quarantined or written twice
-//! stay in their segments. So the table of contents of each segment is searched. Any doubt, such as
-//! a missing table or an unreadable record, costs a rewrite.
+//! The index cannot identify these segments, because records that were dropped, quarantined or
+//! written twice stay on disk. So the table of contents of each segment is searched. In case of
+//! doubt, such as a missing table or an unreadable record, the segment is rewritten.
 //!
 //! Overwriting the record in place would be cheaper, but a power cut could then leave a torn record
 //! that looks like damage, or tear the neighbour that shares its block.
@@ -67,7 +67,7 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// `true` if a segment certainly contains nothing that is purged.
+    /// Returns `true` if the segment certainly contains no purged blob.
     fn is_clean(&self, segment: &Arc<Segment>) -> io::Result<bool> {
         let file = self.segments.file(segment)?;
         let Some(table) = contents::read(&*file, segment.end())? else {

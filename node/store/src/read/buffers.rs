@@ -1,4 +1,4 @@
-//! Buffers for reads from the page cache, used again and again.
+//! A pool of reusable buffers for reads from the page cache.
 //!
 //! A new buffer has to be zeroed before it is read into, which costs as much as the read.
 
@@ -8,22 +8,22 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use weir_core::memory;
 
-/// Buffers have a multiple of this size, so that one fits blobs of similar sizes. Shorter reads
-/// get a new buffer.
+/// Buffer sizes are multiples of this, so that a buffer can be reused for blobs of similar sizes.
+/// Shorter reads allocate a new buffer.
 const STEP_BYTES: usize = 32 << 10;
 
-/// Most buffers that wait to be used again. Each has little more than 1 MiB at most.
+/// Maximum number of idle buffers in the pool. None is much larger than 1 MiB.
 const IDLE_BUFFERS: usize = 32;
 
-/// Most bytes of those.
+/// Maximum total size of the idle buffers in the pool.
 const IDLE_BYTES: usize = 8 << 20;
 
-/// Buffers that are not in use, the most recent last. Clones share them.
-// A blocking mutex: held to take or add a buffer.
+/// The pool of idle buffers, with the most recently returned last. Clones share the pool.
+// A blocking mutex, held only to take or add a buffer.
 #[derive(Clone, Default)]
 pub(crate) struct Buffers(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
-/// Returns its buffer when the last slice of it is dropped.
+/// A buffer borrowed from the pool. It is returned when the last slice of it is dropped.
 struct Lent {
     buffer: Vec<u8>,
     len: usize,
@@ -31,8 +31,8 @@ struct Lent {
 }
 
 impl Buffers {
-    /// The `len` bytes that `fill` writes; none if it returns `false`. It has to overwrite all of
-    /// them, since they may be those of another blob.
+    /// Passes a buffer of `len` bytes to `fill` and returns it, or `None` if `fill` returns
+    /// `false`. `fill` must overwrite the whole buffer, since it may still contain another blob.
     pub(super) fn read(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
         if len < STEP_BYTES {
             let mut bytes = vec![0; len];

@@ -1,7 +1,7 @@
-//! Reads of large blobs: every byte is checked before it leaves.
+//! Reads of large blobs. Every byte is verified before it is returned.
 //!
-//! A replica whose checksum does not match, or that the disk cannot read, is
-//! quarantined, so that the blob counts as missing here and repair brings it again.
+//! A replica whose checksum does not match, or that the disk cannot read, is quarantined, so that
+//! the blob counts as missing on this node and repair fetches it again.
 
 use std::{io, ops::Range, sync::Arc};
 
@@ -24,10 +24,12 @@ use crate::{
     quarantine::Defect,
 };
 
-/// Parts of a stream that are read from the disk at once, so that it reads ahead of what is sent.
+/// The number of parts of a stream that are read concurrently, so that reading stays ahead of
+/// sending.
 const PARTS_AHEAD: usize = 4;
 
-/// Checks and decodes the stored bytes of a part of a blob; `None` if they are damaged.
+/// A function that verifies and decodes the stored bytes of a part of a blob. It returns `None` if
+/// they are damaged.
 type Decode<T> = fn(&Trailer, Bytes, &Range<u64>) -> Option<T>;
 
 /// Open file of a large blob.
@@ -47,8 +49,8 @@ impl OpenFile {
         let file = match reader.volume.disk.open(&files::path(digest)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Evicted just now, or gone without the store's doing: with the
-                // whole volume, if it is not there, which is no damage.
+                // The file was either just evicted or removed externally. If the whole volume is
+                // gone, that does not count as damage to this blob.
                 reader.volume.check_root()?;
                 return Err(if reader.index.contains(digest) {
                     reader
@@ -87,7 +89,7 @@ impl OpenFile {
         self.read_as(&part, Trailer::decode)
     }
 
-    /// Identity of the file: see [`DiskFile::id`].
+    /// Returns the identity of the file. See [`DiskFile::id`].
     pub(crate) fn id(&self) -> io::Result<(u64, u64)> {
         self.file.id()
     }
@@ -99,8 +101,8 @@ impl OpenFile {
         decode(&self.trailer, stored.into(), part).ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
     }
 
-    /// Reads a part if it is in memory, without waiting for the disk. `None` also if it is
-    /// damaged: [`Self::read_as`] does what is to be done then.
+    /// Reads a part from the page cache without waiting for the disk. Returns `None` if it is not
+    /// cached or is damaged. [`Self::read_as`] then handles the damage.
     fn read_cached<T>(&self, part: &Range<u64>, decode: Decode<T>) -> Option<T> {
         let Range { start, end } = self.trailer.stored_range(part);
         let read = |bytes: &mut [u8]| self.file.read_cached(bytes, start);
@@ -108,7 +110,7 @@ impl OpenFile {
         decode(&self.trailer, stored, part)
     }
 
-    /// Quarantines the replica, unless another has taken its place.
+    /// Quarantines the replica, unless another file has replaced it.
     pub(crate) fn quarantine(&self, defect: &Defect) -> Error {
         let digest = &self.trailer.digest;
         self.reader
@@ -122,12 +124,12 @@ impl OpenFile {
         self.file.uncache(start, end - start);
     }
 
-    /// The bytes of a range.
+    /// Streams a byte range of the uncompressed blob.
     pub(crate) fn stream(self, range: Range<u64>) -> BlobStream {
         self.blocks(range, Self::plain_in_memory, Self::read_and_keep)
     }
 
-    /// All frames, as they are stored.
+    /// Streams all frames of the blob as they are stored.
     pub(crate) fn frames(self) -> FrameStream {
         let size = self.trailer.digest.size;
         self.blocks(
@@ -137,7 +139,7 @@ impl OpenFile {
         )
     }
 
-    /// A part of one block, if that needs neither the disk nor decompression.
+    /// Returns a part of one block, if it is available without disk I/O or decompression.
     fn plain_in_memory(&self, part: &Range<u64>) -> Option<Bytes> {
         if !self.trailer.is_compressed(part) {
             return self.read_cached(part, Trailer::decode);
@@ -150,7 +152,8 @@ impl OpenFile {
         Some(decoded.slice(within))
     }
 
-    /// Reads a part of one block, and keeps that decompressed if the cache wants it. Blocks.
+    /// Reads a part of one block, and adds the decompressed block to the cache if the cache admits
+    /// it. Blocks.
     fn read_and_keep(&self, part: &Range<u64>) -> Result<Bytes, Error> {
         let (block, within) = self.block_around(part);
         let (cache, key) = (&self.reader.decoded, (self.trailer.digest, block.start));
@@ -161,7 +164,8 @@ impl OpenFile {
         Ok(bytes.slice(within))
     }
 
-    /// The block that holds a part, and the part's place in it.
+    /// Returns the range of the block that contains `part`, and the range of `part` within that
+    /// block.
     fn block_around(&self, part: &Range<u64>) -> (Range<u64>, Range<usize>) {
         let start = part.start - part.start % FRAME_BYTES as u64;
         let end = self.trailer.digest.size.min(start + FRAME_BYTES as u64);
@@ -171,9 +175,9 @@ impl OpenFile {
         )
     }
 
-    /// Streams a range block by block. What is in memory is copied where the stream is polled, so
-    /// that it is sent by the CPU that has it. The rest, and blocks that are slow to decode, are
-    /// read on blocking threads.
+    /// Streams a range block by block. Data that is in memory is copied on the thread that polls
+    /// the stream, so that it is sent from the same CPU's cache. Other blocks, and those that are
+    /// slow to decode, are read on blocking threads.
     fn blocks<T: Send + 'static>(
         self,
         range: Range<u64>,
@@ -192,7 +196,7 @@ impl OpenFile {
             }
         });
         let read = parts.buffered(PARTS_AHEAD);
-        // Nothing comes after an error.
+        // End the stream after the first error.
         Box::pin(read.scan(false, |failed, outcome| {
             let item = (!*failed).then_some(outcome);
             *failed = matches!(item, Some(Err(_)));

@@ -21,18 +21,20 @@ use crate::{
     segments::Segments, volume::Volume,
 };
 
-/// Most bytes of a batch that are copied from the page cache on the async thread: some 100 µs.
+/// Maximum size of a batch that is copied from the page cache on the async thread, which takes
+/// about 100 µs.
 const READ_IN_PLACE_BYTES: u64 = 1 << 20;
 
-/// Most bytes of a request that are decompressed on the async thread. That takes about as long, and
-/// for less a switch of threads would cost more than the work.
+/// Maximum number of bytes per request that are decompressed on the async thread, which takes about
+/// 100 µs. For less, switching threads would cost more than the work.
 const DECOMPRESS_IN_PLACE_BYTES: u64 = 64 << 10;
 
 /// The form in which a request wants small blobs.
 #[derive(Clone, Copy)]
 enum Form {
     Stored,
-    /// With the bytes that it may still decompress on the async thread.
+    /// Decompressed. `budget` is the number of bytes that the request may still decompress on the
+    /// async thread.
     Plain {
         budget: u64,
     },
@@ -55,7 +57,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Streams a stored blob. Counts as no use of it.
+    /// Streams a range of a stored blob. Does not count as a use.
     pub(crate) async fn stream(
         self: &Arc<Self>,
         digest: Digest,
@@ -73,7 +75,7 @@ impl Reader {
         Ok(Box::pin(stream::once(async { Ok(bytes) })))
     }
 
-    /// Streams the frames of a blob as they are stored. Counts as no use of it.
+    /// Streams the frames of a blob as they are stored. Does not count as a use.
     pub(crate) async fn frames(self: &Arc<Self>, digest: Digest) -> Result<FrameStream, Error> {
         let frames = match digest.size {
             _ if digest.is_empty_blob() => Vec::new(),
@@ -83,8 +85,7 @@ impl Reader {
         Ok(Box::pin(stream::iter(frames.into_iter().map(Ok))))
     }
 
-    /// Reads whole blobs; one result per digest, in order. Counts as no use of
-    /// them.
+    /// Reads whole blobs, and returns one result per digest, in order. Does not count as a use.
     pub(crate) async fn read_all(
         self: &Arc<Self>,
         digests: &[Digest],
@@ -143,8 +144,8 @@ impl Reader {
             .await?
     }
 
-    /// Reads the small blobs of a batch, with one budget for all. The results of the others are
-    /// empty.
+    /// Reads the small blobs of a batch, which share one decompression budget. The results for
+    /// large and empty blobs are left at their default value.
     async fn read_all_small<T: Clone + Default + Send + 'static>(
         self: &Arc<Self>,
         digests: &[Digest],

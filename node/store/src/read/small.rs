@@ -1,5 +1,5 @@
-//! Reads of small blobs from segments. Every record is checked against its
-//! checksums; a damaged one is quarantined, so that repair brings the blob again.
+//! Reads of small blobs from segments. Every record is checked against its checksums. A damaged one
+//! is quarantined, so that repair fetches the blob again.
 
 use weir_core::{Digest, Error};
 
@@ -9,13 +9,13 @@ use crate::{
     quarantine::Defect,
 };
 
-/// Most lookups of a blob that keeps moving. Each move is an eviction or a rewrite of its segment.
+/// Maximum number of lookups of a blob that keeps moving. Each move is an eviction or a rewrite of
+/// its segment.
 pub(super) const LOOKUPS_MAX: u32 = 8;
 
 impl Reader {
-    /// Reads a blob if its record is in the page cache and, if it is compressed, its size can be
-    /// taken from the budget. Also `None` if anything is wrong with it: [`Self::read_small`] finds
-    /// out what.
+    /// Reads a blob if its record is in the page cache and, for a compressed blob, its size fits
+    /// the budget. Also returns `None` on any error, which [`Self::read_small`] then diagnoses.
     pub(super) fn read_cached(&self, digest: &Digest, form: &mut Form) -> Option<Body> {
         let extent = self.index.extent(digest)?;
         if let Some(decoded) = self.decoded(digest, extent, *form) {
@@ -30,7 +30,7 @@ impl Reader {
         self.keep_decoded(digest, record::decode(stored, digest).ok()??, *form)
     }
 
-    /// The blob from the cache of decompressed ones.
+    /// Looks up a compressed blob in the cache of decompressed blobs.
     fn decoded(&self, digest: &Digest, extent: Extent, form: Form) -> Option<Body> {
         match (extent.encoding(), form) {
             (Encoding::Compressed, Form::Plain { .. }) => {
@@ -40,7 +40,8 @@ impl Reader {
         }
     }
 
-    /// Decompresses a blob into the cache, if that wants it. `None` if a frame is damaged.
+    /// Decompresses a blob and adds it to the cache, if the cache admits it. Returns `None` if a
+    /// frame is damaged.
     fn keep_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
         let is_decoded = matches!((&body, form), (Body::Frames(_), Form::Plain { .. }));
         if !is_decoded || !self.decoded.is_wanted((*digest, 0)) {
@@ -51,7 +52,8 @@ impl Reader {
         Some(Body::Plain(bytes))
     }
 
-    /// Reads a blob from its segment. It is damaged if `decode` returns `None`. Blocks.
+    /// Reads a blob from its segment. The blob is treated as damaged if `decode` returns `None`.
+    /// Blocks.
     pub(super) fn read_small<T>(
         &self,
         digest: &Digest,
@@ -86,7 +88,7 @@ impl Reader {
         )))
     }
 
-    /// Indices of `digests` in the order of the blobs on disk.
+    /// Returns the indices of `digests`, sorted by the blobs' locations on disk.
     pub(super) fn in_disk_order(&self, digests: &[Digest]) -> Vec<usize> {
         let mut order: Vec<(Option<Location>, usize)> = digests
             .iter()

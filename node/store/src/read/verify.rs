@@ -26,7 +26,7 @@ use crate::{
 /// range of a record is widened to multiples of this.
 const FOLIO_BYTES: u64 = 2 << 20;
 
-/// Defect of a record that was read and is not intact.
+/// The defect of a record that was readable but is not intact.
 pub(crate) const MISMATCH: Defect = Defect::Bytes("bytes do not match");
 
 impl Reader {
@@ -111,7 +111,7 @@ impl FileCheck {
         })
     }
 
-    /// The number of bytes that the next step hashes.
+    /// Returns the number of bytes that the next step hashes.
     pub(crate) fn step_bytes(&self) -> u64 {
         (self.digest.size - self.offset).min(STREAM_BUFFER_BYTES as u64)
     }

@@ -1,19 +1,19 @@
 //! Scrubbing: a background thread verifies all replicas at rest.
 //!
-//! A pass reads each record that the index leads to, and each file, from the disk
-//! and not from the kernel's memory, and hashes it. What does not match is
-//! quarantined as on any other read, which wakes repair to fetch it again.
+//! A pass reads every indexed record and every file from the disk, bypassing the page cache, and
+//! hashes it. A mismatch is quarantined as on any other read, which wakes repair to fetch the blob
+//! again.
 //!
-//! Promised:
+//! Guarantees:
 //!
-//! - a pass begins once per interval and is spread over it, unless the store is
-//!   too large for that at the rest it keeps to (see [`throttle`]);
-//! - a pass goes on after a restart at the segment or file that it had come to,
-//!   give or take what was verified since that was last written down;
-//! - blobs that come during a pass are left to the next: they were verified
-//!   when they were written.
+//! - a pass starts once per interval and is spread over it, unless the store is too large to verify
+//!   in that time with the minimum pauses (see [`throttle`]);
+//! - after a restart, a pass resumes at the segment or file that it had reached, repeating only the
+//!   work done since its progress was last saved;
+//! - blobs that arrive during a pass are left to the next one, since they were verified when they
+//!   were written.
 //!
-//! Without an interval, and unless asked to, it does nothing.
+//! If no interval is set, a pass runs only on request.
 
 use std::time::{Duration, Instant};
 
@@ -29,13 +29,13 @@ mod records;
 mod state;
 mod throttle;
 
-/// Interval between two checks whether a pass is due.
+/// The interval between checks for whether a pass is due.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// Requests to the scrub thread, and its progress.
+/// The handle of the scrub thread, which carries requests to it and reports its progress.
 pub(crate) struct Scrub {
     replicas: Replicas,
-    // A blocking mutex: held to leave and take requests, never across an await.
+    // A blocking mutex, held only to add or take requests and never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
     progress: watch::Sender<ScrubReport>,
@@ -44,15 +44,15 @@ pub(crate) struct Scrub {
 #[derive(Default)]
 struct Requests {
     interval: Option<Duration>,
-    /// `true` to begin a pass at once.
+    /// `true` if a pass should start immediately.
     begin: bool,
-    /// `true` if they were changed since they were taken.
+    /// `true` if the requests have changed since the scrub thread last read them.
     changed: bool,
-    /// Set at the end: `true` to save the progress.
+    /// Set when the thread should stop. The value is `true` if it should save its progress first.
     stopped: Option<bool>,
 }
 
-/// Reason why the thread wakes up.
+/// The reason why the scrub thread woke up.
 enum Wake {
     Work {
         interval: Option<Duration>,
@@ -73,7 +73,8 @@ impl Scrub {
         }
     }
 
-    /// Sets the time in which all replicas are verified once; `None` for never.
+    /// Sets the interval within which every replica is verified once. `None` disables periodic
+    /// scrubbing.
     pub(crate) fn set_interval(&self, interval: Option<Duration>) {
         let mut requests = self.requests.lock();
         requests.changed |= requests.interval != interval;
@@ -95,19 +96,19 @@ impl Scrub {
         ScrubReport { damaged, ..report }
     }
 
-    /// Watch channel of the progress.
+    /// Returns a watch channel of the scrub's progress.
     #[cfg(test)]
     pub(crate) fn progress(&self) -> watch::Receiver<ScrubReport> {
         self.progress.subscribe()
     }
 
-    /// Stops the thread; with `save` it saves its progress.
+    /// Stops the scrub thread. If `save` is set, the thread saves its progress first.
     pub(crate) fn stop(&self, save: bool) {
         self.requests.lock().stopped = Some(save);
         self.changed.notify_one();
     }
 
-    /// Waits for so long, or until a request comes.
+    /// Waits until the given pause has passed or a request arrives.
     fn take(&self, rest: Duration) -> Wake {
         let until = Instant::now() + rest;
         let mut requests = self.requests.lock();
@@ -127,7 +128,7 @@ impl Scrub {
         }
     }
 
-    /// Runs until it is stopped.
+    /// Runs the scrub loop until it is stopped.
     pub(crate) fn run(&self) {
         let mut pass = Pass::resume(&self.replicas);
         let (task, mut rest) = (Task::new("scrub"), Duration::ZERO);
@@ -153,9 +154,10 @@ impl Scrub {
         }
     }
 
-    /// Takes one step, if there is one; returns the pause after it.
+    /// Runs one scrub step if there is work to do. Returns the time to pause afterwards.
     fn work(&self, pass: &mut Pass<'_>, interval: Option<Duration>, begin: bool) -> Duration {
-        // Nothing can be quarantined there, and repair brings all of it anew elsewhere.
+        // A fenced volume cannot quarantine anything, and repair recreates all its blobs on other
+        // nodes.
         if self.replicas.volume.fenced().is_some() {
             return CHECK_EVERY;
         }
@@ -194,7 +196,8 @@ mod tests {
     use super::*;
     use crate::{LocalStore, StoreConfig};
 
-    /// Time that this thread has run, whatever else the machine does.
+    /// Returns the CPU time of this thread in seconds, which other load on the machine does not
+    /// affect.
     fn cpu_seconds() -> f64 {
         let times = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
         let nanoseconds: f64 = times.split(' ').next().unwrap().parse().unwrap();
@@ -204,7 +207,7 @@ mod tests {
     mod slow {
         use super::*;
 
-        /// Also prints the speed of one core; `--nocapture`.
+        /// Also prints the scrub speed of one core when run with `--nocapture`.
         #[tokio::test]
         #[expect(clippy::print_stdout, reason = "a figure for whoever asks for it")]
         async fn a_pass_reads_every_copy_once() {

@@ -29,10 +29,10 @@ use crate::{
 /// Interval between two saves of the progress.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 
-/// Bytes of blobs that are decompressed and hashed together.
+/// The total size of the blobs that are decompressed and hashed in one batch.
 const HASHED_BYTES: u64 = 2 << 20;
 
-/// The replicas that a pass verifies, and the means to read and quarantine them.
+/// The parts of the store that a scrub pass needs to list, read and quarantine replicas.
 pub(crate) struct Replicas {
     pub(crate) volume: Arc<Volume>,
     pub(crate) clock: Arc<Clock>,
@@ -42,15 +42,15 @@ pub(crate) struct Replicas {
     pub(crate) reader: Arc<Reader>,
 }
 
-/// See the [module](self).
+/// The position and state of the current scrub pass. See the [module](self).
 pub(super) struct Pass<'a> {
     replicas: &'a Replicas,
     state: State,
-    /// Records of the segment that is being read, in order.
+    /// The remaining records of the segment that is being verified, in offset order.
     records: Option<Records>,
-    /// Files of one shard, in order.
+    /// The remaining files of the current index shard, in hash order.
     files: VecDeque<Digest>,
-    /// The file that is being read.
+    /// The file that is being verified.
     file: Option<FileCheck>,
     saved: Instant,
     /// `true` if the state differs from what was saved.
@@ -63,7 +63,7 @@ struct Records {
 }
 
 impl<'a> Pass<'a> {
-    /// Continues the pass of the last process.
+    /// Loads the pass that the previous process saved, so that it can continue.
     pub(super) fn resume(replicas: &'a Replicas) -> Self {
         Self {
             replicas,
@@ -84,7 +84,7 @@ impl<'a> Pass<'a> {
         self.state.on_demand
     }
 
-    /// Store time at which the next pass is due.
+    /// Returns the store time at which the next pass is due.
     pub(super) fn due(&self, interval: Duration) -> u32 {
         let seconds = u32::try_from(interval.as_secs()).unwrap_or(u32::MAX);
         // Store time may have gone back a little in a crash.
@@ -120,7 +120,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Verifies the next bytes; returns their number.
+    /// Performs the next step of the pass, and returns the number of bytes verified.
     pub(super) fn step(&mut self) -> u64 {
         let bytes = if self.file.is_some() {
             self.read_file()
@@ -155,7 +155,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Finds the next segment or files; ends the pass if there are none.
+    /// Finds the next segment or batch of files to verify, and ends the pass if there is none.
     fn find_next(&mut self) {
         match self.state.cursor {
             Cursor::Segments(done) => {
@@ -208,7 +208,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Verifies records that lie next to each other.
+    /// Verifies the next group of adjacent records, and returns the number of bytes read.
     fn verify_records(&mut self) -> u64 {
         let Some(next) = &mut self.records else {
             return 0;
@@ -253,7 +253,8 @@ impl<'a> Pass<'a> {
         };
         let file = &*file;
         file.uncache(start, end - start);
-        // A block that cannot be read costs only the records that it is in.
+        // If the span is unreadable, each record is read separately below, so a bad block affects
+        // only the records in it.
         let span = read_exact_at(file, (end - start) as usize, start);
         let mut intact = Vec::new();
         if let Ok(span) = span.map(Bytes::from) {
@@ -314,8 +315,8 @@ impl<'a> Pass<'a> {
         self.state.bytes += digest.size;
     }
 
-    /// Moves the cursor past a file. One that has gone or was quarantined was
-    /// logged already.
+    /// Moves the cursor past a file. Logs `error`, unless the file was removed or the error was
+    /// already logged by the quarantine or the volume.
     fn finish_file(&mut self, digest: &Digest, error: Option<&Error>) {
         match error {
             None | Some(Error::NotFound(_) | Error::Corrupt(_) | Error::Fenced(_)) => {}

@@ -1,4 +1,4 @@
-//! Groups of records that the scrub reads at once.
+//! Groups adjacent records, so that the scrub can read them in one call.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,10 @@ use weir_core::Digest;
 
 use crate::layout::Extent;
 
-/// Bytes that a step reads at most, but for a record that is longer.
+/// Maximum number of bytes that one step reads, unless a single record is longer.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Takes as many records from the front as are read at once.
+/// Removes and returns as many records from the front of `waiting` as fit into one read.
 pub(super) fn take_group(waiting: &mut VecDeque<(Extent, Digest)>) -> Vec<(Extent, Digest)> {
     let mut group: Vec<(Extent, Digest)> = Vec::new();
     while let Some((next, _)) = waiting.front() {

@@ -1,9 +1,9 @@
 //! Saved progress of a scrub pass, in the file `scrub.state`.
 //!
-//! It has 84 bytes: magic u32, version u32, passes finished u64, store time the
-//! last pass began u32, flags u32, last segment done u32, first segment that is not
-//! of the pass u32, hash of the last file done, blobs u64, bytes u64, CRC-32C of
-//! all that u32. Without it a pass begins anew.
+//! The file has 84 bytes: magic u32, version u32, finished passes u64, store time at which the last
+//! pass began u32, flags u32, last verified segment u32, first segment excluded from the pass u32,
+//! hash of the last verified file, blobs u64, bytes u64, and the CRC-32C of all that u32. If the
+//! file is missing, the pass starts over.
 
 use std::{io, path::Path};
 
@@ -24,26 +24,28 @@ const IN_FILES: u32 = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct State {
-    /// Passes finished, ever.
+    /// The total number of finished passes.
     pub(super) passes: u64,
     /// Store time at which the last pass began.
     pub(super) began: Option<u32>,
     pub(super) running: bool,
     pub(super) on_demand: bool,
     pub(super) cursor: Cursor,
-    /// Segments from here on were begun later than the pass.
+    /// The number of the first segment that was created after the pass began. The pass stops before
+    /// it.
     pub(super) until: u32,
-    /// Verified in this pass.
+    /// The number of blobs verified in this pass. `bytes` is their total size.
     pub(super) blobs: u64,
     pub(super) bytes: u64,
 }
 
-/// Cursor of a pass: segments in order, then files in order of hash.
+/// The position of a pass. It verifies the segments in numerical order, and then the files in hash
+/// order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cursor {
-    /// All segments up to this one.
+    /// All segments up to and including this number are verified.
     Segments(u32),
-    /// All files up to this hash.
+    /// All segments, and all files up to and including this hash, are verified.
     Files([u8; 32]),
 }
 
@@ -54,7 +56,7 @@ impl Default for Cursor {
 }
 
 impl State {
-    /// Loads the state that was saved last, if it can be read.
+    /// Loads the last saved state, or returns the default state if it cannot be read.
     pub(super) fn load(disk: &dyn Disk) -> Self {
         let read = disk
             .open(Path::new(PATH))

@@ -4,28 +4,28 @@ use std::time::Duration;
 
 use weir_core::throttle::DutyCycle;
 
-/// A fifth of one core and of the disk's time at most.
+/// The duty cycle that limits the scrub to a fifth of one core and of the disk's time.
 const CYCLE: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(10));
 
-/// Least rate, though the interval would allow for a lower one: a slow pass over
-/// few bytes would be lost half-way by a restart.
+/// Minimum scrub rate, even if the interval would allow a lower one. Otherwise a restart could lose
+/// half of a slow pass over a small store.
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// Part of the interval that a pass plans for; the rest makes up for what the
-/// node was down, and for blobs that come meanwhile.
+/// The fraction of the interval over which a pass is spread. The rest makes up for downtime and for
+/// blobs that arrive in the meantime.
 const PLANNED: f64 = 0.8;
 
-/// Work of one step.
+/// The duration and size of one scrub step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Step {
     pub(super) took: Duration,
     pub(super) bytes: u64,
-    /// Bytes of a whole pass.
+    /// The total number of bytes in the whole pass.
     pub(super) of_bytes: u64,
 }
 
-/// Pause after a step. `interval` is the time that the pass is spread over, `None`
-/// for a pass on demand.
+/// Returns how long to pause after a step. `interval` is the time that the pass is spread over, or
+/// `None` for a pass on demand.
 pub(super) fn rest(step: Step, interval: Option<Duration>) -> Duration {
     let tranquil = CYCLE.pause(step.took);
     let Some(interval) = interval else {
@@ -56,15 +56,15 @@ mod tests {
     fn a_pass_is_spread_and_never_takes_all_of_a_disk() {
         let tib = 1 << 40;
         for (step, interval, expected_ms) in [
-            // On demand: as tranquil as ever.
+            // A pass on demand still obeys the duty cycle.
             (step(2, MIB, tib), None, 8),
-            // 1 TiB in 14 days is 1.1 s of 1 MiB each; the least rate is faster.
+            // 1 TiB in 14 days is 1.1 s per MiB, but the minimum rate is faster.
             (step(2, MIB, tib), Some(14 * DAY), 921),
             // 16 TiB: 14 d * 0.8 / 16 Mi steps.
             (step(2, MIB, 16 * tib), Some(14 * DAY), 55),
-            // Too much for the interval: it takes longer.
+            // The store is too large for the interval, so the pass takes longer.
             (step(2, MIB, 10_000 * tib), Some(DAY), 8),
-            // A stalled disk does not cost five times its stall.
+            // The pause is capped, so a disk stall is not followed by a pause four times as long.
             (step(60_000, MIB, tib), None, 10_000),
             (step(0, 0, 0), Some(DAY), 0),
         ] {

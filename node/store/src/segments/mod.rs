@@ -1,7 +1,7 @@
-//! Segments: append-only files that small blobs share.
+//! Segments: append-only files in which small blobs are stored together.
 //!
-//! A segment has a number, never given twice, and grows at its end only while it is
-//! the active one, the newest. [`crate::layout::segment`] describes its format.
+//! Each segment has a number that is never reused. Only the newest segment, the active one, is
+//! appended to. [`crate::layout::segment`] describes the format.
 
 mod open_files;
 pub(crate) mod queue;
@@ -41,15 +41,16 @@ pub(crate) const DIR: &str = "segments";
 pub(crate) struct Segment {
     pub(crate) number: u32,
     cached: CachedFile,
-    /// Bytes reserved for its file.
+    /// The number of bytes allocated for the segment's file.
     pub(crate) allocated: u64,
-    /// End of its durable records; of a sealed one the end of its file.
+    /// The offset at which the durable records end. For a sealed segment, this is the length of the
+    /// file.
     end: AtomicU64,
-    /// `true` for the one that grows.
+    /// `true` for the segment that is being appended to.
     active: AtomicBool,
 }
 
-/// All segments by number.
+/// All segments of the store, keyed by number.
 pub(crate) struct Segments {
     disk: Arc<dyn Disk>,
     // A blocking lock: held for map operations only, never across an await.
@@ -69,7 +70,7 @@ impl Segment {
         }
     }
 
-    /// Creates the file of a segment, durably and with `allocated` bytes reserved.
+    /// Creates the file of a segment durably, with `allocated` bytes preallocated.
     pub(crate) fn create(
         disk: &dyn Disk,
         number: u32,
@@ -92,7 +93,8 @@ impl Segment {
         Ok((segment, file))
     }
 
-    /// Fills `bytes` from the page cache; `false` if that would have to wait for the disk.
+    /// Fills `bytes` from the page cache. Returns `false` if that would require waiting for the
+    /// disk.
     pub(crate) fn read_cached(&self, bytes: &mut [u8], offset: u64) -> bool {
         let is_cached = self.cached.with(|file| file.read_cached(bytes, offset));
         is_cached.unwrap_or(false)
@@ -116,7 +118,7 @@ impl Segment {
 }
 
 impl Segments {
-    /// At most `open_max` of them keep their file open.
+    /// Creates an empty set of segments, of which at most `open_max` keep their file open.
     pub(crate) fn new(disk: Arc<dyn Disk>, open_max: usize) -> Self {
         Self {
             disk,
@@ -126,12 +128,13 @@ impl Segments {
         }
     }
 
-    /// The file of a segment. It is not found if the segment was removed meanwhile. Blocks.
+    /// Returns the file of a segment, opening it if necessary. Fails with `NotFound` if the segment
+    /// was removed in the meantime. Blocks.
     pub(crate) fn file(&self, segment: &Arc<Segment>) -> io::Result<Arc<dyn DiskFile>> {
         self.open.file(&*self.disk, segment)
     }
 
-    /// Blobs in a sealed segment, in order of offset.
+    /// Returns the blobs in a sealed segment, in offset order.
     pub(crate) fn blobs_in(&self, index: &Index, segment: &Arc<Segment>) -> Vec<SmallEntry> {
         let number = segment.number;
         let file = self.file(segment);
@@ -142,7 +145,8 @@ impl Segments {
             .flatten()
             .map(|entry| index.small_at(number, entry));
         let mut blobs: Vec<SmallEntry> = found.flatten().collect();
-        // Counted last: blobs may go meanwhile, and none comes.
+        // Read the count last: blobs can be removed from a sealed segment in the meantime, but not
+        // added.
         if (blobs.len() as u64) < index.counts().blobs_in(number) {
             blobs = index.search_segment(number);
             blobs.sort_unstable_by_key(|blob| blob.extent.location);
@@ -154,12 +158,12 @@ impl Segments {
         self.read().get(&number).cloned()
     }
 
-    /// All of them, oldest first.
+    /// Returns all segments, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<Segment>> {
         self.read().values().cloned().collect()
     }
 
-    /// The next segment after that number.
+    /// Returns the first segment with a number greater than `number`.
     pub(crate) fn after(&self, number: u32) -> Option<Arc<Segment>> {
         let held = self.read();
         let mut later = held.range((Excluded(number), Unbounded));
@@ -176,12 +180,12 @@ impl Segments {
         self.write().remove(&number);
     }
 
-    /// Makes sure that no number below `next` is given again.
+    /// Ensures that no segment number below `next` is assigned again.
     pub(crate) fn skip_to(&self, next: u32) {
         self.next.fetch_max(next, Relaxed);
     }
 
-    /// Number of the next segment.
+    /// Returns the number that the next segment will get.
     pub(crate) fn next(&self) -> u32 {
         self.next.load(Relaxed)
     }
@@ -195,7 +199,7 @@ impl Segments {
     }
 }
 
-/// Path of a segment.
+/// Returns the path of a segment's file.
 pub(crate) fn path(number: u32) -> PathBuf {
     Path::new(DIR).join(format!("{number:08x}"))
 }

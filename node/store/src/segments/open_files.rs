@@ -1,7 +1,7 @@
 //! Bounded cache of the open files of segments.
 //!
-//! A store may have more segments than the process may open files. A hit takes no lock. When the
-//! cache is full, the clock algorithm closes a file that was not read lately.
+//! A store may have more segments than the process has file descriptors. A cache hit takes no lock.
+//! When the cache is full, the clock algorithm closes a file that was not read recently.
 
 use std::{
     collections::VecDeque,
@@ -18,17 +18,18 @@ use weir_core::disk::{Disk, DiskFile};
 
 use super::{Segment, path};
 
-/// The place of a segment's file in the cache.
+/// A segment's slot in the cache of open files.
 #[derive(Default)]
 pub(super) struct CachedFile {
     file: ArcSwapOption<Arc<dyn DiskFile>>,
-    /// `true` if it was read since the clock passed it.
+    /// `true` if the file was read since the clock hand last passed it.
     is_used: AtomicBool,
 }
 
 /// The segments whose files are open.
 pub(super) struct OpenSegments {
-    /// Next to be closed first. A blocking mutex: never held during a call to the disk.
+    /// The segments with an open file, starting with the next one to close. The blocking mutex is
+    /// never held during disk I/O.
     clock: Mutex<VecDeque<Weak<Segment>>>,
     most: usize,
 }
@@ -36,7 +37,7 @@ pub(super) struct OpenSegments {
 impl CachedFile {
     /// Calls `read` with the file, if it is open.
     pub(super) fn with<T>(&self, read: impl FnOnce(&Arc<dyn DiskFile>) -> T) -> Option<T> {
-        // Even a store of the same value would take it out of the other cores' caches.
+        // Even storing the same value would invalidate the flag in the other cores' caches.
         if !self.is_used.load(Relaxed) {
             self.is_used.store(true, Relaxed);
         }
@@ -52,7 +53,7 @@ impl OpenSegments {
         }
     }
 
-    /// The file of a segment, opened if necessary. Blocks.
+    /// Returns the file of a segment, opening it if necessary. Blocks.
     pub(super) fn file(
         &self,
         disk: &dyn Disk,
@@ -66,7 +67,7 @@ impl OpenSegments {
         Ok(file)
     }
 
-    /// Keeps the file of a segment open, at the cost of another one if the cache is full.
+    /// Caches the open file of a segment, closing another file if the cache is full.
     pub(super) fn keep(&self, segment: &Arc<Segment>, file: Arc<dyn DiskFile>) {
         let mut clock = self.clock.lock();
         if segment.cached.file.load().is_some() {

@@ -12,45 +12,46 @@ use crate::{
     volume::Reservation,
 };
 
-/// Jobs with new blobs that may wait; more wait before they are queued. A group of
-/// this many is far more than a sync needs to pay off.
+/// Maximum number of queued jobs with new blobs. Further writers wait for a permit. A group of this
+/// many is far more than is needed to amortize a sync.
 const QUEUE_LEN: usize = 1024;
 
-/// Most bytes of a group with several jobs, so that some are written while others are synced.
+/// Maximum size in bytes of a group that has several jobs, so that one group can be written while
+/// others are synced.
 const WRITE_BYTES: u64 = GROUP_BYTES / 4;
 
-/// Job of the appender.
+/// A job for the appender thread.
 pub(crate) enum Job {
-    /// New blobs: one answer for the lot.
+    /// Appends new blobs, with one response for all of them.
     Put {
         records: Vec<NewRecord>,
         reservation: Reservation,
-        /// The part of the reservation that durable records have taken.
+        /// The part of the reservation that durable records have used, in bytes.
         stored_bytes: u64,
         answer: oneshot::Sender<Result<(), Error>>,
-        /// Counts against the length of the queue.
+        /// The permit that counts this job towards the queue's length limit.
         permit: OwnedSemaphorePermit,
     },
-    /// Blobs that survive the eviction of their segment and move to a new one.
+    /// Moves blobs that survive the eviction of their segment to the active segment.
     Copy {
         records: Vec<(NewRecord, Location)>,
         answer: oneshot::Sender<Result<(), Error>>,
     },
-    /// Asks for the position up to which all records are durable and in the index.
+    /// Requests the position up to which all records are durable and in the index.
     DurablePosition {
         answer: oneshot::Sender<Result<Location, Error>>,
     },
-    /// Seals the active segment. The answer is the number of the next one.
+    /// Seals the active segment. The response is the number of the next segment.
     Seal {
-        /// `true` if the caller takes that number for a segment of its own.
+        /// `true` if the caller reserves that number for a segment that it writes itself.
         takes_number: bool,
         answer: oneshot::Sender<Result<u32, Error>>,
     },
 }
 
-/// Queue of the appender.
+/// The queue of jobs for the appender thread.
 pub(crate) struct Queue {
-    // A blocking mutex: held to push and to take, never across an await.
+    // A blocking mutex, held only to push or take jobs and never across an await.
     waiting: Mutex<Waiting>,
     arrived: Condvar,
     permits: Arc<Semaphore>,
@@ -77,7 +78,7 @@ impl Queue {
         permit.map_err(|_| closed())
     }
 
-    /// Queues new records; returns when they are durable and in the index.
+    /// Queues new records, and returns when they are durable and in the index.
     pub(crate) async fn put(
         &self,
         records: Vec<NewRecord>,
@@ -100,7 +101,7 @@ impl Queue {
         self.submit(|answer| Job::Copy { records, answer })
     }
 
-    /// The position before which all records are durable and in the index. Blocks.
+    /// Returns the position before which all records are durable and in the index. Blocks.
     pub(crate) fn durable_position(&self) -> Result<Location, Error> {
         self.submit(|answer| Job::DurablePosition { answer })
     }
@@ -114,8 +115,8 @@ impl Queue {
         })
     }
 
-    /// Returns the number for a segment that is written elsewhere. Seals the active segment, since
-    /// only the newest may grow. Blocks.
+    /// Reserves a number for a segment that the caller writes itself. Seals the active segment,
+    /// since only the newest segment may grow. Blocks.
     pub(crate) fn take_number(&self) -> Result<u32, Error> {
         let takes_number = true;
         self.submit(|answer| Job::Seal {
@@ -142,7 +143,7 @@ impl Queue {
         }
     }
 
-    /// Stops the appender; with `drain` after all waiting jobs are done.
+    /// Stops the appender. If `drain` is set, it finishes the queued jobs first.
     pub(crate) fn stop(&self, drain: bool) {
         let mut waiting = self.waiting.lock();
         waiting.stopped = true;
@@ -153,7 +154,8 @@ impl Queue {
         self.arrived.notify_one();
     }
 
-    /// The next group, in order of arrival; `None` at the end.
+    /// Waits for jobs, and returns the next group in order of arrival. Returns `None` once the
+    /// queue is stopped and empty.
     pub(crate) fn take(&self) -> Option<Vec<Job>> {
         let mut waiting = self.waiting.lock();
         while waiting.jobs.is_empty() {

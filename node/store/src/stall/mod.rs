@@ -22,30 +22,32 @@ use tokio::sync::Notify;
 
 pub(crate) use self::watched_disk::WatchedDisk;
 
-/// Time without a completed sync after which a pending call stalls the volume. A third of the
-/// time that a gateway waits for a step of an upload, so that a stand-in can still take it.
+/// The number of seconds without a completed sync after which a pending call stalls the volume.
+/// This is a third of a gateway's timeout for one step of an upload, so that a fallback replica can
+/// still take the upload.
 pub(crate) const SILENT_SECONDS: u64 = 10;
 
-/// Age at which a pending call stalls the volume even though other calls complete.
+/// The number of seconds after which a pending call stalls the volume even though other calls
+/// complete.
 pub(crate) const STUCK_SECONDS: u64 = 60;
 
-/// See the [module](self).
+/// Detects a disk that hangs instead of failing. See the [module](self).
 #[derive(Default)]
 pub(crate) struct StallDetector {
     // A blocking mutex: never held during a call to the disk.
     state: Mutex<State>,
     stop: Condvar,
-    /// Changed only with `state` locked.
+    /// Whether the volume is stalled. It is changed only while `state` is locked.
     is_stalled: AtomicBool,
     began: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// Calls that have not returned, oldest first: no more than there are threads.
+    /// The calls that have not returned, oldest first. There is at most one per thread.
     pending: BTreeMap<u64, Call>,
     calls: u64,
-    /// Seconds that the watchdog has counted.
+    /// The number of seconds that the watchdog has counted.
     second: u64,
     last_sync_second: u64,
     is_stopped: bool,
@@ -69,19 +71,20 @@ impl StallDetector {
         }
     }
 
-    /// Age of the oldest call that has not returned; zero if there is none.
+    /// Returns the age of the oldest call that has not returned, or zero if there is none.
     pub(crate) fn oldest(&self) -> Duration {
         let state = self.state.lock();
         let oldest = state.pending.values().next();
         oldest.map_or(Duration::ZERO, |call| call.began.elapsed())
     }
 
-    /// Runs a call to the disk, which counts as pending meanwhile.
+    /// Runs a disk operation, and registers it as pending until it returns.
     fn write<T>(&self, call: impl FnOnce() -> T) -> T {
         self.watch(false, call)
     }
 
-    /// As [`Self::write`], for the sync of a file: its end shows that the disk works.
+    /// Like [`Self::write`], but for the sync of a file, whose completion shows that the disk
+    /// works.
     fn sync<T>(&self, call: impl FnOnce() -> T) -> T {
         self.watch(true, call)
     }

@@ -6,8 +6,9 @@ use weir_core::disk::{DirEntry, Disk, DiskFile};
 
 use super::StallDetector;
 
-/// See the [module](self). Reads pass through. Queries of the volume are watched like writes:
-/// the store makes them every few seconds, so they reveal an idle network mount that hangs.
+/// A disk wrapper that reports pending writes to the stall detector; see the [module](self). Reads
+/// are not watched. Volume queries are watched like writes: the store makes them every few seconds,
+/// so they reveal an idle network mount that hangs.
 pub(crate) struct WatchedDisk {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) detector: Arc<StallDetector>,

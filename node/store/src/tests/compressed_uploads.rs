@@ -1,4 +1,5 @@
-//! Protects: uploads that come as frames are written once, in that form, and only where allowed.
+//! Protects: uploads that arrive as compressed frames are written once, in that form, and only if
+//! compression is enabled.
 
 use std::sync::Arc;
 
@@ -34,7 +35,8 @@ async fn stream(store: &LocalStore, blob: &Bytes, lengths: &[usize]) {
     upload.commit().await.unwrap();
 }
 
-/// Which frames are stored compressed, after checking that they are the blob.
+/// Checks that the stored frames match the blob, and returns for each frame whether it is
+/// compressed.
 async fn stored_form(store: &LocalStore, blob: &Bytes) -> Vec<bool> {
     let digest = Digest::of(blob);
     let frames = store.get_frames(digest).await.unwrap();

@@ -1,4 +1,5 @@
-//! Protects: compression changes only the space that blobs take, and needs little to do so.
+//! Protects: compression changes only the space that blobs take, and needs little extra space to do
+//! so.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -47,7 +48,7 @@ async fn read(
     collect(store.get(digest, ByteRange { offset, length }).await?).await
 }
 
-/// A blob whose second frame is incompressible.
+/// Returns a blob whose second frame is incompressible.
 pub(super) fn mixed(seed: u64, len: usize) -> Bytes {
     let mut bytes = compressible(seed, len).to_vec();
     bytes[FRAME_BYTES..2 * FRAME_BYTES].copy_from_slice(&sample(seed, FRAME_BYTES));

@@ -27,7 +27,7 @@ fn open(disk: &SimDisk) -> Arc<LocalStore> {
     LocalStore::open(small(), Arc::new(disk.clone())).unwrap()
 }
 
-/// A store with blobs in several segments, all sealed.
+/// Creates a store with blobs in several segments, all sealed.
 async fn sealed() -> (SimDisk, Vec<Digest>) {
     let disk = SimDisk::new();
     let store = open(&disk);
@@ -61,8 +61,8 @@ async fn a_sealed_segment_lists_its_records() {
     assert_eq!(listed, stored.len());
 }
 
-/// With a table or without, whole or damaged: the same blobs go, and those that are
-/// wanted move on.
+/// Whether the table of contents is intact, damaged or missing, the same blobs are evicted and the
+/// same blobs survive.
 #[tokio::test]
 async fn eviction_needs_no_table() {
     let (disk, stored) = sealed().await;
@@ -89,8 +89,8 @@ async fn eviction_needs_no_table() {
     }
 }
 
-/// Whoever uploads bytes that look like a table takes no neighbour out of the index
-/// when the segment ends behind them in a crash.
+/// A blob whose bytes look like a table of contents cannot remove its neighbours from the index,
+/// even if a crash truncates the segment right after it.
 #[tokio::test]
 async fn a_table_forged_inside_a_blob_is_never_believed() {
     let disk = SimDisk::new();
@@ -105,12 +105,12 @@ async fn a_table_forged_inside_a_blob_is_never_believed() {
     }
     let mut body = vec![7; 400];
     body.extend(forged.finish());
-    // Up to the end of the record, as it has to be.
+    // Pad the blob so that the forged table ends exactly where the record ends.
     body.splice(..0, vec![7; 8 - body.len() % 8]);
     stored.push(put_bytes(&*store, Bytes::from(body)).await.unwrap());
     let mut disk = disk.after_power_cut(disk.operations(), Keep::Nothing);
     drop(store);
-    // The first start cuts the segment off, the second finds it so.
+    // The first start truncates the segment, and the second finds it truncated.
     for _ in 0..2 {
         let store = open(&disk);
         let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
@@ -146,7 +146,7 @@ async fn records_inside_a_blob_plant_no_result_and_no_time() {
         assert!(!store.index.contains(&planted), "{is_sealed}");
         let now = store.clock.now();
         assert!(now < TIME_MAX, "{is_sealed}");
-        // The true record behind the damage keeps its lease.
+        // The genuine record after the damage keeps its lease.
         let lease_end = store.index.lease_state(&after).unwrap().lease_end;
         assert!(lease_end > now + Lease::SHORT.seconds, "{is_sealed}");
     }

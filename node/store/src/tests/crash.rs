@@ -1,5 +1,5 @@
-//! Power cuts after each operation of a workload: what was acknowledged is
-//! there byte for byte, what is there hashes to its name, and the store works.
+//! Simulates a power cut after each disk operation of a workload. Every acknowledged blob must be
+//! intact, every blob present must match its digest, and the store must work.
 
 use std::{collections::BTreeSet, path::Path, sync::Arc};
 
@@ -16,12 +16,12 @@ use crate::{
     Capacity, LocalStore, StoreConfig, fsck, layout::checkpoint, leases::marker, segments,
 };
 
-/// A blob, and after how many operations its put was answered.
+/// An acknowledged blob, with the number of disk operations after which its put was acknowledged.
 struct Acknowledged {
     digest: Digest,
     bytes: Bytes,
     after: usize,
-    /// Operations after which it may have been evicted.
+    /// The number of disk operations after which the blob may have been evicted.
     until: usize,
 }
 
@@ -47,7 +47,7 @@ async fn upload(store: &LocalStore, disk: &SimDisk, bytes: Bytes) -> Acknowledge
     }
 }
 
-/// Opens what each power cut leaves, from `from` operations on.
+/// Simulates a power cut after each disk operation from `from` on, and checks the recovered store.
 async fn check_cuts(disk: &SimDisk, from: usize, blobs: &[Acknowledged], samples: u64) {
     for at in from..=disk.operations() {
         let sampled = (0..samples).map(Keep::Sampled);
@@ -97,7 +97,7 @@ async fn check_cut(disk: &SimDisk, at: usize, keep: Keep, blobs: &[Acknowledged]
     assert!(found.is_empty(), "{}", context());
 }
 
-/// The plainest case, in a moment: small, in more than one piece, and a file.
+/// The simplest and fastest case: a small blob, a blob in several pieces, and a large blob.
 #[tokio::test]
 async fn what_was_answered_survives_a_cut_right_after() {
     for (seed, len) in [(11, 100), (12, 70_000), (13, (1 << 20) + 1)] {
@@ -110,7 +110,7 @@ async fn what_was_answered_survives_a_cut_right_after() {
     }
 }
 
-/// A store in which groups are large enough to be written while earlier ones are synced.
+/// Opens a store whose groups are large enough to be written while earlier ones are synced.
 fn open_pipelined(disk: &SimDisk) -> Arc<LocalStore> {
     let config = StoreConfig {
         segment_bytes: 4 << 20,
@@ -119,7 +119,7 @@ fn open_pipelined(disk: &SimDisk) -> Arc<LocalStore> {
     LocalStore::open(config, Arc::new(disk.clone())).unwrap()
 }
 
-/// Uploads twelve blobs of 500 KB at once, each twice; returns the uploads that succeeded.
+/// Uploads twelve blobs of 500 KB concurrently, each twice. Returns the uploads that succeeded.
 async fn upload_overlapping(store: &LocalStore, disk: &SimDisk) -> Vec<Acknowledged> {
     let blobs: Vec<_> = (500..512).map(|seed| sample(seed, 500_000)).collect();
     let uploads = blobs.iter().chain(&blobs).map(async |bytes| {
@@ -134,8 +134,8 @@ async fn upload_overlapping(store: &LocalStore, disk: &SimDisk) -> Vec<Acknowled
     uploads.into_iter().flatten().collect()
 }
 
-/// A checkpoint covers a part of a segment, which is empty after a crash and removed.
-/// What comes next must not seem to be covered.
+/// A checkpoint covers part of a segment that is empty after a crash and is removed. Later records
+/// must not appear to be covered by that checkpoint.
 #[tokio::test]
 async fn the_number_of_a_segment_that_has_gone_is_not_given_again() {
     let disk = SimDisk::new();
@@ -161,8 +161,8 @@ async fn the_number_of_a_segment_that_has_gone_is_not_given_again() {
 mod slow {
     use super::*;
 
-    /// P6: a lease that was promised lasts through a cut at any moment after it, and
-    /// what was idle goes at once where all leases are known.
+    /// P6: a granted lease survives a power cut at any later moment, and idle blobs can be evicted
+    /// immediately if all leases are known.
     #[tokio::test]
     async fn leases_survive_a_cut_anywhere() {
         let disk = SimDisk::new();
@@ -172,7 +172,7 @@ mod slow {
             blobs.push(put(&store, &disk, 600 + seed, len).await.digest);
         }
         store.clock.advance(LEASE_OVER);
-        // The last one is left alone; a checkpoint comes between the others.
+        // The last blob gets no lease. A checkpoint is written between the leases of the others.
         let mut promised = Vec::new();
         for digest in &blobs[..3] {
             let missing = store.find_missing(&[*digest], Lease::SHORT).await;
@@ -216,7 +216,7 @@ mod slow {
         blobs.push(put(&store, &disk, 499, 9_000).await);
         drop(store);
         check_cuts(&disk, 0, &blobs, 3).await;
-        // And without the checkpoint, from the segments alone.
+        // Also recover without the checkpoint, from the segments alone.
         let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
         cut.remove(Path::new(checkpoint::PATH)).unwrap();
         check_cut(&cut, cut.operations(), Keep::Everything, &blobs).await;
@@ -329,7 +329,8 @@ mod long {
         check_cuts(&disk, from, &blobs, 3).await;
     }
 
-    /// A power cut keeps any part of the last group, which is no damage.
+    /// A power cut may preserve any part of the last group commit, which must not be reported as
+    /// damage.
     #[tokio::test]
     async fn a_group_that_was_cut_off_raises_no_alarm() {
         let disk = SimDisk::new();
@@ -371,7 +372,8 @@ mod long {
         blobs.push(put(&store, &disk, 5, 900).await);
         drop(store);
         check_cuts(&disk, from, &blobs, 1).await;
-        // And from the files alone, where both forms may exist.
+        // Also recover from the files alone, where both the plain and the compressed form may
+        // exist.
         for at in from..=disk.operations() {
             let cut = disk.after_power_cut(at, Keep::Sampled(at as u64));
             assert!(fsck::check(&cut).unwrap().is_clean(), "cut after {at}");

@@ -13,7 +13,7 @@ use weir_core::{
 use super::{compressible, small};
 use crate::{LocalStore, files, segments};
 
-/// A store with a small and a large compressed blob.
+/// Opens a store with one small and one large compressed blob.
 async fn store(disk: &SimDisk) -> (Arc<LocalStore>, [Bytes; 2]) {
     let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
     let blobs = [compressible(1, 300_000), compressible(2, (1 << 20) + 9_000)];

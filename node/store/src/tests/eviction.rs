@@ -28,7 +28,7 @@ fn open() -> Arc<LocalStore> {
     LocalStore::open(config(), Arc::new(SimDisk::new())).unwrap()
 }
 
-/// Puts until one is rejected.
+/// Stores blobs until one is rejected.
 async fn fill(store: &LocalStore, seeds: std::ops::Range<u64>) -> (Vec<Digest>, Option<Error>) {
     let mut stored = Vec::new();
     for seed in seeds {
@@ -76,14 +76,14 @@ mod slow {
         ));
         // (Down to the high-water mark the store may evict at any time.)
         assert!(held(&store, &stored) > stored.len() / 10 * 9);
-        // Once the leases are over there is room.
+        // Once the leases have expired, there is free space again.
         let (more, rejected) = fill(&store, 1000..1010).await;
         assert!(rejected.is_none(), "{rejected:?}");
         assert_eq!(held(&store, &more), more.len());
         assert!(held(&store, &stored) < stored.len());
     }
 
-    /// P6: what is agreed for FindMissing holds for uploads and reads as well.
+    /// P6: the lease setting applies to uploads and reads, as well as to FindMissing.
     #[tokio::test]
     async fn uploads_and_reads_lease_for_as_long_as_is_agreed() {
         let store = open();
@@ -91,7 +91,8 @@ mod slow {
         let (stored, rejected) = fill(&store, 0..1000).await;
         assert!(rejected.is_some());
         store.clock.advance(80);
-        // Read, and so leased until 140 at least; the others are not any more.
+        // Reading these blobs leases them until at least 140. The leases of the others have
+        // expired.
         let read = &stored[..20];
         assert!(store.get_batch(read).await.iter().all(Result::is_ok));
         store.clock.advance(50);
@@ -101,7 +102,7 @@ mod slow {
         assert_eq!(held(&store, read), read.len(), "what was read is leased");
         assert!(held(&store, &stored) < stored.len());
 
-        // Longer or shorter, it is kept in a crash.
+        // A lease survives a crash, whether it is longer or shorter than the default.
         let disk = SimDisk::new();
         let open = || LocalStore::open(config(), Arc::new(disk.clone())).unwrap();
         for seconds in [60, 2 * Lease::SHORT.seconds] {
@@ -125,7 +126,7 @@ mod slow {
         let (stored, _) = fill(&store, 0..1000).await;
         store.clock.advance(LEASE_OVER);
         let (loved, cold): (Vec<_>, Vec<_>) = stored.iter().partition(|digest| digest.hash[0] < 64);
-        // Used but not leased: a second chance is all they have.
+        // These blobs are used but not leased, so they have only a second chance.
         let none = Lease::of(0);
         assert!(store.find_missing(&loved, none).await.unwrap().is_empty());
         store.clock.advance(10);
@@ -221,8 +222,8 @@ mod slow {
         upload.write(bytes.slice(1 << 20..)).await.unwrap();
         upload.commit().await.unwrap();
         assert!(held(&store, &stored) <= 5);
-        // All that was promised is used or given back. Closed, so that nothing is evicted
-        // between the two looks.
+        // All reserved space is now either used or released. Close the store, so that nothing is
+        // evicted between the two measurements.
         store.close();
         let cut = disk.after_power_cut(disk.operations(), Keep::Everything);
         let again = LocalStore::open(config, Arc::new(cut)).unwrap();
@@ -230,8 +231,8 @@ mod slow {
         assert_eq!(held(&again, &[Digest::of(&bytes)]), 1);
     }
 
-    /// After a stop and after a crash alike: what was idle makes room for uploads at
-    /// once, what was asked for stays.
+    /// After both a clean stop and a crash, idle blobs are evicted for new uploads immediately, and
+    /// leased blobs stay.
     #[tokio::test]
     async fn a_full_store_goes_on_after_a_crash() {
         for closed in [true, false] {
@@ -254,16 +255,16 @@ mod slow {
             assert_eq!(held(&store, &new), new.len());
             assert_eq!(held(&store, asked), asked.len(), "closed {closed}");
             assert!(held(&store, idle) < idle.len());
-            // They end as they would have ended.
+            // The leases expire at their original time.
             store.clock.advance(LEASE_OVER);
             store.evict(u64::MAX);
-            // All but what lies in the segment in use.
+            // Everything is evicted except the blobs in the active segment.
             assert!(store.report().blobs < 10, "closed {closed}");
         }
     }
 
-    /// Without space for the lease journal every blob counts as leased after a crash;
-    /// with space again it does not.
+    /// If there is no space for the lease journal, every blob counts as leased after a crash. Once
+    /// there is space again, that no longer applies.
     #[tokio::test]
     async fn leases_without_space_to_write_them_down_are_kept_all_the_same() {
         let disk = SimDisk::new();
@@ -273,7 +274,7 @@ mod slow {
         store.write_checkpoint();
         disk.set_capacity(0);
         let renew = async |store: &LocalStore| {
-            // Until the files of the journal are full.
+            // Renew leases until the journal's files are full.
             for _ in 0..100_000 / 20 / stored.len() {
                 store.clock.advance(Lease::SHORT.seconds);
                 let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
@@ -298,8 +299,8 @@ mod slow {
         assert_eq!(held(&store, &stored), 0);
     }
 
-    /// A store that is full of leased blobs still writes its index down, whose room is
-    /// kept free; an index that finds none leaves nothing behind.
+    /// A store that is full of leased blobs still writes its checkpoint, because space is reserved
+    /// for it. A checkpoint that does not fit leaves no file behind.
     #[tokio::test]
     async fn a_full_store_has_space_for_its_checkpoint() {
         let disk = SimDisk::new();
@@ -316,7 +317,7 @@ mod slow {
         assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
         let stored = store.report().blobs;
         assert!(stored > 10_000, "only {stored} fit");
-        // One beside the last.
+        // Write a second checkpoint while the previous one exists.
         store.write_checkpoint();
         store.close();
         let written = checkpoint::Reader::open(&disk).unwrap().unwrap();
@@ -330,8 +331,8 @@ mod slow {
         assert_eq!(store.report().volume, VolumeState::Refusing);
     }
 
-    /// A store that had nothing to evict looks again: it is no reason to reject that
-    /// all was leased, or lay in the segment in use, a while ago.
+    /// A store that found nothing to evict searches again later. It must not reject a write just
+    /// because everything was leased, or in the active segment, a while ago.
     #[tokio::test]
     async fn eviction_begins_again_by_itself() {
         let config = StoreConfig {

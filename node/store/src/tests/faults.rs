@@ -32,8 +32,7 @@ async fn read(store: &LocalStore, digest: Digest) -> Result<Bytes, Error> {
     collect(store.get(digest, ByteRange::ALL).await?).await
 }
 
-/// Puts some blobs one after another; those that were acknowledged, and the
-/// first error.
+/// Stores some blobs one after another. Returns those that were acknowledged, and the first error.
 async fn put_some(store: &LocalStore) -> (Vec<Digest>, Option<Error>) {
     let mut stored = Vec::new();
     for (seed, len) in [
@@ -52,7 +51,7 @@ async fn put_some(store: &LocalStore) -> (Vec<Digest>, Option<Error>) {
     (stored, None)
 }
 
-/// A disk with some blobs on which the store was closed.
+/// Returns the disk of a closed store that holds some blobs.
 async fn filled() -> (SimDisk, Vec<Digest>) {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
@@ -97,7 +96,7 @@ async fn a_full_volume_refuses_and_is_not_fenced() {
     assert_eq!(store.report().volume, VolumeState::Ok);
 }
 
-/// Flips a bit at each of many places of each file, one at a time.
+/// Flips one bit at a time at many offsets of a file, and runs `check` for each.
 async fn flip(disk: &SimDisk, path: &Path, mut check: impl AsyncFnMut(SimDisk, u64)) {
     let len = disk.open(path).unwrap().len().unwrap();
     let step = (len / 60).max(1);
@@ -111,8 +110,8 @@ async fn flip(disk: &SimDisk, path: &Path, mut check: impl AsyncFnMut(SimDisk, u
     }
 }
 
-/// Every blob is either exact, or missing, or told to be damaged; of those
-/// that are not exact at most `most`.
+/// Checks that every blob is intact, missing or reported as damaged, and that at most `most` are
+/// not intact.
 async fn check_damaged(disk: SimDisk, stored: &[Digest], most: usize, context: &str) {
     let store = open(&disk).unwrap();
     let mut lost = Vec::new();
@@ -126,7 +125,7 @@ async fn check_damaged(disk: SimDisk, stored: &[Digest], most: usize, context: &
     assert!(lost.len() <= most, "{context}: lost {lost:?}");
     let missing = store.find_missing(stored, Lease::SHORT).await.unwrap();
     assert_eq!(missing.len(), lost.len(), "{context}");
-    // What was lost can be brought again.
+    // The lost blobs can be uploaded again.
     for (seed, len) in [(1, 50), (2, 30_000), (3, 40_000), (5, 8), (6, 60_000)] {
         let digest = put_bytes(&*store, sample(seed, len)).await.unwrap();
         assert!(read(&store, digest).await.is_ok(), "{context}");
@@ -182,7 +181,7 @@ async fn an_upload_that_is_dropped_leaves_no_file_and_no_space_taken() {
         }
         drop(upload);
     }
-    // Files are removed behind the caller's back, and then their room is free.
+    // Temporary files are removed in the background, and only then is their space free.
     while store.volume.used() != used {
         tokio::task::yield_now().await;
     }
@@ -191,7 +190,7 @@ async fn an_upload_that_is_dropped_leaves_no_file_and_no_space_taken() {
 
 #[tokio::test]
 async fn a_record_forged_inside_a_blob_is_never_believed() {
-    // A record whose checksums are right and whose digest is a lie.
+    // A record with correct checksums but the wrong digest.
     let forged = Digest::of(b"the true bytes");
     let lie = Verified::of(Bytes::from_static(b"something else"));
     let lie = NewRecord::new(lie, 0, LeaseState::default());
@@ -236,7 +235,7 @@ async fn another_format_is_refused() {
     assert!(fsck::check(&disk).err().is_some_and(is_refusal));
 }
 
-/// Blobs in several segments, without a checkpoint.
+/// Returns a disk with blobs in several segments, but no checkpoint.
 async fn without_checkpoint() -> (SimDisk, Vec<Digest>) {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
@@ -263,8 +262,8 @@ fn segment_files(disk: &SimDisk) -> Vec<std::path::PathBuf> {
         .collect()
 }
 
-/// Only the newest segment may end in a write that was cut off; in an older one
-/// the same is damage, to be told and kept.
+/// Only the newest segment may end in a torn write. The same in an older segment is damage, which
+/// must be reported and left in place.
 #[tokio::test]
 async fn rot_at_the_end_of_an_older_segment_is_told() {
     let (disk, _) = without_checkpoint().await;
@@ -279,8 +278,8 @@ async fn rot_at_the_end_of_an_older_segment_is_told() {
     assert!(!report.is_clean(), "{report}");
 }
 
-/// P10: what a process lacks says nothing of the volume. A name that was given
-/// and could not be made sure of is taken back.
+/// P10: running out of file descriptors is not a fault of the volume. A rename that could not be
+/// synced is undone.
 #[tokio::test]
 async fn a_lack_of_handles_is_told_and_leaves_nothing() {
     for handles in 0..5 {
@@ -291,7 +290,7 @@ async fn a_lack_of_handles_is_told_and_leaves_nothing() {
         let stored = put_bytes(&*store, content.clone()).await;
         disk.set_handles(u64::MAX);
         match stored {
-            // The last round has as many as it takes.
+            // The last round has enough file descriptors.
             Ok(_) => assert_eq!(handles, 4),
             Err(error) => assert!(matches!(error, Error::Exhausted(_)), "{handles}: {error}"),
         }
@@ -307,8 +306,8 @@ async fn a_lack_of_handles_is_told_and_leaves_nothing() {
     }
 }
 
-/// However large the file is, finding it damaged reads no more than was asked for;
-/// and a good copy that came meanwhile is left alone.
+/// Detecting damage reads no more than was requested, however large the file is. An intact copy
+/// that arrived in the meantime is left alone.
 #[tokio::test]
 async fn damage_to_a_large_file_costs_one_read_and_no_other_copy() {
     let disk = SimDisk::new();
@@ -330,7 +329,7 @@ async fn damage_to_a_large_file_costs_one_read_and_no_other_copy() {
     assert_eq!(read(&store, digest).await.unwrap(), content);
 }
 
-/// Damaged files are kept to be looked at, and take no room for ever.
+/// The newest damaged files are retained for inspection, and older ones are deleted.
 #[tokio::test]
 async fn the_newest_damaged_files_are_kept() {
     let disk = SimDisk::new();
@@ -350,7 +349,7 @@ async fn the_newest_damaged_files_are_kept() {
     assert_eq!(store.quarantined().len(), 7);
 }
 
-/// Files of large blobs and of uploads.
+/// Returns the files of large blobs and of uploads.
 fn files_of(disk: &SimDisk) -> Vec<String> {
     let mut found = Vec::new();
     for first in 0..=u8::MAX {
@@ -365,8 +364,8 @@ fn files_of(disk: &SimDisk) -> Vec<String> {
 mod slow {
     use super::*;
 
-    /// Large uploads are synced while they are received. The kernel tells the error of a sync once, so
-    /// that the last one may well succeed.
+    /// Large uploads are synced while they are received. The kernel reports a sync error only once,
+    /// so the final sync may succeed after an earlier one failed.
     #[tokio::test]
     async fn a_failed_sync_within_an_upload_fails_it() {
         for nth in 1..=3 {
@@ -446,8 +445,8 @@ mod long {
         }
     }
 
-    /// A disk that does not answer for a while must not cost what is on it: opening
-    /// may neither cut off nor remove what it cannot read.
+    /// A disk that is temporarily unreadable must not lose its data: opening the store may neither
+    /// truncate nor remove what it cannot read.
     #[tokio::test]
     async fn what_cannot_be_read_at_start_is_left_where_it_is() {
         let (disk, stored) = without_checkpoint().await;
@@ -457,13 +456,13 @@ mod long {
             for offset in [0, 100, 40_000] {
                 let disk = disk.after_power_cut(0, Keep::Everything);
                 disk.fail_reads(file, offset).unwrap();
-                // It may open without the blobs in question, or reject.
+                // Opening may fail, or succeed without the unreadable blobs.
                 if let Ok(store) = open(&disk) {
                     store.close();
                 }
                 disk.fail_reads(file, u64::MAX).unwrap();
                 for path in [checkpoint::PATH, leases::marker::PATH] {
-                    // A checkpoint would only repeat what could not be read.
+                    // Remove the checkpoint, which would omit the blobs that could not be read.
                     let _ = disk.remove(Path::new(path));
                 }
                 let store = open(&disk).unwrap();

@@ -1,4 +1,4 @@
-//! Offline check: what it lists, against what a start finds.
+//! Compares the blobs that the offline check lists with those that the store finds at startup.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,7 +30,7 @@ async fn inventory(store: &LocalStore) -> Vec<Held> {
     store.list(&slots).await.unwrap()
 }
 
-/// Some blobs, a file among them; half of what was there before is dropped.
+/// Drops half of the existing blobs and stores some new ones, including a large one.
 async fn fill(store: &LocalStore, round: u64) {
     let mut held = inventory(store).await;
     held.truncate(held.len() / 2);
@@ -46,7 +46,7 @@ async fn a_list_says_where_and_leaves_out_what_is_damaged() {
     let disk = SimDisk::new();
     let store = open(&disk);
     let damaged = put_bytes(&*store, sample(2, 10_000)).await.unwrap();
-    // Behind it: the last record might have been cut off.
+    // Store more blobs after it, because damage to the last record could pass for a torn write.
     let small = put_bytes(&*store, sample(1, 20_000)).await.unwrap();
     let large = put_bytes(&*store, sample(3, 2 << 20)).await.unwrap();
     store.close();
@@ -70,7 +70,7 @@ async fn a_list_says_where_and_leaves_out_what_is_damaged() {
         )
     });
     assert!(left[&small].to_string().starts_with("segment "));
-    // The record, and the entry of the checkpoint that leads to it.
+    // Both the record and the checkpoint entry that points to it count as damaged.
     assert_eq!(report.damaged, 2, "{report}");
 }
 
@@ -104,9 +104,9 @@ async fn what_is_absent_is_damage_after_a_clean_stop_and_may_be_evicted_after_a_
 mod long {
     use super::*;
 
-    /// After a power cut anywhere, and closed or not: a check lists what a start
-    /// finds, copies that were dropped left out as far as they are for a start, and
-    /// calls nothing damaged that a cut explains.
+    /// After a power cut at any point, whether or not the store was closed, the check lists exactly
+    /// the blobs that a start finds, omitting the same dropped copies. It reports no damage that
+    /// the power cut explains.
     #[tokio::test]
     async fn a_list_is_what_a_start_would_find() {
         let disk = SimDisk::new();

@@ -1,4 +1,4 @@
-//! Protects: blobs of all digest functions are kept, verified and found again, each under its own
+//! Protects: blobs of all digest functions are stored, verified and found again, each under its own
 //! name.
 
 use std::{path::Path, sync::Arc};

@@ -74,7 +74,8 @@ async fn summaries_last_through_a_restart_and_versions_do_not() {
     }
 }
 
-/// Moves are no change of content: they must have nobody compare again.
+/// Moving a blob does not change the store's content, so it must not make peers compare summaries
+/// again.
 #[tokio::test]
 async fn only_what_comes_and_goes_changes_the_version() {
     let store = open_on(&SimDisk::new());
@@ -122,7 +123,7 @@ async fn copies_whose_leases_are_forgotten_are_told_as_leased_and_may_be_dropped
     assert_eq!(store.drop_copies(&[held]).await.unwrap(), 1);
 }
 
-/// The space of a drained node comes back though nothing is pushed to it.
+/// A drained node's space is reclaimed even though nothing is pushed to it.
 #[tokio::test]
 async fn what_was_dropped_leaves_the_disk() {
     let disk = SimDisk::new();
@@ -140,18 +141,18 @@ async fn what_was_dropped_leaves_the_disk() {
     held.retain(|held| held.digest != kept);
     assert_eq!(store.drop_copies(&held).await.unwrap(), 100);
     assert!(disk.open(&files::path(&large)).is_err());
-    // Answered by maintenance after it has removed empty segments.
+    // Maintenance responds to this request after it has removed the empty segments.
     store
         .maintenance
         .free_space(1, EvictionScope::Any)
         .await
         .unwrap();
-    // The first segment, and the one that grows.
+    // The first segment and the active one remain.
     assert_eq!(segment_files(), 2);
     assert!(store.volume.used() < 150_000);
     let bytes = store.read_batch(&[kept]).await.remove(0).unwrap();
     assert_eq!(Digest::of(&bytes), kept);
-    // Closed, nothing is left of the second.
+    // After closing the store, the second segment is removed too.
     store.close();
     drop(store);
     let store = open_on(&disk);
@@ -198,8 +199,8 @@ async fn a_closed_or_fenced_store_claims_nothing() {
     assert!(adopt(&store, &copy(3, 0, 0)).await.is_err());
 }
 
-/// A client's put that falls into one group with an adoption of the same blob
-/// must have its lease, whichever came first.
+/// If a client's put and an adoption of the same blob are in one group commit, the blob must get
+/// the put's lease, whichever came first.
 #[tokio::test]
 async fn a_put_beside_an_adoption_has_its_lease() {
     let store = open_on(&SimDisk::new());
@@ -219,8 +220,8 @@ async fn a_put_beside_an_adoption_has_its_lease() {
     }
 }
 
-/// Fills a store up to its high-water mark with blobs of which each was used
-/// `step` seconds after the one before it; their leases are over.
+/// Fills a store up to its high-water mark with blobs whose last uses are `step` seconds apart, and
+/// whose leases have expired.
 async fn fill(store: &LocalStore, step: u32) -> Vec<Digest> {
     let mut stored = Vec::new();
     for seed in 10_000.. {
@@ -240,14 +241,14 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
     let store = open_on(&SimDisk::new());
     let stored = fill(&store, 100).await;
     let oldest = listed(&store, stored[0]).await.idle_seconds;
-    // Older than all: there is no room, and from then on it is declined.
+    // A replica older than all stored blobs is rejected, and is declined from then on.
     let old = copy(1, oldest + 1_000, 0);
     assert!(!store.declines(&old.1), "nothing was evicted yet");
     let rejected = adopt(&store, &old).await.unwrap_err();
     assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
     assert!(store.declines(&old.1));
     assert!(stored.iter().all(|digest| is_present(&store, digest)));
-    // In between: older ones go, later ones do not.
+    // A replica of medium age evicts older blobs, but not newer ones.
     let middle = listed(&store, stored[stored.len() / 2]).await.idle_seconds;
     let copy_of_then = copy(2, middle, 0);
     assert!(!store.declines(&copy_of_then.1));
@@ -256,7 +257,7 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
     for digest in &stored[stored.len() / 2..] {
         assert!(is_present(&store, digest), "used later than the copy");
     }
-    // What went is declined, as it was; not if it were leased or used later.
+    // An evicted blob is declined, unless it has since been leased or used.
     let gone = Held {
         digest: stored[0],
         idle_seconds: oldest + 5,
@@ -276,12 +277,12 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
     ] {
         assert!(!store.declines(&other), "{other:?}");
     }
-    // A leased copy is admitted at the cost of any that is not.
+    // A leased replica is admitted, and may evict any unleased blob.
     adopt(&store, &copy(3, oldest + 9_000, 50)).await.unwrap();
-    // Once there is room again, nothing is declined.
+    // Once there is free space again, nothing is declined.
     let held = list(&store).await;
     store.drop_copies(&held[..held.len() / 2]).await.unwrap();
-    // Answered by maintenance after it has removed empty segments.
+    // Maintenance responds to this request after it has removed the empty segments.
     store
         .maintenance
         .free_space(1, EvictionScope::Any)
@@ -295,15 +296,15 @@ async fn an_old_copy_takes_space_from_older_blobs_only() {
 mod slow {
     use super::*;
 
-    /// Two full stores that hold different blobs and offer them to each other come
-    /// to rest: nothing moves for ever between eviction and repair.
+    /// Two full stores that hold different blobs and offer them to each other reach a steady state:
+    /// eviction and repair do not move blobs back and forth forever.
     #[tokio::test]
     async fn full_stores_that_offer_to_each_other_come_to_rest() {
         let (left, right) = (open_on(&SimDisk::new()), open_on(&SimDisk::new()));
         for (store, seeds) in [(&left, 0..400), (&right, 200..600)] {
             for seed in seeds {
                 store.clock.advance(60);
-                // The first evictions begin when leases of 3 h are over.
+                // The first evictions begin when the 3 h leases expire.
                 let _ = put_bytes(&**store, sample(seed, LEN)).await;
             }
             store.clock.advance(LEASE_OVER);

@@ -32,7 +32,7 @@ fn imports_are_found_in_paths_and_groups() {
     assert_eq!(imports(code), ["a", "c", "d", "h"]);
 }
 
-/// The code of a file or directory, without comments and tests.
+/// Returns the code of a file or directory, without comments and tests.
 fn production_code(path: &Path) -> String {
     if path.is_dir() {
         let entries = fs::read_dir(path).unwrap();
@@ -50,7 +50,7 @@ fn production_code(path: &Path) -> String {
         .collect()
 }
 
-/// The names that directly follow `crate::`, alone or in a group.
+/// Returns the names that directly follow `crate::`, alone or in a group.
 fn imports(code: &str) -> Vec<&str> {
     let mut starts = Vec::new();
     for path in code.split("crate::").skip(1) {

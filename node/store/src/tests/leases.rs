@@ -39,7 +39,7 @@ fn os() -> StoreConfig {
     }
 }
 
-/// The retention of a blob after a power cut now.
+/// Returns the lease state that a blob would have after a power cut now.
 fn after_cut(disk: &SimDisk, digest: &Digest) -> LeaseState {
     let cut = disk.after_power_cut(disk.operations(), Keep::Everything);
     let store = LocalStore::open(os(), Arc::new(cut)).unwrap();

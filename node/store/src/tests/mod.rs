@@ -38,11 +38,11 @@ mod unknown;
 mod volume;
 mod year;
 
-/// Seconds after which a lease is over, what is granted on top included.
+/// The number of seconds after which a lease has certainly expired, including the extra quarter.
 const LEASE_OVER: u32 = Lease::SHORT.seconds / 4 * 5 + 10;
 
 impl LocalStore {
-    /// Evicts as maintenance does; returns the bytes freed.
+    /// Evicts as the maintenance thread does, and returns the number of bytes freed.
     pub(super) fn evict(&self, want: u64) -> u64 {
         let eviction = self.eviction.clone();
         let want = Demand {
@@ -61,7 +61,7 @@ impl LocalStore {
     }
 }
 
-/// A store so small that segments fill up.
+/// Returns the configuration of a store so small that its segments fill up quickly.
 pub(super) fn small() -> StoreConfig {
     StoreConfig {
         capacity: Capacity::Bytes(64 << 20),
@@ -70,7 +70,7 @@ pub(super) fn small() -> StoreConfig {
     }
 }
 
-/// Bytes that compress to about a third.
+/// Returns bytes that compress to about a third of their size.
 pub(super) fn compressible(seed: u64, len: usize) -> Bytes {
     let mut bytes = sample(seed, len).to_vec();
     for block in bytes.chunks_mut(96) {

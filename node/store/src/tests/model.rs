@@ -65,7 +65,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// Two of three blobs are compressible.
+/// Generates the content of a blob. Two of three blobs are compressible.
 fn content(seed: u64, len: usize) -> Bytes {
     match seed % 3 {
         0 => sample(seed, len),
@@ -76,11 +76,11 @@ fn content(seed: u64, len: usize) -> Bytes {
 struct Run {
     disk: SimDisk,
     store: Arc<LocalStore>,
-    /// All that was ever stored.
+    /// Every blob that was ever stored.
     stored: BTreeMap<Digest, Bytes>,
-    /// Those that may not go until that store time.
+    /// The leased blobs, each with the store time until which it must not be evicted.
     leases: BTreeMap<Digest, u32>,
-    /// Leases by reads, which a crash may forget.
+    /// The leases granted by reads, which a crash may lose.
     read: BTreeMap<Digest, u32>,
 }
 
@@ -177,13 +177,13 @@ impl Run {
     fn reopen(&mut self) {
         let before = self.store.report();
         let now = self.store.clock.now();
-        // Dropped before the next is opened.
+        // Drop the old store before opening the next one on the same disk.
         self.store = open(&SimDisk::new());
         self.store = open(&self.disk);
         let after = self.store.report();
         assert!(after.blobs >= before.blobs, "{before:?} {after:?}");
-        // Store time may go back to what was written down; leases do not end
-        // sooner for it.
+        // The store time may go back to the last saved value. That does not make leases expire
+        // sooner.
         let back = now.saturating_sub(self.store.clock.now());
         for end in self.leases.values_mut().chain(self.read.values_mut()) {
             *end = end.saturating_sub(back);

@@ -1,5 +1,5 @@
-//! Protects: a lack of file descriptors fails one request, never the volume or a stored blob,
-//! and the store itself needs only a bounded number of them.
+//! Protects: running out of file descriptors fails one request, but never affects the volume or a
+//! stored blob, and the store itself needs only a bounded number of them.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -14,7 +14,7 @@ use weir_core::{
 use super::{LEASE_OVER, real_disk, small};
 use crate::LocalStore;
 
-/// Room for four segments and eight large blobs.
+/// Returns a file descriptor budget for four segments and eight large blobs.
 fn few() -> OpenFiles {
     OpenFiles::of(32)
 }
@@ -23,7 +23,7 @@ fn open(disk: &SimDisk) -> Arc<LocalStore> {
     LocalStore::open_within(small(), Arc::new(disk.clone()), few(), true).unwrap()
 }
 
-/// Blobs of which each takes a segment.
+/// Stores blobs that each fill a segment.
 async fn fill(store: &LocalStore, seeds: std::ops::Range<u64>) -> Vec<Digest> {
     let mut stored = Vec::new();
     for seed in seeds {
@@ -53,7 +53,7 @@ async fn a_store_keeps_a_bounded_number_of_segments_open() {
         let store = LocalStore::open_within(small(), real_disk(&dir), few(), true).unwrap();
         stored.extend(fill(&store, round * 20..round * 20 + 20).await);
         check_readable(&store, &stored).await;
-        // The active one may be open besides.
+        // The active segment may be open in addition.
         let open = open_below(&segments);
         assert!((1..=few().segments + 1).contains(&open), "{open}");
         store.close();

@@ -1,5 +1,5 @@
-//! Protects: after an erasure no file of the store contains a purged blob, wherever it was; its
-//! neighbours survive, also a power cut at any point; and nothing stores it again.
+//! Protects: after an erasure, no file of the store contains a purged blob, wherever it was stored.
+//! Its neighbours survive, even with a power cut at any point, and nothing stores it again.
 
 use std::{
     collections::BTreeSet,
@@ -36,7 +36,7 @@ async fn purge(store: &LocalStore, secrets: &[&Bytes]) {
     store.erase_purged().await.unwrap();
 }
 
-/// The files that contain the beginning of a secret.
+/// Returns the files that contain the beginning of `secret`.
 fn files_with(disk: &SimDisk, secret: &[u8]) -> Vec<PathBuf> {
     let named = [
         "",
@@ -62,7 +62,7 @@ fn files_with(disk: &SimDisk, secret: &[u8]) -> Vec<PathBuf> {
     found
 }
 
-/// Checks the disk as a power cut would leave it now.
+/// Asserts that no file would contain `secret` after a power cut now.
 #[track_caller]
 fn assert_erased(disk: &SimDisk, secret: &[u8]) {
     for keep in [Keep::Nothing, Keep::Everything] {
@@ -88,7 +88,7 @@ async fn listed(store: &LocalStore, digest: Digest) -> Held {
     held.into_iter().find(|held| held.digest == digest).unwrap()
 }
 
-/// A record of the key-value cache with its value inside.
+/// Returns a key-value cache record that contains its value inline.
 fn value_record(version: u32, content: &Bytes) -> Verified {
     let record = ActionRecord {
         action: BlobHash::from(Digest::of(b"key")).pack().to_vec().into(),
@@ -151,7 +151,8 @@ async fn copies_that_the_index_does_not_know_are_erased() {
     let (dropped, damaged, long) = (sample(1, 500), sample(2, 500), sample(3, LARGE));
     let digest = put_bytes(&*store, damaged.clone()).await.unwrap();
     let mut kept = neighbours(&store, 100..108).await;
-    // In the header of the first record: a scan cannot tell whose bytes follow.
+    // Damage the first record's header, so that a scan cannot tell which blob the following bytes
+    // belong to.
     disk.flip_bits(
         &segments::path(1),
         crate::layout::segment::SEGMENT_HEADER + 30,
@@ -285,7 +286,7 @@ async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
         value_record(1, &inlined),
         Verified::of(large.clone()),
     ]) {
-        // Each in a segment of its own, which is too long to be absorbed.
+        // Put each blob in its own segment, which is too long to be merged into another.
         kept.push(
             put_bytes(&*store, compressible(seed, 52_000))
                 .await
@@ -294,7 +295,7 @@ async fn compressed_blobs_are_erased_also_if_forgotten_or_inlined() {
         erased.push(put_blob(&*store, blob).await.unwrap());
     }
     store.compress_now().await.unwrap();
-    // What the disk holds of them is their frames.
+    // The disk holds these blobs as compressed frames, so search for those.
     let mut traces = Vec::new();
     for frames in store.read_frames_batch(&erased).await {
         let frame = frames.unwrap().remove(0);

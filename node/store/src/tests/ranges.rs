@@ -11,7 +11,8 @@ use weir_core::{
 use super::small;
 use crate::{LocalStore, files, segments};
 
-/// The requested part has a wrong bit; the other part of a file has none.
+/// A flipped bit fails reads of the part that contains it, while the other part of a file stays
+/// readable.
 #[tokio::test]
 async fn one_flipped_bit_gives_no_bytes_of_its_part() {
     for len in [200_000_usize, 3 << 20] {

@@ -1,5 +1,5 @@
-//! Protects: index memory, inodes and the shares of other teams are handled like disk space, and
-//! what is replaced or abandoned does not hold them.
+//! Protects: index memory, inodes and the shares of other teams are managed like disk space, and
+//! replaced or abandoned blobs release them.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use weir_core::{
 use super::{LEASE_OVER, small};
 use crate::{Capacity, INDEX_BYTES_PER_BLOB, LocalStore, StoreConfig};
 
-/// More than a segment takes, so it has a file of its own.
+/// A blob size just above the limit for segments, so that the blob gets its own file.
 const LARGE: usize = (1 << 20) + 1;
 
 fn open(disk: &SimDisk, config: StoreConfig) -> Arc<LocalStore> {
@@ -151,7 +151,7 @@ async fn overwrites_of_a_key_take_neither_index_nor_space() {
         Verified::of_within(bytes.freeze(), space)
     };
     let store = open(&disk, of_mib(2));
-    // Five times the capacity, within one lease.
+    // Write five times the capacity within one lease.
     for number in 1..=1_000 {
         put_blob(&*store, version(number)).await.unwrap();
     }

@@ -77,7 +77,7 @@ mod slow {
         };
 
         let store = open();
-        // The newest is not the last that comes.
+        // Store the versions in reverse, so that the newest does not arrive last.
         for version in (1..=VERSIONS).rev() {
             let of_version = |action: &ActionKey| {
                 spaces.map(|space| record(space, *action, version + space.namespace))
@@ -90,7 +90,7 @@ mod slow {
             }
         }
         check(&store).await;
-        // Like a crash: some are behind the checkpoint.
+        // Simulate a crash, with some records written after the checkpoint.
         drop(store);
         let store = open();
         check(&store).await;

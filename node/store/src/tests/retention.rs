@@ -23,7 +23,7 @@ fn open(disk: &SimDisk) -> Arc<LocalStore> {
     LocalStore::open(config, Arc::new(disk.clone())).unwrap()
 }
 
-/// Some small blobs and a large one.
+/// Stores some small blobs and a large one.
 async fn put(store: &LocalStore, seed: u64) -> Vec<Digest> {
     let mut stored = Vec::new();
     for seed in seed..seed + 50 {
@@ -34,7 +34,7 @@ async fn put(store: &LocalStore, seed: u64) -> Vec<Digest> {
     stored
 }
 
-/// Number of blobs that are left when as much as possible was evicted.
+/// Evicts as much as possible, and returns how many of `blobs` remain.
 fn left(store: &LocalStore, blobs: &[Digest]) -> usize {
     store.clock.advance(LEASE_OVER);
     store.evict(u64::MAX);
@@ -42,7 +42,7 @@ fn left(store: &LocalStore, blobs: &[Digest]) -> usize {
     held.count()
 }
 
-/// Pushes until one is rejected; returns the rejection.
+/// Pushes blobs until one is rejected, and returns the error.
 async fn loop_until_refused(push: impl AsyncFn(u64) -> Result<Digest, Error>) -> Error {
     for turn in 0..10_000 {
         if let Err(error) = push(turn).await {
@@ -63,12 +63,12 @@ mod slow {
         assert!(keep(1).await.unwrap().is_empty());
         store.set_retention_pass(1);
         assert_eq!(left(&store, &kept), 51);
-        // The segment that is written to stays.
+        // The active segment is not evicted.
         assert!(left(&store, &other) < 10);
         assert!(keep(2).await.unwrap().is_empty());
         store.set_retention_pass(2);
         assert_eq!(left(&store, &kept), 51);
-        // To be kept is no use: they are as idle as they were.
+        // A retention mark does not count as a use, so the idle times are unchanged.
         let slots: Vec<_> = kept.iter().map(Digest::slot).collect();
         for held in store.list(&slots).await.unwrap() {
             assert!(held.idle_seconds > LEASE_OVER && held.pass == 2, "{held:?}");
@@ -90,7 +90,7 @@ mod slow {
         let large = |seed| put_bytes(&*store, sample(seed, 5 << 20));
         let first = large(1).await.unwrap();
         store.clock.advance(LEASE_OVER);
-        // From here on the waits for a permit take no time.
+        // Pause the clock, so that waiting for a permit takes no real time.
         tokio::time::pause();
         let rejected = large(2).await.unwrap_err().to_string();
         assert!(rejected.contains("may have missed a pin"), "{rejected}");
@@ -104,7 +104,8 @@ mod slow {
         assert!(!store.index.contains(&first));
     }
 
-    /// Else the pass would have reached it, and after a restart none of its marks would count.
+    /// Otherwise the pass would count as complete on this store, and none of its marks would be
+    /// valid after a restart.
     #[tokio::test]
     async fn a_fenced_store_confirms_no_marks() {
         let disk = SimDisk::new();
@@ -153,13 +154,14 @@ mod slow {
         store.close();
         drop(store);
         let store = open(&disk);
-        // The oldest segment has a blob that stays, and there is no room for a new one.
+        // The oldest segment has a surviving blob, and there is no inode for a new segment.
         disk.set_files_max(1);
         assert_eq!(left(&store, &stored[1..]), 0);
         assert!(store.get_batch(kept).await[0].is_ok());
     }
 
-    /// Whoever is over its share gives first, though others were idle for longer.
+    /// An instance that is over its share is evicted from first, even if other instances' blobs
+    /// were idle for longer.
     #[tokio::test]
     async fn an_instance_gives_what_is_over_its_share() {
         let store = open(&SimDisk::new());
@@ -189,12 +191,13 @@ mod slow {
         store.evict(before - share);
         assert_eq!(held(&others), others.len());
         assert!(held(&large) < large.len() / 2);
-        // What is left is within its share, and lives by its last use like all else.
+        // The remaining blobs are within the share, so they are evicted by last use like all
+        // others.
         store.evict(3 << 20);
         assert!(held(&others) < others.len());
     }
 
-    /// A huge push of one instance does not empty the cache of everybody else.
+    /// A huge push by one instance does not empty the cache of all the others.
     #[tokio::test]
     async fn an_instance_over_its_share_takes_no_place_of_others() {
         let store = open(&SimDisk::new());
@@ -212,7 +215,7 @@ mod slow {
             let blob = Verified::of_within(sample(seed, len), Keyspace::of_namespace(7));
             put_blob(&*store, blob).await
         };
-        // Each is leased, so none can go for the next.
+        // Each blob is leased, so none can be evicted for the next.
         let rejected = loop_until_refused(async |turn| {
             push(
                 1_000 + turn,
@@ -224,17 +227,18 @@ mod slow {
         assert!(rejected.to_string().contains("its share"), "{rejected}");
         let is_held = |blob: &&Digest| store.index.contains(blob);
         assert_eq!(idle.iter().filter(is_held).count(), idle.len());
-        // Others take the place of what was idle longest, and it of its own when that is idle.
+        // Other instances evict the longest idle blobs. This instance evicts its own blobs once
+        // they are idle.
         others(2_000..2_100).await;
         store.clock.advance(LEASE_OVER);
         let before = idle.iter().filter(is_held).count();
         for seed in 3_000..3_200 {
-            // The store looks for what may go no more than once a second.
+            // The store scans for evictable blobs at most once a second.
             while push(seed, 10_000).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        // A segment or two may go while the store does not look.
+        // A segment or two of other instances may be evicted between scans.
         let left = idle.iter().filter(is_held).count();
         assert!(left + 50 > before, "{left} of {before}");
     }
@@ -297,7 +301,7 @@ mod slow {
         let stored = put(&store, 0).await;
         let kept: Vec<_> = stored.iter().copied().step_by(3).collect();
         store.find_missing(&kept, Lease::kept(1)).await.unwrap();
-        // So many leases follow that the marks are in the checkpoint alone.
+        // Write so many leases that the marks remain only in the checkpoint.
         for turn in 0..200 {
             store.clock.advance(LEASE_OVER);
             store.find_missing(&stored, Lease::SHORT).await.unwrap();
@@ -337,7 +341,7 @@ mod slow {
         let other = open(&disk);
         other.set_retention_pass(7);
         assert_eq!(left(&other, &kept), kept.len());
-        // Kept here by a later pass, it is not dropped on an older word.
+        // A blob that a later pass has marked here is not dropped on the basis of an older listing.
         let missing = other.find_missing(&kept, Lease::kept(8)).await;
         assert!(missing.unwrap().is_empty());
         assert_eq!(other.drop_copies(&listed).await.unwrap(), 0);

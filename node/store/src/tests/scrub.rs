@@ -14,7 +14,7 @@ use weir_core::{
 use super::{real_disk, small};
 use crate::{LocalStore, files, segments};
 
-/// Longer than any pass here takes; only a hang lasts so long.
+/// A timeout longer than any pass in these tests, so that only a hang reaches it.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn put_all(store: &LocalStore, seeds: std::ops::Range<u64>, len: usize) -> Vec<Digest> {
@@ -25,7 +25,7 @@ async fn put_all(store: &LocalStore, seeds: std::ops::Range<u64>, len: usize) ->
     stored
 }
 
-/// Waits until so many passes are finished.
+/// Waits until the given number of passes has finished.
 async fn passes(store: &LocalStore, passes: u64) {
     let mut progress = store.scrub.progress();
     let done = progress.wait_for(|report| report.passes >= passes);
@@ -36,7 +36,7 @@ async fn passes(store: &LocalStore, passes: u64) {
 fn flip_small(dir: &TempDir, store: &LocalStore, digest: &Digest) {
     let extent = store.index.extent(digest).unwrap();
     let location = extent.location;
-    // The middle of the body, which ends the record but for its padding.
+    // The middle of the body, which is at the end of the record, apart from padding.
     let at = extent.range().end - digest.size.next_multiple_of(8) + digest.size / 2;
     flip(&dir.path().join(segments::path(location.segment)), at);
 }
@@ -44,7 +44,7 @@ fn flip_small(dir: &TempDir, store: &LocalStore, digest: &Digest) {
 fn flip(path: &Path, at: u64) {
     let mut bytes = fs::read(path).unwrap();
     bytes[at as usize] ^= 0x10;
-    // In place: the file that is open is the one that is damaged.
+    // Modify the file in place, so that the store's open descriptor sees the damage.
     use std::os::unix::fs::FileExt;
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&bytes[at as usize..=at as usize], at)
@@ -66,7 +66,7 @@ mod slow {
             damaged.push(*digest);
         }
         for (digest, at) in [(large_blobs[1], 5), (large_blobs[4], (1 << 20) + 4_330)] {
-            // The one in its bytes, the other in its trailer.
+            // Damage one file in its content, and the other in its trailer.
             flip(&dir.path().join(files::path(&digest)), at);
             damaged.push(digest);
         }
@@ -93,7 +93,7 @@ mod slow {
             let bytes = store.read_batch(&[*digest]).await.remove(0).unwrap();
             assert_eq!(Digest::of(&bytes), *digest);
         }
-        // Brought again, all is well.
+        // Once the blobs are uploaded again, no damage remains.
         put_all(&store, 0..120, 9_000).await;
         put_all(&store, 200..206, (1 << 20) + 4_321).await;
         store.scrub_now();
@@ -143,7 +143,7 @@ mod slow {
         assert_eq!(store.scrub_report().verified_blobs, 22);
     }
 
-    /// A pass that is under way when the node stops goes on where it was.
+    /// A pass that is in progress when the node stops resumes where it left off.
     #[tokio::test]
     async fn a_pass_goes_on_after_a_restart() {
         let disk = SimDisk::new();
@@ -151,7 +151,7 @@ mod slow {
         let store = open();
         put_all(&store, 0..400, 9_000).await;
         put_all(&store, 400..402, (1 << 20) + 1).await;
-        // So long that a step of 64 KiB rests for 62 ms.
+        // With this interval, a step of 64 KiB is followed by a pause of 62 ms.
         store.set_scrub_interval(Duration::from_secs(30 * 86_400));
         let mut progress = store.scrub.progress();
         let under_way = progress.wait_for(|report| report.verified_blobs >= 20);
@@ -172,11 +172,11 @@ mod slow {
             .unwrap()
             .clone();
         assert_eq!(resumed.verified_blobs, before.verified_blobs);
-        // Without an interval it stands still; asked to hurry, it begins anew.
+        // Without an interval, the pass is suspended. A request to scrub now starts it over.
         store.scrub_now();
         passes(&store, 1).await;
         assert_eq!(store.scrub_report().verified_blobs, 402);
-        // And the count of passes is kept.
+        // The count of passes survives a restart too.
         store.close();
         drop(store);
         let store = open();
@@ -201,7 +201,7 @@ mod slow {
             passes(&store, pass).await;
         }
         assert!(disk.operations() > operations);
-        // A damaged state only costs what was done.
+        // A damaged state file loses only the progress.
         store.close();
         let cut = disk.after_power_cut(disk.operations(), Keep::Nothing);
         cut.flip_bits(Path::new("scrub.state"), 9, 1).unwrap();
@@ -212,7 +212,7 @@ mod slow {
         assert_eq!(store.scrub_report().verified_blobs, 5);
     }
 
-    /// A pass must not race through a dead disk and throw the whole index away.
+    /// On a dead disk, a pass must not quarantine every replica and so empty the index.
     #[tokio::test]
     async fn a_dying_volume_is_fenced_and_not_searched_on() {
         let disk = SimDisk::new();

@@ -1,4 +1,5 @@
-//! Protects: a store starts on a volume of any size, and names the real cause when it has no room.
+//! Protects: a store starts on a volume of any size, and reports the real cause when it has no free
+//! space.
 
 use std::{path::Path, sync::Arc};
 
@@ -11,7 +12,7 @@ use weir_core::{
 use super::small;
 use crate::{Capacity, LocalStore, StoreConfig};
 
-/// Uploads until one is rejected; returns why.
+/// Uploads blobs until one is rejected, and returns the error message.
 async fn fill(store: &LocalStore, first_seed: u64) -> String {
     for seed in first_seed..first_seed + 1_000 {
         if let Err(error) = put_bytes(store, sample(seed, 20_000)).await {
@@ -57,7 +58,7 @@ async fn a_disk_that_another_program_filled_is_named_as_the_cause() {
     assert!(!why.contains("lease") && !why.contains("capacity"), "{why}");
 }
 
-/// P6: a lease that was granted holds, whatever the setting becomes.
+/// P6: a granted lease stays valid, even if the setting changes.
 #[tokio::test]
 async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
     let config = StoreConfig {
@@ -69,7 +70,7 @@ async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
     store.set_lease(Lease::of(5));
     store.clock.advance(3_600 + 1_200);
     let why = fill(&store, 1_000).await;
-    // They were granted for 3 h and a quarter more.
+    // The leases were granted for 3 h, plus the extra quarter.
     assert!(why.contains("the next ends in 2h 2"), "{why}");
     store.clock.advance(2 * 3_600 + 1_800);
     put_bytes(&*store, sample(2_000, 20_000)).await.unwrap();

@@ -1,5 +1,5 @@
-//! Protects: a disk that hangs is reported, holds up no request and no more than its share of
-//! threads, and is used again when it responds.
+//! Protects: a disk that hangs is reported, blocks no request and only a bounded number of threads,
+//! and is used again when it responds.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{LocalStore, stall::SILENT_SECONDS, write::large::CONCURRENT_WRITES};
 const HANG: Duration = Duration::from_secs(60);
 const LARGE: usize = (1 << 20) + 1;
 
-/// Thaws the disk when a test fails, or the store could not be dropped.
+/// A guard that thaws the disk when a test fails, because the store could not be dropped otherwise.
 struct Frozen<'a>(&'a SimDisk);
 
 impl<'a> Frozen<'a> {

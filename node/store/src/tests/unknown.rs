@@ -1,4 +1,4 @@
-//! Data of newer versions: rejected as a whole, and left as it is.
+//! Data written by newer versions: the whole store is rejected, and left unchanged.
 
 use std::{path::Path, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
 
 const LARGE: usize = (1 << 20) + 9;
 
-/// A closed store with a small and a large blob.
+/// Returns the disk of a closed store with a small and a large blob.
 async fn filled() -> (SimDisk, [Digest; 2]) {
     let disk = SimDisk::new();
     let store = open(&disk).unwrap();
@@ -35,17 +35,17 @@ fn open(disk: &SimDisk) -> Result<Arc<LocalStore>, OpenError> {
     LocalStore::open(small(), Arc::new(disk.clone()))
 }
 
-/// Bytes of a file under one checksum.
+/// A range of a file that one checksum covers.
 struct Sealed<'a> {
     path: &'a Path,
-    /// First byte that the checksum covers, and the first behind them.
+    /// The byte range that the checksum covers.
     covered: std::ops::Range<u64>,
-    /// Offset of the checksum; it is left out of what it covers.
+    /// The offset of the checksum, which is excluded from the bytes that it covers.
     crc: u64,
 }
 
 impl Sealed<'_> {
-    /// Changes one byte and the checksum with it.
+    /// Changes one byte, and updates the checksum to match.
     fn change(&self, disk: &SimDisk, at: u64, to: u8) {
         let file = disk.open(self.path).unwrap();
         file.write_at(&[to], at).unwrap();
@@ -61,8 +61,8 @@ impl Sealed<'_> {
     }
 }
 
-/// A blob of another version, kind or digest function is no damage, which would be cut off
-/// or set aside, and no blob of the CAS either.
+/// A blob of an unknown version, kind or digest function is treated neither as damage, which would
+/// be truncated or quarantined, nor as a CAS blob.
 #[tokio::test]
 async fn what_a_newer_version_wrote_is_refused_and_stays() {
     let (disk, stored) = filled().await;
@@ -80,7 +80,7 @@ async fn what_a_newer_version_wrote_is_refused_and_stays() {
     };
     let footer = file_len - 80;
     for (sealed, start) in [(record, SEGMENT_HEADER), (trailer, footer)] {
-        // Version, kind, digest function.
+        // The offsets of the version, the kind and the digest function.
         for at in [4, 6, 7] {
             let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
             disk.remove(Path::new(checkpoint::PATH)).unwrap();
@@ -100,7 +100,7 @@ async fn what_a_newer_version_wrote_is_refused_and_stays() {
     }
 }
 
-/// Last uses and leases are nowhere else.
+/// These files cannot be ignored, because last uses and leases are stored nowhere else.
 #[tokio::test]
 async fn a_newer_checkpoint_or_journal_of_leases_is_refused_and_stays() {
     let (disk, _) = filled().await;
@@ -128,8 +128,8 @@ async fn a_newer_checkpoint_or_journal_of_leases_is_refused_and_stays() {
     }
 }
 
-/// Blobs that a checkpoint lists are not read from the segments again, and a table that is not
-/// known would be cut off for a write that never ended.
+/// Blobs that a checkpoint lists are not read from the segments again, and an unknown table of
+/// contents would be truncated as if it were a torn write.
 #[tokio::test]
 async fn unknown_keyspaces_in_tables_and_names_are_refused() {
     let (disk, stored) = filled().await;
@@ -138,7 +138,7 @@ async fn unknown_keyspaces_in_tables_and_names_are_refused() {
         assert!(matches!(open(disk).err(), Some(OpenError::Unknown(_))));
         assert!(matches!(fsck::check(disk), Err(OpenError::Unknown(_))));
     };
-    // The first section is of a shard without blobs.
+    // The first section belongs to a shard without blobs.
     let section = Sealed {
         path: Path::new(checkpoint::PATH),
         covered: 40..56,

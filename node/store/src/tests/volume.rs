@@ -1,4 +1,4 @@
-//! Volumes that vanish, fill up, or take no more writes.
+//! Tests of volumes that vanish, fill up, or stop accepting writes.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -22,8 +22,8 @@ fn check_fenced(error: Error, why: &str) {
     assert!(error.to_string().contains(why), "{error}");
 }
 
-/// Below a mount point lies another disk, mostly the small one of the system: the
-/// store must neither fill it nor take it for its own, emptied.
+/// An unmounted mount point exposes another disk, usually the small system disk. The store must
+/// neither fill that disk nor mistake it for its own volume with all blobs removed.
 #[tokio::test]
 async fn a_directory_that_vanished_is_never_created_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -35,11 +35,12 @@ async fn a_directory_that_vanished_is_never_created_again() {
         let small_blob = put_bytes(&*store, sample(1, 9_000)).await.unwrap();
         let large_blob = put_bytes(&*store, sample(2, 2 << 20)).await.unwrap();
         fs::rename(&root, &moved).unwrap();
-        // As the mount point of a volume that was taken off.
+        // Recreate the directory, like the mount point of an unmounted volume.
         fs::create_dir(&root).unwrap();
         let error = match large {
             true => put_bytes(&*store, sample(3, 2 << 20)).await.unwrap_err(),
-            // The segment in use is open and still the right one; the next is not.
+            // The active segment is open and still on the right volume, but the next one would not
+            // be.
             false => loop {
                 let seed = 100 + store.report().blobs;
                 match put_bytes(&*store, sample(seed, 9_000)).await {
@@ -50,7 +51,7 @@ async fn a_directory_that_vanished_is_never_created_again() {
         };
         check_fenced(error, "was its volume unmounted?");
         assert!(store.report().why.contains("unmounted"));
-        // What is open can be read, and nothing is taken for damaged.
+        // Open files stay readable, and nothing is reported as damaged.
         for digest in [small_blob, large_blob] {
             let stream = store.get(digest, ByteRange::ALL).await.unwrap();
             assert_eq!(Digest::of(&collect(stream).await.unwrap()), digest);
@@ -63,7 +64,7 @@ async fn a_directory_that_vanished_is_never_created_again() {
     }
 }
 
-/// Also while nobody writes.
+/// The missing directory is detected even while nothing is written.
 #[tokio::test]
 async fn maintenance_notices_that_the_directory_has_gone() {
     let dir = tempfile::tempdir().unwrap();
@@ -72,13 +73,13 @@ async fn maintenance_notices_that_the_directory_has_gone() {
     let disk = weir_core::disk::RealDisk::new(&root);
     let store = LocalStore::open(small(), Arc::new(disk)).unwrap();
     fs::rename(&root, dir.path().join("moved")).unwrap();
-    // Asked for anything, as it asks itself every few seconds.
+    // Any request triggers the check, which otherwise runs every few seconds.
     let _ = store.maintenance.free_space(1, EvictionScope::Any).await;
     assert!(store.report().why.contains("unmounted"));
     assert!(!root.exists());
 }
 
-/// Somebody made room on a full disk by hand.
+/// Simulates an operator who freed space on a full disk by deleting files.
 #[tokio::test]
 async fn files_removed_by_hand_are_evicted_all_the_same() {
     let disk = SimDisk::new();
@@ -97,7 +98,7 @@ async fn files_removed_by_hand_are_evicted_all_the_same() {
     put_bytes(&*store, sample(20, 2 << 20)).await.unwrap();
 }
 
-/// A volume that grows under a running node is used at once.
+/// When a volume grows under a running node, the new space is used immediately.
 #[tokio::test]
 async fn a_capacity_in_percent_follows_the_volume() {
     let disk = SimDisk::new();
@@ -109,12 +110,12 @@ async fn a_capacity_in_percent_follows_the_volume() {
     let store = LocalStore::open(config, Arc::new(disk.clone())).unwrap();
     assert_eq!(store.report().capacity_bytes, 50 << 20);
     disk.set_capacity(200 << 20);
-    // As the store does every few seconds.
+    // Trigger a maintenance round, which otherwise runs every few seconds.
     let _ = store.maintenance.free_space(1, EvictionScope::Any).await;
     assert_eq!(store.report().capacity_bytes, 100 << 20);
 }
 
-/// Without room for another file, what needs one is rejected until there is.
+/// When no inode is free, writes that need a new file are rejected until one is.
 #[tokio::test]
 async fn a_volume_out_of_inodes_refuses_and_recovers() {
     let disk = SimDisk::new();
@@ -149,7 +150,7 @@ async fn a_volume_out_of_inodes_refuses_and_recovers() {
     assert_eq!(Digest::of(&collect(stream).await.unwrap()), kept);
 }
 
-/// A file system that cannot reserve space reports a full disk at the write itself.
+/// A file system that cannot preallocate space reports a full disk on the write itself.
 #[tokio::test]
 async fn a_full_disk_that_reserved_nothing_refuses_and_recovers() {
     let disk = SimDisk::new();
@@ -164,7 +165,7 @@ async fn a_full_disk_that_reserved_nothing_refuses_and_recovers() {
         let report = store.report();
         assert_eq!(report.volume, VolumeState::Refusing, "{}", report.why);
         disk.set_full(false);
-        // Shorter than what was rejected.
+        // These blobs are shorter than the rejected one.
         for seed in 10..15 {
             let bytes = sample(100 * round + seed, 9_000);
             stored.push(put_bytes(&*store, bytes).await.unwrap());
@@ -195,7 +196,7 @@ async fn a_volume_that_turned_read_only_is_fenced_and_read_on() {
     }
 }
 
-/// A read that fails costs the one copy, which can be brought again.
+/// A failed read loses only that one copy, which can be uploaded again.
 #[tokio::test]
 async fn a_copy_that_cannot_be_read_is_set_aside_and_brought_again() {
     for len in [9_000, 2 << 20] {
@@ -227,8 +228,8 @@ async fn a_copy_that_cannot_be_read_is_set_aside_and_brought_again() {
     }
 }
 
-/// A volume that has failed as a whole gives up no replica: each may be sound, and
-/// is found again when the volume is back.
+/// A volume that has failed as a whole quarantines no replica, because each may be intact and is
+/// found again when the volume is back.
 #[tokio::test]
 async fn a_volume_that_neither_reads_nor_writes_is_in_doubt_and_gives_up_no_copy() {
     for len in [9_000, 2 << 20] {

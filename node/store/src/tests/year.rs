@@ -1,7 +1,8 @@
-//! A year of a full cluster, with the stores and the retention of real nodes.
+//! Simulates a year of a full cluster, with the stores and the retention code of real nodes.
 //!
-//! Protects: no ref that a rule or a pin keeps ever lacks a blob, whatever is pushed, evicted,
-//! changed or lost beside it; and the number of refs follows what is kept, not the history.
+//! Protects: a ref that a rule or a pin retains is never missing a blob, whatever else is pushed,
+//! evicted, changed or lost; and the number of refs depends on what is retained, not on the
+//! history.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -38,14 +39,15 @@ use crate::{Capacity, LocalStore, StoreConfig};
 const NODES: u64 = 4;
 const DAYS: u64 = 365;
 const DAY: u64 = 86_400;
-/// Day 0 as a Unix second.
+/// The Unix time in seconds of day 0.
 const BEGIN: u64 = 20_000 * DAY;
 
-/// Artifacts of a day, and the bytes of each of their blobs; twice that if it is compressible.
+/// The number of artifacts pushed per day. Each of their blobs has `BLOB_BYTES`, or twice that if
+/// it is compressible.
 const ARTIFACTS: u64 = 6;
 const BLOB_BYTES: usize = 12_000;
 
-/// Rules that operators change between. None keeps more than the disks hold.
+/// The retention rules that operators switch between. None retains more than the disks hold.
 const RULES: [&str; 4] = [
     "",
     "[[rule]]\nname = 'week'\nkeep = '7d'\nbuild_trees = '2d'",
@@ -64,13 +66,14 @@ struct Year {
     rng: StdRng,
     down: Option<NodeId>,
     refused: u64,
-    /// Revisions of refs that are kept and whole.
+    /// The revisions of the refs that are retained and complete.
     whole: BTreeSet<u64>,
-    /// The lists of the chunked blobs.
+    /// The chunk lists of the chunked blobs.
     images: HashMap<Digest, Arc<ChunkList>>,
 }
 
-/// An image of 1.25 MiB that compresses well, and shares most of its chunks with the one before.
+/// Returns an image of 1.25 MiB that compresses well and shares most of its chunks with the
+/// previous one.
 fn image(day: u64) -> Vec<u8> {
     let version = |block| if block < 64 { day / 60 } else { 1_000 + day };
     let blocks = (0..80).map(|block| sample(version(block) << 48 | block, 512).repeat(32));
@@ -127,7 +130,7 @@ impl Year {
         live.collect()
     }
 
-    /// Stores a blob on its owners; `false` if fewer than two take it.
+    /// Stores a blob on its owners. Returns `false` if fewer than two accept it.
     async fn put(&self, bytes: &[u8]) -> bool {
         let blob = Verified::of(bytes.to_vec().into());
         let mut taken = 0;
@@ -138,7 +141,7 @@ impl Year {
         taken >= 2
     }
 
-    /// Pushes a version of an element, which shares a blob with the one before.
+    /// Pushes a new version of an element, which shares a blob with the previous version.
     async fn push(&mut self, day: u64, element: u64) {
         let (mut closure, mut blobs) = (Vec::new(), Vec::new());
         let unique = (day << 8 | element) << 8;
@@ -171,7 +174,7 @@ impl Year {
         blobs.push(manifest);
         for bytes in &blobs {
             if !self.put(bytes).await {
-                // As a real push: answered, and not kept.
+                // As with a real push, this is acknowledged but not stored.
                 self.refused += 1;
                 return;
             }
@@ -205,7 +208,7 @@ impl Year {
         self.consensus.applied_refs(None, usize::MAX).await.unwrap()
     }
 
-    /// What the stores hold for a blob.
+    /// Returns the digests under which the stores hold a blob.
     fn parts(&self, blob: Digest) -> Vec<Digest> {
         match blob.size > MAX_CHUNK_BYTES {
             true => self.images[&blob].parts().collect(),
@@ -228,7 +231,7 @@ impl Year {
         RetentionAdmin::new(self.blobs(), self.consensus.state())
     }
 
-    /// Pins a few refs, or ends some pins.
+    /// Pins a few refs, or removes some pins.
     async fn change_pins(&mut self) {
         let refs = self.refs().await;
         let Some((key, found)) = refs.get(self.rng.random_range(0..refs.len().max(1))) else {
@@ -240,7 +243,7 @@ impl Year {
             note: String::new(),
         });
         let pass = self.consensus.state().borrow().retention.next_pass();
-        // What lacks a blob, or may lack one, is not pinned.
+        // A ref that is missing a blob, or may be, is not pinned.
         if pin.is_some() && !matches!(self.admin().keep(found, pass).await, Ok(None)) {
             return;
         }
@@ -256,7 +259,7 @@ impl Year {
         self.consensus.propose(set).await.unwrap();
     }
 
-    /// One node at a time is away, and some come back without what they had.
+    /// Takes down one node at a time. Some nodes come back with an empty store.
     fn lose_a_node(&mut self) -> Option<NodeId> {
         self.peers.heal();
         if let Some(back) = self.down.take() {
@@ -274,7 +277,7 @@ impl Year {
         None
     }
 
-    /// Copies what owners lack, as repair does.
+    /// Copies missing blobs to their owners, as repair does.
     async fn repair(&self, erased: Option<NodeId>) {
         let all: Vec<_> = Slot::all().collect();
         if let Some(node) = erased {
@@ -310,11 +313,11 @@ impl Year {
                     continue;
                 }
                 let bytes = self.stores[&node].read_batch(&[digest]).await.remove(0);
-                // It may have been evicted for a copy of another.
+                // The blob may have been evicted to make space for another copy.
                 let Ok(bytes) = bytes else { continue };
                 // The record of a chunked blob is not named by its hash.
                 let copy = Verified::check(digest, bytes).unwrap();
-                // A full store may reject one that nobody keeps.
+                // A full store may reject a blob that nothing retains.
                 let adopted = store.adopt_batch(vec![(copy, blob)]).await.remove(0);
                 assert!(
                     matches!(adopted, Ok(_) | Err(Error::Exhausted(_))),
@@ -324,7 +327,7 @@ impl Year {
         }
     }
 
-    /// Has the leader look at all refs, and tells the stores what came of it.
+    /// Runs the leader's retention pass over all refs, and reports its completion to the stores.
     async fn sweep(&self) {
         let clock = Arc::clone(&self.now);
         sweep_now(RetentionParts {
@@ -342,8 +345,8 @@ impl Year {
         }
     }
 
-    /// Checks that every ref is whole that is kept and was whole when that began. Returns their
-    /// number.
+    /// Checks that every retained ref is complete, if it was complete when its retention began.
+    /// Returns the number of such refs.
     async fn check(&mut self, day: u64) -> usize {
         let refs = self.refs().await;
         let text = self.consensus.state().borrow().retention.rules.text.clone();
@@ -370,7 +373,7 @@ impl Year {
         self.whole.len()
     }
 
-    /// A blob that a ref needs and no node has that answers.
+    /// Returns a blob that a ref needs and that no reachable node has.
     async fn lacks(&self, found: &Ref) -> Option<Digest> {
         let manifest = found.value.manifest.unwrap();
         let Some(holder) = self.holder(manifest) else {
@@ -382,7 +385,7 @@ impl Year {
         parts.find(|part| self.holder(*part).is_none())
     }
 
-    /// A node that answers and has the blob.
+    /// Returns the store of a reachable node that has the blob.
     fn holder(&self, blob: Digest) -> Option<&Arc<LocalStore>> {
         let live = self.stores.iter().filter(|(id, _)| Some(**id) != self.down);
         let mut live = live.map(|(_, store)| store);

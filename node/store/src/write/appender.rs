@@ -32,15 +32,16 @@ use crate::{
     volume::Volume,
 };
 
-/// Smallest group that is committed on the other thread while that is idle. A smaller one takes less
-/// time to write than a switch of threads.
+/// Minimum size of a group that is handed to the committer thread while that thread is idle.
+/// Writing a smaller group takes less time than switching threads.
 const PIPELINED_BYTES: u64 = 256 << 10;
 
-/// Zeros written behind a small group, so that those after it are synced sooner.
+/// The number of zero bytes written after a small group, which makes the syncs of the following
+/// groups faster.
 const ZEROS_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Largest group that has zeros written behind it. Larger ones come with much data, which should
-/// not be written twice.
+/// Maximum size of a group that is followed by zeros. Larger groups indicate a high write rate, at
+/// which the same range should not be written twice.
 const SMALL_GROUP_BYTES: u64 = 64 << 10;
 
 /// State of the appender thread.
@@ -61,13 +62,13 @@ pub(crate) struct Appender {
     pub(crate) tail: Tail,
 }
 
-/// The end of the newest segment, where the next records go.
+/// The append position in the newest segment, with the state needed to seal that segment.
 #[derive(Default)]
 pub(crate) struct Tail {
     active: Option<ActiveSegment>,
-    /// End of the records that were written to it, durable or not.
+    /// The offset at which the written records end, whether or not they are durable.
     end: u64,
-    /// End of the zeros that were written ahead in the active segment.
+    /// The offset up to which zeros were written ahead in the active segment.
     zeroed: u64,
     /// Table of contents of the active segment.
     contents: Contents,
@@ -76,7 +77,7 @@ pub(crate) struct Tail {
 /// Record that is to be written, and the job that it belongs to.
 struct PendingRecord<'a> {
     record: &'a NewRecord,
-    /// Old place of a blob that is moved.
+    /// The previous location, if the blob is being moved.
     from: Option<Location>,
     job: usize,
 }
@@ -119,7 +120,7 @@ impl Appender {
         }
         let (outcome, others) = self.committer.commit(group);
         for job in others {
-            // The submitter may have gone.
+            // The submitter may have been cancelled.
             match job {
                 Job::DurablePosition { answer } => {
                     let _ = answer.send(outcome.clone().and_then(|()| self.durable_position()));
@@ -140,8 +141,9 @@ impl Appender {
         }
     }
 
-    /// Writes records, and returns those that are in the last segment. Those that fill an earlier one
-    /// are committed here, and added to `durable` with their jobs.
+    /// Writes records, and returns those in the last segment, which are not synced yet. Records
+    /// that fill up an earlier segment are committed here, and their job indices and lengths are
+    /// added to `durable`.
     fn write_items(
         &mut self,
         mut items: &[PendingRecord<'_>],
@@ -171,14 +173,14 @@ impl Appender {
         Ok(None)
     }
 
-    /// `true` if so many more records, which end at `end`, fit with the table of
-    /// contents.
+    /// Returns `true` if `records` more records, ending at offset `end`, fit into the segment
+    /// together with the table of contents.
     fn fits(&self, segment: &Segment, end: u64, records: usize) -> bool {
         end + self.tail.contents.len_with(records) <= segment.allocated
             && (self.tail.contents.count() + records) as u64 <= self.headroom.blobs_per_segment()
     }
 
-    /// Writes records with one call.
+    /// Writes records to the active segment with one system call.
     fn write(
         &mut self,
         active: ActiveSegment,
@@ -223,10 +225,10 @@ impl Appender {
         })
     }
 
-    /// Handles a failed append. A lack of space comes from a file system that could not
-    /// reserve it: the end of the segment has not moved, so that nothing is lost by
-    /// rejecting the records. What was written of them is cut off, or a start after a crash
-    /// might find a part of it.
+    /// Handles a failed append. Running out of space here means that the file system could not
+    /// preallocate it. The end of the segment has not moved, so rejecting the records loses
+    /// nothing. Their partially written bytes are truncated, so that recovery after a crash cannot
+    /// find them.
     fn append_failed(&mut self, active: &ActiveSegment, error: &io::Error) -> Error {
         self.pipeline.drain();
         let doing = "cannot write to a segment";
@@ -295,12 +297,11 @@ impl Appender {
         }
         let mut end = active.end();
         let written = match file.write_at(&contents, end) {
-            // The table can be done without.
+            // A segment is valid without its table of contents.
             Err(error) if is_shortage(&error) => Ok(()),
             written => written.map(|()| end += contents.len() as u64),
         };
-        // Synced before another segment begins: only the newest may end in a write
-        // that was cut off.
+        // Sync before another segment begins, because only the newest may end in a torn write.
         let sealed = written
             .and_then(|()| file.set_len(end))
             .and_then(|()| file.sync());
@@ -329,15 +330,15 @@ impl Appender {
     }
 }
 
-/// Work of one group commit.
+/// The planned work of one group commit.
 struct GroupPlan<'a> {
-    /// Records to write, without those that are stored already, came twice or are purged.
+    /// The records to write, excluding duplicates and blobs that are already stored or purged.
     items: Vec<PendingRecord<'a>>,
-    /// All blobs that are uploaded.
+    /// The digests of all blobs uploaded in this group.
     blobs: HashSet<Digest>,
-    /// Leases of those that are stored already.
+    /// The lease renewals of the blobs that are already stored.
     renewed: Vec<Renewal>,
-    /// Those that came twice: each source may extend the lease.
+    /// The blobs that occur more than once in the group. Each source may extend the lease.
     repeated: Vec<(Digest, Source)>,
 }
 

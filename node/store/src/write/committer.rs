@@ -1,4 +1,5 @@
-//! Second half of a group commit: sync what the appender has written, add it to the index, respond.
+//! The second half of a group commit: syncs what the appender has written, adds it to the index,
+//! and responds.
 //!
 //! Nothing is visible before it is durable, so "present" never means "will be lost". For large groups
 //! this runs on a thread of its own, so that the disk is busy while the next group is copied into the
@@ -23,15 +24,15 @@ use crate::{
     volume::Volume,
 };
 
-/// The segment that grows, with its file. That stays open: only the descriptor that has written
-/// is certain to learn of a failure to write back.
+/// The segment that is being appended to, with its file. The file stays open, because only the
+/// descriptor that wrote the data is certain to report a writeback error.
 #[derive(Clone)]
 pub(super) struct ActiveSegment {
     pub(super) segment: Arc<Segment>,
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-/// Adjacent records that are written, and not yet durable.
+/// Adjacent records that are written but not yet durable.
 pub(super) struct Written {
     pub(super) active: ActiveSegment,
     pub(super) records: Vec<WrittenRecord>,
@@ -42,9 +43,9 @@ pub(super) struct WrittenRecord {
     pub(super) digest: Digest,
     pub(super) extent: Extent,
     pub(super) lease_state: LeaseState,
-    /// Old place of a blob that is moved.
+    /// The previous location, if the blob is being moved.
     pub(super) from: Option<Location>,
-    /// Index of its job in the group.
+    /// The index of the record's job in the group.
     pub(super) job: usize,
 }
 
@@ -53,13 +54,14 @@ pub(super) struct Group {
     pub(super) jobs: Vec<Job>,
     /// The records that are still to be synced.
     pub(super) written: Result<Option<Written>, Error>,
-    /// Leases of the blobs that are stored already.
+    /// The lease renewals of the blobs that are already stored.
     pub(super) renewed: Vec<Renewal>,
-    /// Blobs that came twice: each source may extend the lease.
+    /// The blobs that occur more than once in the group. Each source may extend the lease.
     pub(super) repeated: Vec<(Digest, Source)>,
 }
 
-/// See the [module](self).
+/// Syncs written records, adds them to the index, and responds to their jobs. See the
+/// [module](self).
 #[derive(Clone)]
 pub(crate) struct Committer {
     pub(crate) durability: Durability,
@@ -71,20 +73,20 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    /// Returns the work of the committer's thread, and the queue to it.
+    /// Returns the main loop of the committer thread, and the queue that feeds it.
     pub(crate) fn pipeline(&self) -> (impl FnOnce() + Send + use<>, Pipeline) {
         let ((groups, queue), (report, done)) = (mpsc::channel(), mpsc::channel());
         let this = self.clone();
         let run = move || {
             while let Ok(first) = queue.recv() {
                 let mut groups: Vec<Group> = [first].into_iter().chain(queue.try_iter()).collect();
-                // All are in one segment.
+                // All pending groups are in the same segment, so one sync covers them.
                 let written = groups
                     .iter()
                     .find_map(|it| it.written.as_ref().ok()?.as_ref());
                 let synced = written.map_or(Ok(()), |it| this.sync(&it.active));
                 for group in groups.drain(..) {
-                    // Its jobs have their responses, and there are no others.
+                    // `finish` responds to all jobs, because a pipelined group contains only puts.
                     let _ = this.finish(group, synced.clone());
                     let _ = report.send(());
                 }
@@ -101,7 +103,8 @@ impl Committer {
         )
     }
 
-    /// Commits a group on this thread. Returns its outcome, and the jobs without records.
+    /// Commits a group on the current thread. Returns its outcome, and the jobs that have no
+    /// records and still need a response.
     pub(super) fn commit(&self, group: Group) -> (Result<(), Error>, Vec<Job>) {
         let synced = match &group.written {
             Ok(Some(written)) => self.sync(&written.active),
@@ -122,7 +125,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Adds durable records to the index. Calls `stored` with the job and length of each new one.
+    /// Adds durable records to the index. Calls `stored` with the job index and the length of each
+    /// newly stored record.
     pub(super) fn publish(&self, written: Written, mut stored: impl FnMut(usize, u64)) {
         let (mut last_end, mut bytes) = (0, 0);
         for record in written.records {
@@ -163,7 +167,7 @@ impl Committer {
         });
         let mut others = Vec::new();
         for job in jobs {
-            // The submitter may have gone.
+            // The submitter may have been cancelled.
             match job {
                 Job::Put {
                     answer,
@@ -173,7 +177,8 @@ impl Committer {
                     ..
                 } => {
                     reservation.keep(stored_bytes);
-                    // Before the response, so that the submitter finds the space released.
+                    // Release these before responding, so that the submitter sees the space as
+                    // free.
                     drop((reservation, permit));
                     let _ = answer.send(outcome.clone());
                 }
@@ -188,16 +193,17 @@ impl Committer {
 /// The appender's end of the queue to the committer's thread.
 pub(crate) struct Pipeline {
     groups: mpsc::Sender<Group>,
-    /// One message for each finished group.
+    /// Receives one message for each finished group.
     done: mpsc::Receiver<()>,
-    /// Bytes and blobs of the groups that are not finished, oldest first.
+    /// The size and the digests of each unfinished group, oldest first.
     unsynced: VecDeque<(u64, HashSet<Digest>)>,
 }
 
 impl Pipeline {
     pub(super) fn push(&mut self, group: Group, bytes: u64, blobs: HashSet<Digest>) {
         self.unsynced.push_back((bytes, blobs));
-        // Without the thread, the submitters learn that the store is closed.
+        // If the committer thread has exited, the jobs are dropped and their submitters see a
+        // closed store.
         let _ = self.groups.send(group);
     }
 
@@ -207,8 +213,8 @@ impl Pipeline {
         self.unsynced.is_empty()
     }
 
-    /// Waits until these jobs may be written: recovery expects that a power cut tears at most
-    /// [`GROUP_BYTES`], and the index has to show whether a blob is stored already.
+    /// Waits until these jobs may be written. Recovery expects that a power cut tears at most
+    /// [`GROUP_BYTES`], and the index must be up to date about whether each blob is already stored.
     pub(super) fn wait_for_permit(&mut self, jobs: &[Job]) {
         let bytes: u64 = jobs.iter().map(Job::bytes).sum();
         while !self.is_empty() {

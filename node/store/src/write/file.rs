@@ -27,9 +27,9 @@ use crate::{
     volume::{Reservation, Volume},
 };
 
-/// Least and most bytes that are reserved ahead. In between it is as many as have arrived, so a
-/// client that declares a large blob and goes away evicts little, and blocks little space. To
-/// reserve them takes far less time than to write them.
+/// The space reserved when an upload starts. Each later step reserves as much as has arrived so
+/// far, up to `STEP_BYTES`. A client that declares a large blob and disconnects therefore evicts
+/// little and ties up little space. Reserving the space takes far less time than writing it.
 pub(super) const FIRST_STEP_BYTES: u64 = 4 << 20;
 const STEP_BYTES: u64 = 16 << 20;
 
@@ -49,35 +49,36 @@ pub(crate) struct FilePublisher {
     pub(crate) guard: Arc<FormatGuard>,
 }
 
-/// Digest, extent and reserved space of an upload.
+/// The digest, extent and reserved space of an upload.
 pub(crate) struct NewFile {
     pub(crate) digest: Digest,
-    /// That of the plain file, until it is sealed.
+    /// The extent of the uncompressed file. It is replaced by the actual extent when the file is
+    /// sealed.
     pub(crate) extent: FileExtent,
-    /// Bytes of the file that are reserved, from its beginning.
+    /// The number of bytes reserved so far, counted from the start of the file.
     pub(crate) reserved: u64,
-    /// Reservation of these bytes.
+    /// The volume's reservation for the `reserved` bytes.
     pub(crate) reservation: Reservation,
     pub(crate) source: Source,
-    /// Counts the file among those that are open.
+    /// The permit that counts this file towards the limit of open files.
     pub(crate) _permit: OwnedSemaphorePermit,
 }
 
-/// Open temporary file of an upload, with the hash and checksums of its bytes so
-/// far.
+/// The open temporary file of an upload, with the hash and checksums of the bytes received so far.
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
     stage: Stage,
     trailer: NewTrailer,
-    // Last: the file is closed before it is removed.
+    // Declared last, so that the file is closed before it is removed.
     temporary: TemporaryFile,
 }
 
-/// Temporary file, removed when this is dropped before it was published.
+/// A guard that removes an upload's temporary file on drop, unless the file was published.
 struct TemporaryFile {
     publisher: Arc<FilePublisher>,
     path: PathBuf,
-    /// Reserved until the file is removed; none once it is published.
+    /// The upload's reservation, held until the file is removed. It is `None` once the file is
+    /// published.
     new: Option<NewFile>,
 }
 
@@ -129,18 +130,18 @@ impl FileWriter {
         written.map_err(|error| volume.failed("cannot write a file", &error))
     }
 
-    /// Bytes received so far.
+    /// Returns the number of bytes received so far.
     pub(super) fn received(&self) -> u64 {
         self.stage.received()
     }
 
-    /// Work that makes durable what was received, while more is written.
+    /// Returns a closure that syncs the bytes received so far. It may run while more are written.
     pub(super) fn sync(&self) -> impl FnOnce() -> Result<(), Error> + Send + 'static {
         let (file, publisher) = (self.file.clone(), self.temporary.publisher.clone());
         move || publisher.sync(&*file)
     }
 
-    /// Verifies the hash, makes the file durable, and then visible.
+    /// Verifies the hash, makes the file durable, and then publishes it.
     pub(super) fn commit(self) -> Result<(), Error> {
         let Self {
             file,
@@ -160,7 +161,7 @@ impl FileWriter {
 }
 
 impl FilePublisher {
-    /// Reserves space for the first `end` bytes, in steps. Blocks while others are
+    /// Reserves space for the first `end` bytes of the file, in steps. Blocks while other blobs are
     /// evicted.
     fn reserve(&self, new: &mut NewFile, file: &dyn DiskFile, end: u64) -> Result<(), Error> {
         while new.reserved < end {
@@ -168,7 +169,7 @@ impl FilePublisher {
             let step = step.min(new.extent.stored_len() - new.reserved);
             let reservation = self.admission.admit(step, new.source);
             let reservation = crate::blocking::block_on(reservation);
-            // The space that this upload now gives back does not end the rejection.
+            // Keep reporting the rejection, even though this failed upload now releases its space.
             let reservation = reservation.inspect_err(|_| self.volume.keep_rejecting())?;
             new.reservation.merge(reservation);
             new.reserved += step;
@@ -180,7 +181,7 @@ impl FilePublisher {
         Ok(())
     }
 
-    /// Writes the trailer and syncs the file; returns last use and lease.
+    /// Writes the trailer and syncs the file. Returns the blob's initial last use and lease.
     fn seal(
         &self,
         new: &mut NewFile,
@@ -200,7 +201,7 @@ impl FilePublisher {
         Ok(lease_state)
     }
 
-    /// Makes a file durable, as configured.
+    /// Syncs a file, if the durability setting requires it.
     fn sync(&self, file: &dyn DiskFile) -> Result<(), Error> {
         if self.durability == Durability::Fsync {
             file.sync()
@@ -209,8 +210,8 @@ impl FilePublisher {
         Ok(())
     }
 
-    /// Gives the file its name and adds the blob to the index, unless another upload
-    /// has stored it meanwhile, or it is purged.
+    /// Renames the file to its final name and adds the blob to the index, unless the blob is purged
+    /// or another upload has stored it in the meantime.
     fn publish(
         &self,
         temporary: &mut TemporaryFile,
@@ -248,7 +249,7 @@ impl FilePublisher {
         self.candidates.add_file(&digest, lease_state);
         self.maintenance.wake();
         drop(name);
-        // The trailer has no mark of a retention pass.
+        // The trailer does not store the retention mark, so write that to the journal.
         let mark = Renewal::of_mark(digest, lease_state);
         self.leases.persist_blocking(mark.as_slice())
     }

@@ -1,10 +1,10 @@
 //! Uploads of large blobs: streamed into a temporary file while they are hashed.
 //!
-//! Each write is a task on Tokio's threads for blocking work, which hashes as it
-//! writes, while the next piece is on its way. Between two writes an upload holds a
-//! file and no thread. The tempting thread for each upload would be held while its
-//! client is silent, and as one upload needs several nodes, all of a cluster's
-//! uploads could wait for each other. An upload that is dropped removes its file.
+//! Each write is a task on Tokio's blocking threads, which hashes and writes one piece while the
+//! next is in transit. Between two writes, an upload holds a file but no thread. The tempting
+//! alternative, one thread per upload, would hold the thread while the client is idle. Since one
+//! upload needs several nodes, the uploads of a cluster could then deadlock. Dropping an upload
+//! removes its file.
 //!
 //! The file is synced while it grows, [`SYNC_BYTES`] at a time, so that little is left to be
 //! written to the disk when the client waits for the end.
@@ -32,15 +32,15 @@ use crate::{
     layout::FileExtent, lease_state::Source, volume::Volume,
 };
 
-/// Writes of large uploads at once. Each takes one of the 512 threads that Tokio
-/// has for blocking work, of which reads need some as well; more writes wait.
+/// Maximum number of concurrent writes of large uploads. Further writes wait. Each takes one of
+/// Tokio's 512 blocking threads, which reads need too.
 pub(crate) const CONCURRENT_WRITES: usize = 256;
 
-/// Bytes that are written before another sync begins beside the upload.
+/// The number of bytes written before another background sync of the upload starts.
 const SYNC_BYTES: u64 = 1 << 20;
 
-/// Bytes that may wait for the write under way before the caller has to. The more one write takes,
-/// the fewer switches of threads a blob costs.
+/// Maximum number of bytes buffered behind the write in progress before the caller has to wait.
+/// Larger writes need fewer thread switches per blob.
 const WAITING_BYTES: usize = 512 << 10;
 
 /// Admits uploads of large blobs, and limits their open files and concurrent writes.
@@ -51,7 +51,7 @@ pub(crate) struct LargeWriter {
     pub(crate) publisher: Arc<FilePublisher>,
     pub(crate) reads: ReadPool,
     pub(crate) open_files: OpenFileLimit,
-    /// Has at most [`CONCURRENT_WRITES`] permits.
+    /// Limits the concurrent writes. It has at most [`CONCURRENT_WRITES`] permits.
     pub(crate) writes: Arc<Semaphore>,
 }
 
@@ -102,19 +102,19 @@ impl LargeWriter {
     }
 }
 
-/// Upload of a large blob.
+/// An upload of a large blob that is in progress.
 struct LargeUpload {
     writer: Arc<LargeWriter>,
     digest: Digest,
     gathered: Gathered,
-    /// Pieces for the next write.
+    /// The pieces buffered for the next write.
     waiting: Vec<CheckedFrame>,
-    /// The write under way or the last one, which gives the file back. None after
-    /// the end.
+    /// The current or most recent write task, which returns the file when it finishes. It is `None`
+    /// after the upload has ended.
     written: Option<JoinHandle<Result<FileWriter, Error>>>,
-    /// The last sync of a part of the file.
+    /// The most recent background sync of the partially written file.
     synced: Option<JoinHandle<Result<(), Error>>>,
-    /// Bytes that were received when it began.
+    /// The number of bytes that had been received when that sync started.
     synced_bytes: u64,
 }
 
@@ -138,10 +138,10 @@ impl LargeUpload {
         })
     }
 
-    /// Hands the waiting pieces to a thread, as soon as those before them are written.
+    /// Passes the buffered pieces to a blocking thread, as soon as the previous write has finished.
     async fn begin_write(&mut self) -> Result<(), Error> {
-        // The turn first: from the moment in which the file is taken nothing
-        // is waited for, so that a caller who gives up drops no file here.
+        // Acquire the permit first. Nothing may be awaited once the file is taken, so that a
+        // cancelled caller never drops the file on this thread.
         let turn = self.writer.turn().await?;
         if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
             self.end_sync().await?;
@@ -157,7 +157,7 @@ impl LargeUpload {
         Ok(())
     }
 
-    /// Waits for the write under way and returns the file.
+    /// Waits for the write in progress, and returns the file.
     async fn file(&mut self) -> Result<FileWriter, Error> {
         let Some(written) = &mut self.written else {
             return Err(Error::Internal("write after the end of an upload".into()));
@@ -167,7 +167,8 @@ impl LargeUpload {
         joined.map_err(|error| self.broken(&error))?
     }
 
-    /// Begins another sync if enough was received, the last one is over, and threads are free.
+    /// Starts another background sync if enough bytes were received, the previous sync has
+    /// finished, and a thread is free.
     fn begin_sync(&mut self, writing: &FileWriter) {
         let received = writing.received();
         if self.synced.is_some() || received - self.synced_bytes < SYNC_BYTES {
@@ -183,7 +184,8 @@ impl LargeUpload {
         }
     }
 
-    /// Waits for the last sync. Its error is told once: another sync of the file would succeed.
+    /// Waits for the last background sync. Its error must be returned here, because a later sync of
+    /// the file would succeed.
     async fn end_sync(&mut self) -> Result<(), Error> {
         match self.synced.take() {
             Some(synced) => self.join(synced).await,
@@ -191,7 +193,7 @@ impl LargeUpload {
         }
     }
 
-    /// Waits for work on a blocking thread.
+    /// Waits for a task on a blocking thread, but fails if the volume stalls.
     async fn join(&self, work: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
         let joined = self.writer.volume.unless_stalled(work.map(Ok)).await?;
         joined.map_err(|error| self.broken(&error))?
@@ -249,7 +251,7 @@ impl Drop for LargeUpload {
             let writes = self.writer.writes.clone();
             runtime.spawn(async move {
                 let writing = written.await;
-                // The removal is a write: on a disk that hangs it holds its thread.
+                // The removal needs a write permit, because it blocks its thread if the disk hangs.
                 let turn = writes.acquire_owned().await;
                 spawn_blocking(move || drop((writing, turn)));
             });

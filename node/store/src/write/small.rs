@@ -1,5 +1,5 @@
-//! Uploads of small blobs: gathered in memory, then written with others in one
-//! group commit.
+//! Uploads of small blobs, which are buffered in memory and then written with others in one group
+//! commit.
 //!
 //! A replica adopted from another node keeps the age and lease that it had there. A leased one is
 //! admitted like any upload. An unleased one evicts only blobs used before it, and only below the
@@ -59,7 +59,7 @@ impl SmallWriter {
         }))
     }
 
-    /// Stores small blobs through the appender; returns when they are durable.
+    /// Stores small blobs through the appender, and returns when they are durable.
     pub(crate) async fn append(
         &self,
         blobs: Vec<impl Into<VerifiedPieces>>,
@@ -92,13 +92,13 @@ impl SmallWriter {
         self.volume.unless_stalled(written).await
     }
 
-    /// Stores one small replica; returns when it is durable.
+    /// Stores one small replica, and returns when it is durable.
     async fn adopt(&self, blob: VerifiedPieces, source: Source) -> Result<(), Error> {
         let results = self.adopt_all(vec![(blob, source)]).await;
         results.into_iter().next().unwrap_or(Ok(()))
     }
 
-    /// Stores small replicas; one result for each, in order, when all are durable.
+    /// Stores small replicas. Returns one result for each, in order, when all are durable.
     pub(crate) async fn adopt_all(
         &self,
         blobs: Vec<(impl Into<VerifiedPieces>, Source)>,
@@ -150,7 +150,7 @@ impl SmallWriter {
         }
         let mut outcome = self.leases.persist(&renewed).await;
         if let (Ok(()), Some(reservation)) = (&outcome, reservation) {
-            // A record has no mark of a retention pass.
+            // Records do not store retention marks, so write those to the journal.
             let marks: Vec<_> = records.iter().filter_map(NewRecord::mark).collect();
             let written = self.queue.put(records, reservation, permit);
             outcome = self.volume.unless_stalled(written).await;
@@ -169,7 +169,7 @@ impl SmallWriter {
     }
 }
 
-/// Upload of a small blob.
+/// An upload of a small blob that is in progress.
 struct SmallUpload {
     writer: Arc<SmallWriter>,
     source: Source,
