@@ -1,9 +1,9 @@
 //! Readiness probe: should a load balancer send clients to this node?
 //!
-//! A node is ready when it can answer reads: it knows which nodes have the blobs,
-//! and is not stopping. Nothing else counts. A full store, a volume out of use and a
-//! lost majority mostly hit all nodes of a cluster alike, and a balancer that takes
-//! every node away ends the reads that still work (promises P4 and P8).
+//! A node is ready when it can serve reads: it knows which nodes have the blobs, and is not
+//! stopping. Nothing else matters. A full store, a failed volume or a lost majority usually affects
+//! all nodes of a cluster alike, and a load balancer that removed every node would also stop the
+//! reads that still work (guarantees P4 and P8).
 //!
 //! A second check also requires a quorum. A balancer prefers the nodes that pass it, and
 //! falls back to those that are only ready.
@@ -18,7 +18,8 @@ use http::StatusCode;
 use tokio::sync::watch;
 use weir_state::{consensus::Consensus, placement::view::View};
 
-/// Paths of the two checks, on the admin port and on the client ports.
+/// The path of the readiness check, on both the admin port and the client ports. `QUORUM_PATH` also
+/// requires a quorum.
 pub(crate) const READY_PATH: &str = "/readyz";
 pub(crate) const QUORUM_PATH: &str = "/readyz/quorum";
 
@@ -39,7 +40,7 @@ impl Readiness {
         })
     }
 
-    /// The reason why this node is not ready; none if it is.
+    /// Returns the reason why this node is not ready, or `None` if it is.
     #[must_use]
     pub fn why_not(&self) -> Option<&'static str> {
         if self.stopping.load(Relaxed) {
@@ -49,7 +50,8 @@ impl Readiness {
         (!begun).then_some("this node does not know yet which nodes have the blobs")
     }
 
-    /// The reason why this node is not ready or has no quorum; none if it has both.
+    /// Returns the reason why this node is not ready or has no quorum, or `None` if it is ready and
+    /// has one.
     #[must_use]
     pub fn why_no_quorum(&self) -> Option<&'static str> {
         let leaderless = || self.consensus.roles().leader.is_none();
@@ -57,7 +59,7 @@ impl Readiness {
             .or_else(|| leaderless().then_some("this node is not in contact with a quorum"))
     }
 
-    /// Serves both checks, to anybody.
+    /// Returns the routes of both checks, which need no credentials.
     #[doc(hidden)]
     pub fn routes(self: &Arc<Self>) -> Router {
         let check = |why_not: fn(&Self) -> Option<&'static str>| {
@@ -74,12 +76,12 @@ impl Readiness {
             .with_state(Arc::clone(self))
     }
 
-    /// Reports not ready from now on.
+    /// Makes the node report that it is not ready from now on.
     pub fn stop(&self) {
         self.stopping.store(true, Relaxed);
     }
 
-    /// Waits until this node is ready; `false` if it stops before.
+    /// Waits until this node is ready. Returns `false` if it stops first.
     pub async fn wait(&self) -> bool {
         let mut view = self.view.clone();
         let begun = view.wait_for(|view| view.current().is_some()).await.is_ok();

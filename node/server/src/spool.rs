@@ -25,40 +25,42 @@ use weir_core::{
     task::{spawn, spawn_blocking},
 };
 
-/// Limit of all temporary files of a node together.
+/// Maximum total size of a node's temporary files.
 pub const SPOOL_BYTES: u64 = 8 << 30;
 
-/// Free space that temporary files leave on the volume, or a twentieth of a smaller one.
+/// The free space that temporary files must leave on the volume. On a small volume, they leave a
+/// twentieth of it instead.
 const RESERVE_BYTES: u64 = 512 << 20;
 
-/// Inodes that the files of clients leave: more than the store does.
+/// The number of inodes that the temporary files of clients must leave free. It is more than the
+/// store leaves.
 const RESERVE_INODES: u64 = 64;
 
-/// Threads for the I/O of all temporary files. Each costs about a megabyte in the allocator, and a
-/// thousand slow clients would take all that the node has.
+/// Limits the threads that do I/O on temporary files. Each costs about a megabyte in the allocator,
+/// so a thousand slow clients would otherwise use all of the node's memory.
 static THREADS: Semaphore = Semaphore::const_new(8);
 
-/// Creates temporary files in one directory. Clones share the limit.
+/// Creates temporary files in one directory. Clones share the size limit.
 #[derive(Clone)]
 pub struct Spool {
     directory: Arc<Path>,
     used: Arc<AtomicU64>,
-    /// One permit for each file of a client.
+    /// Limits the number of open temporary files for slow clients.
     client_files: Arc<Semaphore>,
 }
 
-/// A temporary file, which one task appends to and any number read.
+/// A temporary file that one task appends to and any number of tasks read.
 pub struct SpoolFile {
-    /// Replaced only when it is dropped.
+    /// The open file. It is taken out only on drop.
     file: Option<Arc<File>>,
     len: AtomicU64,
-    /// Bytes that count against the limit even before they are appended.
+    /// The number of bytes that count against the limit even before they are appended.
     reserved: u64,
     used: Arc<AtomicU64>,
     _descriptor: Option<OwnedSemaphorePermit>,
 }
 
-/// In the system's directory for temporary files.
+/// Creates a spool in the system's temporary directory.
 impl Default for Spool {
     fn default() -> Self {
         Self::new(std::env::temp_dir())
@@ -94,7 +96,7 @@ impl Spool {
         Ok(file)
     }
 
-    /// Creates a file whose final size is known. Fails at once with
+    /// Creates a file whose final size is known. Fails immediately with
     /// [`io::ErrorKind::StorageFull`] if it would not fit.
     pub async fn create_reserved(&self, len: u64) -> io::Result<SpoolFile> {
         let (directory, used) = (Arc::clone(&self.directory), Arc::clone(&self.used));
@@ -118,7 +120,7 @@ impl Spool {
 }
 
 impl SpoolFile {
-    /// The offset of the next bytes that are appended.
+    /// Returns the offset at which the next bytes will be appended.
     pub(crate) fn end(&self) -> u64 {
         self.len.load(Relaxed)
     }
@@ -129,8 +131,8 @@ impl SpoolFile {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Appends bytes. Fails with [`io::ErrorKind::StorageFull`] at a limit; after any error, the
-    /// file is useless.
+    /// Appends bytes. Fails with [`io::ErrorKind::StorageFull`] if a limit is reached. After any
+    /// error, the file is unusable.
     pub async fn append(&self, bytes: Bytes) -> io::Result<()> {
         let len = bytes.len() as u64;
         let offset = self.len.fetch_add(len, Relaxed);
@@ -162,7 +164,7 @@ impl Drop for SpoolFile {
     fn drop(&mut self) {
         let counted = self.reserved.max(*self.len.get_mut());
         self.used.fetch_sub(counted, Relaxed);
-        // Closing it frees its blocks, which takes a while.
+        // Closing the file frees its blocks, which can be slow.
         if let Some(file) = self.file.take().filter(|_| Handle::try_current().is_ok()) {
             spawn(on_disk(move || drop(file)).map(drop));
         }
@@ -179,7 +181,8 @@ async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     Ok(spawn_blocking(work).await?)
 }
 
-/// Checks that all files together may have `used` bytes, and that the volume can take `len` more.
+/// Checks that the total size `used` is within the limit, and that the volume has space for `len`
+/// more bytes.
 fn check_space(file: &File, used: u64, len: u64) -> io::Result<()> {
     let volume = rustix::fs::fstatvfs(file)?;
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);

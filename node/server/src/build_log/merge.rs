@@ -1,4 +1,4 @@
-//! Joins the parts of builds that different nodes have recorded.
+//! Merges the parts of builds that different nodes have recorded.
 
 use std::collections::HashMap;
 
@@ -9,10 +9,11 @@ use super::{
     recorded::{Recorded, add_project, add_rejected},
 };
 
-/// The probes of one start may reach several nodes within this time.
+/// The time in milliseconds within which the probes of one BuildStream start may reach different
+/// nodes.
 const START_MS: u64 = 2_000;
 
-/// The builds, by the time at which they began.
+/// Merges partial builds into whole builds, and returns them in order of start time.
 pub fn merge(mut parts: Vec<Build>) -> Vec<Build> {
     parts.sort_by_key(|part| part.first_ms);
     let mut builds: Vec<Build> = Vec::new();

@@ -1,11 +1,12 @@
 //! The log of recent builds: what each looked up, pushed and transferred on this node.
 //!
-//! Calls belong to one build if they have the same instance, identity and invocation id. Without
-//! an id the address stands in for it, and a build ends with a pause or with the probe that
-//! BuildStream sends when it starts, of which a node tells the others. [`merge()`] joins the parts that different nodes have seen.
+//! Calls belong to the same build if they have the same instance, identity and invocation id.
+//! Without an invocation id, the client's address is used instead, and a build ends after a long
+//! pause or at the probe that BuildStream sends when it starts. A node announces these probes to
+//! the other nodes. [`merge()`] joins the parts that different nodes have recorded.
 //!
-//! Nothing depends on the log. It is bounded, drops the clients that were idle longest, and is
-//! saved now and then, so a crash loses its end.
+//! Nothing depends on the log. Its size is bounded: it drops the builds of the clients that have
+//! been idle longest. It is saved periodically, so a crash loses the latest entries.
 
 pub mod merge;
 mod recorded;
@@ -36,35 +37,40 @@ use crate::listen::notes::Noted;
 
 const FILE: &str = "builds.pb";
 
-/// Limits of one node's log.
+/// Maximum number of builds in one node's log. The next two constants limit its memory and its
+/// rebuild records.
 const MAX_BUILDS: usize = 1_000;
 const MAX_BYTES: usize = 15 << 20;
 const MAX_REBUILDS: usize = 500;
-/// One busy client must not push out all others.
+/// Maximum number of builds per client, so that one busy client does not push out all the others.
 const MAX_BUILDS_PER_CLIENT: usize = 100;
 
-/// Probes that wait to be announced. Further ones are known only to this node.
+/// Maximum number of probes waiting to be announced to other nodes. Further probes are known only
+/// to this node.
 const MAX_STARTS: usize = 1_000;
 
-/// Builds with entries in one response. A build that moved between nodes has several parts on each.
+/// Maximum number of builds whose entries are included in one response. A build that moved between
+/// nodes has several parts on each.
 const MAX_DETAILED_BUILDS: usize = 4;
 
-/// Without an invocation id, a build ends after such a pause, or at this age.
+/// The idle time in milliseconds after which a build without an invocation id ends. It also ends
+/// when it reaches `LONGEST_BUILD_MS`.
 const PAUSE_MS: u64 = 15 * 60_000;
 const LONGEST_BUILD_MS: u64 = 12 * 3_600_000;
 
-/// A call that has ended.
+/// A completed call, as it is passed to the build log.
 pub struct Call<'a> {
     pub client: BuildClient,
     pub at_ms: u64,
     pub noted: Noted,
     pub sent_bytes: u64,
     pub rejected: Option<RejectedCalls>,
-    /// The client's address and tool, which only the first call of a build needs.
+    /// Returns the client's address and tool. It is a closure because only the first call of a
+    /// build needs them.
     pub origin: &'a dyn Fn() -> (String, String),
 }
 
-/// See the [module](self).
+/// One node's log of recent builds. See the [module](self).
 #[derive(Debug)]
 pub struct BuildLog(Mutex<State>, Notify);
 
@@ -75,18 +81,18 @@ struct State {
     builds: usize,
     bytes: usize,
     is_saved: bool,
-    /// Probes of which the other nodes have not been told.
+    /// The probes that have not been announced to the other nodes yet.
     starts: Vec<Start>,
-    /// The hits and lookups of all builds since the node started.
+    /// The number of hits in all builds since the node started. `lookups` counts hits and misses.
     hits: u64,
     lookups: u64,
 }
 
 #[derive(Default, Debug)]
 struct ClientBuilds {
-    /// Oldest first.
+    /// The client's builds, oldest first.
     builds: VecDeque<Recorded>,
-    /// Time of its last probe.
+    /// The time of the client's last probe, in Unix milliseconds.
     probed_ms: u64,
 }
 
@@ -109,7 +115,7 @@ impl Default for BuildLog {
 }
 
 impl BuildLog {
-    /// Reads the saved log; an empty one if there is none that can be read.
+    /// Loads the saved log. Returns an empty log if the file is missing or unreadable.
     pub fn load(directory: &dyn Disk) -> Self {
         let file = directory.open(Path::new(FILE));
         let bytes = file.and_then(|file| read_exact_at(&*file, file.len()? as usize, 0));
@@ -129,7 +135,8 @@ impl BuildLog {
         log
     }
 
-    /// Blocks. Calls wait for the encoding of one client at most.
+    /// Saves the log if it has changed. Blocks. The lock is released between clients, so concurrent
+    /// calls wait at most for one client's builds to be encoded.
     pub fn save(&self, directory: &dyn Disk) -> io::Result<()> {
         let (clients, rebuilds) = {
             let mut state = self.0.lock();
@@ -144,7 +151,7 @@ impl BuildLog {
         for client in clients {
             let state = self.0.lock();
             for build in state.clients.peek(&client).iter().flat_map(|it| &it.builds) {
-                // As the field `builds`.
+                // Append the build as field 1 (`builds`) of `BuildRecords`.
                 prost::encoding::message::encode(1, &build.build, &mut bytes);
             }
         }
@@ -155,7 +162,8 @@ impl BuildLog {
     pub fn record(&self, mut call: Call<'_>) {
         let mut state = self.0.lock();
         if let Some(rebuild) = call.noted.rebuild.take() {
-            // Two machines that each have their own build replace each other's in every run.
+            // Keep only the latest record per ref: two machines with different builds replace each
+            // other's ref in every run.
             let is_other =
                 |it: &Rebuild| it.name != rebuild.name || it.instance != rebuild.instance;
             state.rebuilds.retain(is_other);
@@ -171,20 +179,20 @@ impl BuildLog {
         state.trim();
     }
 
-    /// Returns the hits and the lookups since the node started, counted as builds count them: without
-    /// sources, repeated lookups, and checks before a push.
+    /// Returns the number of hits and lookups since the node started. As in each build's counts,
+    /// sources, repeated lookups and checks before a push are excluded.
     pub(crate) fn hits_and_lookups(&self) -> (u64, u64) {
         let state = self.0.lock();
         (state.hits, state.lookups)
     }
 
-    /// Waits for probes that the other nodes have to be told of.
+    /// Waits for new probes, and returns those that have to be announced to the other nodes.
     pub async fn next_starts(&self) -> Vec<Start> {
         self.1.notified().await;
         std::mem::take(&mut self.0.lock().starts)
     }
 
-    /// Notes the probes that another node has received.
+    /// Records the probes that another node has received.
     pub fn note_starts(&self, starts: Vec<Start>, now_ms: u64) {
         let mut state = self.0.lock();
         for Start { client, at_ms } in starts {
@@ -275,8 +283,9 @@ impl State {
 }
 
 impl ClientBuilds {
-    /// Index of the build that a call continues. One that was rejected before it named an instance
-    /// continues the last build in any.
+    /// Returns the index of the build that a call belongs to, or `None` if it starts a new build. A
+    /// call that was rejected before it named an instance belongs to the latest build in any
+    /// instance.
     fn current(&self, call: &Call<'_>) -> Option<usize> {
         let instance = call.noted.instance.as_ref();
         let is_in = |it: &Recorded| instance.is_none_or(|name| *name == it.build.instance);
@@ -295,7 +304,8 @@ impl ClientBuilds {
             instance: call.noted.instance.clone().unwrap_or_default(),
             address,
             tool,
-            // The same on all nodes, whenever their first call comes.
+            // Use the probe's time, so that all nodes agree on the start regardless of when their
+            // first call arrives.
             first_ms: if is_new_run {
                 self.probed_ms
             } else {
@@ -308,7 +318,7 @@ impl ClientBuilds {
     }
 }
 
-/// `true` if a call at this time is too late to continue a build without an invocation id.
+/// Returns `true` if a call at `at_ms` is too late to belong to a build without an invocation id.
 fn is_over(build: &Build, at_ms: u64) -> bool {
     at_ms > build.last_ms.saturating_add(PAUSE_MS)
         || at_ms > build.first_ms.saturating_add(LONGEST_BUILD_MS)

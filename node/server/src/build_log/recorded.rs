@@ -1,4 +1,4 @@
-//! One build, as calls add to it.
+//! The record of one build, which grows as calls are added to it.
 
 use std::{
     collections::HashSet,
@@ -14,25 +14,27 @@ use weir_state::refs::artifact_name::ArtifactName;
 
 use super::Call;
 
-/// Hits, misses and pushes whose names a build keeps on one node. Further ones are only counted.
+/// Maximum number of names that a build lists on one node for each class (hits, misses, pushes,
+/// sources). Further entries are only counted.
 pub const NAMES_PER_CLASS: u64 = 2_000;
 
-/// Kinds of rejected calls that a build keeps.
+/// Maximum number of distinct kinds of rejected calls that a build records.
 const MAX_REJECTIONS: usize = 20;
 
-/// Projects that a build names.
+/// Maximum number of project names that a build records.
 const MAX_PROJECTS: usize = 4;
 
 const SOURCE_PREFIX: &str = "urn:fdc:buildstream.build:2020:source:";
 
-/// How far back the other lookup of an element is searched, in entries.
+/// The number of recent entries that are searched for an element's other lookup.
 const RECENT_ENTRIES: usize = 64;
 
-/// Memory beside the text, including the spare capacity of lists and tables.
+/// The estimated memory of a build excluding its text, but including the spare capacity of its
+/// lists and tables. `ENTRY_BYTES` is the same estimate for one entry.
 const BUILD_BYTES: usize = 2_048;
 const ENTRY_BYTES: usize = 160;
 
-/// The list that an entry is in.
+/// The list of a build in which an entry is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
@@ -40,7 +42,8 @@ pub enum Class {
     Misses,
     Hits,
     Pushes,
-    /// Lookups and pushes of BuildStream's sources. Its own summary counts elements.
+    /// Lookups and pushes of BuildStream's sources. They are separate because BuildStream's own
+    /// summary counts only elements.
     Sources,
 }
 
@@ -73,8 +76,9 @@ impl Class {
     }
 }
 
-/// What makes two entries the same. Only the first lookup of a name counts, since clients retry.
-/// Clients of values do not, and have no invocation id that would end the build in which they missed.
+/// Returns a hash that is equal for duplicate entries. Only the first lookup of a name counts,
+/// since clients retry. Key-value clients do not retry, and have no invocation id to end the build
+/// in which they missed, so their later hit is a separate entry.
 fn identity(entry: &BuildEntry) -> u64 {
     let mut hasher = DefaultHasher::new();
     let is_push = matches!(entry.outcome(), Outcome::Pushed | Outcome::Dropped);
@@ -87,8 +91,8 @@ fn artifact(entry: &BuildEntry) -> Option<ArtifactName<'_>> {
     ArtifactName::of_uri(&entry.name).filter(|_| entry.cache() == Cache::Refs)
 }
 
-/// `true` for two lookups that BuildStream counts as one: without strict mode, it follows a miss at
-/// once with the element's weak key.
+/// Returns `true` for two lookups that BuildStream counts as one pull. In non-strict mode, it
+/// follows a miss immediately with a lookup of the element's weak key.
 fn is_one_pull(first: &BuildEntry, second: &BuildEntry) -> bool {
     let element = |it| artifact(it).map(|name| (name.project, name.element));
     let classes = [first, second].map(Class::of);
@@ -102,7 +106,7 @@ fn is_one_pull(first: &BuildEntry, second: &BuildEntry) -> bool {
 pub(super) struct Recorded {
     pub(super) build: Build,
     seen: HashSet<u64>,
-    /// Entries by class.
+    /// The number of listed entries, indexed by `Class`.
     listed: [u64; 4],
 }
 
@@ -120,14 +124,14 @@ impl Recorded {
         }
     }
 
-    /// An estimate of its memory.
+    /// Returns an estimate of the build's memory in bytes.
     pub(super) fn bytes(&self) -> usize {
         let entries = self.build.entries.iter().map(entry_bytes);
         let rejections = self.build.rejected.iter().map(rejection_bytes);
         BUILD_BYTES + entries.chain(rejections).sum::<usize>()
     }
 
-    /// The build without its entries.
+    /// Returns a copy of the build without its entries.
     pub(super) fn summary(&mut self) -> Build {
         let entries = std::mem::take(&mut self.build.entries);
         let summary = self.build.clone();
@@ -135,7 +139,7 @@ impl Recorded {
         summary
     }
 
-    /// Returns by how much [`Self::bytes`] changes.
+    /// Adds a call to the build. Returns the change in [`Self::bytes`].
     pub(super) fn add(&mut self, call: Call<'_>) -> isize {
         let build = &mut self.build;
         build.last_ms = build.last_ms.max(call.at_ms);
@@ -148,7 +152,8 @@ impl Recorded {
         if let Some(name) = artifact(&entry) {
             add_project(build, name.project);
         }
-        // Its outcome saves or costs no build.
+        // A check before a push is not counted, because its outcome neither saves nor causes a
+        // build.
         if call.noted.precedes_push {
             return bytes.cast_signed();
         }
@@ -157,12 +162,12 @@ impl Recorded {
         bytes.cast_signed() + self.list(BuildEntry { at, ..entry }, NAMES_PER_CLASS)
     }
 
-    /// Lists an entry that is counted already, and takes back what its client would not count.
-    /// Returns by how much [`Self::bytes`] changes.
+    /// Adds an already counted entry to the list, and undoes the count if the client itself would
+    /// not count it. Returns the change in [`Self::bytes`].
     pub(super) fn list(&mut self, entry: BuildEntry, limit: u64) -> isize {
         let (id, class) = (identity(&entry), Class::of(&entry));
         if self.seen.contains(&id) {
-            // Clients of values count every read.
+            // Key-value clients count every read.
             if entry.cache() != Cache::Values {
                 self.uncount(class);
             }
@@ -188,7 +193,8 @@ impl Recorded {
         bytes
     }
 
-    /// The index of the other lookup of this entry's pull, in this second or the one before.
+    /// Returns the index of the other lookup that belongs to the same pull as `entry`, if it
+    /// happened in the same or the previous second.
     fn same_pull(&self, entry: &BuildEntry) -> Option<usize> {
         artifact(entry)?;
         let recent = self
@@ -214,7 +220,7 @@ pub(super) fn add_project(build: &mut Build, project: &str) {
     }
 }
 
-/// Returns the memory that the calls add.
+/// Adds rejected calls to a build, and returns the additional memory in bytes.
 pub(super) fn add_rejected(build: &mut Build, calls: RejectedCalls) -> usize {
     let is_alike = |it: &RejectedCalls| it.method == calls.method && it.code == calls.code;
     if let Some(index) = build.rejected.iter().position(is_alike) {

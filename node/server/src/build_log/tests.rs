@@ -55,7 +55,7 @@ fn detailed(log: &BuildLog, invocation: &str) -> Vec<Build> {
     log.read(&query).builds
 }
 
-/// Hits, misses and pushes of each build.
+/// Returns the numbers of hits, misses and pushes of each build.
 fn counts(builds: &[Build]) -> Vec<[u64; 3]> {
     let counts = |it: &Build| [it.hits, it.misses, it.pushes];
     builds.iter().map(counts).collect()

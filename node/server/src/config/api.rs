@@ -16,100 +16,103 @@ use weir_replication::chunking::{ChunkingConfig, MAX_CHUNK_BYTES};
 /// cost more requests, a higher one would exclude smaller blobs.
 pub const ANNOUNCED_BATCH_BYTES: u64 = 3 << 20;
 
-/// Upper bound of `api.closure_digests`: a manifest of 60 MB, which each fetch that
-/// checks it holds in memory.
+/// The upper bound of `api.closure_digests`. It corresponds to a manifest of 60 MB, which each
+/// fetch that checks the closure holds in memory.
 pub const MAX_CLOSURE_DIGESTS: usize = 1_500_000;
 
 /// The `[api]` section of `weir.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApiConfig {
-    /// Size of the largest accepted blob, which is announced to clients. A larger
-    /// upload is refused at its first message. A node announces no more than its own
-    /// store can hold.
+    /// The size of the largest accepted blob, which is announced to clients. A larger upload is
+    /// rejected at its first message. A node announces no more than its own store can hold.
     #[serde(deserialize_with = "bytes")]
     pub max_blob_bytes: u64,
-    /// Most bytes of blobs in one BatchUpdateBlobs. More than the announced 3 MiB, since
-    /// some clients do not ask for the limit.
+    /// Maximum total size of the blobs in one BatchUpdateBlobs request. It is larger than the
+    /// announced 3 MiB, since some clients do not query the limit.
     #[serde(deserialize_with = "bytes")]
     pub max_batch_bytes: u64,
-    /// Size of the largest action result that is stored, and of the largest Directory that
-    /// GetTree sends. Each is one message, and many clients receive at most 4 MiB unless they are
-    /// configured for more. By default 16 MiB, some 100,000 output files, or down to 4 MiB under
-    /// a low memory limit.
+    /// The size of the largest action result that is stored, and of the largest Directory that
+    /// GetTree sends. Each is one message, and many clients accept at most 4 MiB unless they are
+    /// configured for more. The default is 16 MiB, about 100,000 output files, and goes down to 4
+    /// MiB under a low memory limit.
     #[serde(deserialize_with = "bytes")]
     pub max_result_bytes: u64,
-    /// Memory budget for the requests of all clients, in bytes, and as much again for
-    /// responses. A byte of a request counts four times, since it is also sent to other
-    /// nodes, and theirs are received here. Other shares of the memory limit follow it
+    /// The memory budget in bytes for the requests of all clients. Responses get a second budget of
+    /// the same size. Each byte of a request counts four times, since it is also sent to other
+    /// nodes, and their requests are received here. Other shares of the memory limit scale with it
     /// ([`MemoryShares`]). From 4 MiB to 4 GiB; by default a sixteenth of the limit, up to 512 MiB.
     #[serde(deserialize_with = "bytes")]
     pub memory_bytes: u64,
-    /// Fixed flow control window of an upload: the bytes that its client may send in each round
-    /// trip, 64 KiB to 32 MiB. By default 0: the window grows with the distance, within half of
-    /// `memory_bytes`.
+    /// A fixed flow control window for uploads: the number of bytes that a client may send per
+    /// round trip, from 64 KiB to 32 MiB. With the default, 0, the window grows with the round-trip
+    /// time, using at most half of `memory_bytes`.
     #[serde(deserialize_with = "bytes")]
     pub upload_window_bytes: u64,
-    /// Longest wait of a call for its part of `memory_bytes`; then the answer is
-    /// RESOURCE_EXHAUSTED. Keep it as long as clients wait, which is mostly 60 s:
-    /// BuildStream takes that code for a full cache and skips the artifact.
+    /// Maximum time that a call waits for its part of `memory_bytes` before it fails with
+    /// RESOURCE_EXHAUSTED. Keep it as long as the clients' own timeout, which is usually 60 s,
+    /// because BuildStream interprets that code as a full cache and skips the artifact.
     #[serde(deserialize_with = "seconds")]
     pub overload_patience_seconds: u64,
-    /// Stall timeout: a call ends if its client sends nothing for so long in the middle of
-    /// a request, or takes nothing of its response. Its total time is not limited: slow links may take hours.
+    /// The stall timeout. A call is ended if its client sends nothing for this long in the middle
+    /// of a request, or reads nothing of its response. The total time of a call is not limited,
+    /// since slow links may take hours.
     #[serde(deserialize_with = "seconds")]
     pub stall_seconds: u64,
-    /// Limit of the calls under way of one identity, or without credentials of one address.
-    /// Each takes some memory while it waits. Raise it for a large farm with a single token.
+    /// Maximum number of concurrent calls per identity, or per address for anonymous callers. Each
+    /// call takes some memory while it waits. Raise it for a large build farm that uses a single
+    /// token.
     pub calls_per_caller: usize,
-    /// Time in which an interrupted upload can be resumed under the same resource name.
-    /// Afterwards it is dropped.
+    /// How long an interrupted upload can be resumed under the same resource name. Afterwards it is
+    /// discarded.
     #[serde(deserialize_with = "seconds")]
     pub resume_seconds: u64,
-    /// Limit of interrupted uploads; beyond it the oldest is dropped.
+    /// Maximum number of interrupted uploads that can be resumed. Beyond it, the oldest is
+    /// discarded.
     pub resume_uploads: usize,
-    /// Limit of the bytes of all interrupted uploads; beyond it the oldest is dropped.
-    /// They take disk space on the owners.
+    /// Maximum total size of the interrupted uploads, which take disk space on the owners. Beyond
+    /// it, the oldest is discarded.
     #[serde(deserialize_with = "bytes")]
     pub resume_bytes: u64,
-    /// Deduplication of large uploads by content-defined chunking, and the SplitBlob and SpliceBlob
-    /// calls. A node reads chunked blobs whatever this says.
+    /// Enables deduplication of large uploads by content-defined chunking, and the SplitBlob and
+    /// SpliceBlob calls. A node can read chunked blobs regardless of this setting.
     pub chunking: bool,
     /// Uploads above this size are chunked. At least 1 MiB.
     #[serde(deserialize_with = "bytes")]
     pub chunk_above_bytes: u64,
-    /// Bytes to read and discard from a ByteStream upload that is rejected or already present,
-    /// before the response. Needed only behind a proxy that turns an early response into an error,
-    /// and that adds no `X-Forwarded-For`, `Forwarded` or `Via` header; or for Buildbarn with
-    /// `enableCompression`.
+    /// The number of bytes to read and discard from a ByteStream upload that is rejected or already
+    /// present, before responding. This is needed only behind a proxy that turns an early response
+    /// into an error and adds no `X-Forwarded-For`, `Forwarded` or `Via` header, or for Buildbarn
+    /// with `enableCompression`.
     #[serde(deserialize_with = "bytes")]
     pub drain_bytes: u64,
-    /// Compression by zstd on the way to clients and from them: `true` announces it, and some
-    /// clients use it as soon as it is. Downloads cost little, since stored frames are sent as
-    /// they are; uploads have to be decompressed. Use the same on all nodes, since a client asks
-    /// one of them for all. What a client compresses or wants compressed without that is served
-    /// all the same.
+    /// Whether to announce zstd compression for transfers to and from clients. Some clients use it
+    /// as soon as it is announced. Downloads cost little, since stored frames are sent as they are,
+    /// but uploads have to be decompressed. Use the same value on all nodes, since a client queries
+    /// the capabilities of only one. Compressed requests are served even if compression is not
+    /// announced.
     pub compression: bool,
-    /// Limit of blobs in the closure of one ref, 1,500,000 at most; a push with more is
-    /// refused. A fetch that checks the closure reads 40 bytes for each.
+    /// Maximum number of blobs in the closure of one ref, at most 1,500,000. A push with more is
+    /// rejected. A fetch that checks the closure reads 40 bytes for each blob.
     pub closure_digests: usize,
-    /// Limit of the bytes of Directory and Tree messages in one closure or action result, and of
-    /// those that all pushes together hold in memory.
+    /// Maximum total size of the Directory and Tree messages in one closure or action result. It
+    /// also limits those that all pushes together hold in memory.
     #[serde(deserialize_with = "bytes")]
     pub closure_directory_bytes: u64,
-    /// Limit of the nesting of directories. Each level is a round trip to the owners.
+    /// Maximum nesting depth of directories. Each level costs a round trip to the owners.
     pub closure_depth: usize,
-    /// Time for which a complete closure is not checked again; never more than a quarter
-    /// of the lease that the check renewed. 0 checks at every fetch.
+    /// How long a closure that was found complete is not checked again. This is capped at a quarter
+    /// of the lease that the check renewed. With 0, every fetch checks the closure.
     #[serde(deserialize_with = "seconds")]
     pub closure_trust_seconds: u64,
-    /// Limit of closures that are built at once; other pushes wait. Each may take some
-    /// 100 bytes of memory for each of `closure_digests`.
+    /// Maximum number of closures that are built concurrently. Other pushes wait. Each closure may
+    /// take about 100 bytes of memory for each of `closure_digests`.
     pub closures_at_once: usize,
-    /// Serve the web pages below `/ui/`, and `weir ref files`, `log`, `get` and `diff`, on the client
-    /// ports. With them, whoever may pull in an instance can list its artifacts.
+    /// Whether the client ports serve the web pages below `/ui/`, and `weir ref files`, `log`,
+    /// `get` and `diff`. These let anybody who may pull in an instance list its artifacts.
     pub browsing: bool,
-    /// Keep a log of recent builds for the web pages, in at most 16 MiB of memory and disk.
+    /// Whether to record a log of recent builds for the web pages, in at most 16 MiB of memory and
+    /// disk.
     pub record_builds: bool,
 }
 
@@ -120,7 +123,7 @@ impl Default for ApiConfig {
 }
 
 impl ApiConfig {
-    /// The defaults under a memory limit.
+    /// Returns the default settings for a node with a memory limit of `limit` bytes.
     #[doc(hidden)]
     pub fn within(limit: u64) -> Self {
         Self {
@@ -150,30 +153,30 @@ impl ApiConfig {
         }
     }
 
-    /// The shares of the memory limit of this process.
+    /// Returns how this process's memory limit is divided into shares.
     #[doc(hidden)]
     pub fn memory_shares(&self) -> MemoryShares {
         MemoryShares::of_process(self.memory_bytes)
     }
 
-    /// The settings of the chunking layer.
+    /// Returns the settings of the chunking layer.
     #[must_use]
     pub fn chunking_config(&self) -> ChunkingConfig {
         ChunkingConfig {
             above_bytes: self.chunking.then_some(self.chunk_above_bytes),
-            // It takes a quarter as much again to work ahead.
+            // The layer uses another quarter of this amount to work ahead.
             memory_bytes: self.memory_shares().chunking / 5 * 4,
         }
     }
 
-    /// Memory for wide flow control windows, of clients and nodes.
+    /// Returns the memory budget for enlarged flow control windows, of both clients and nodes.
     #[must_use]
     pub fn window_budget(&self) -> WindowBudget {
         WindowBudget::new(self.memory_shares().windows)
     }
 
-    /// Checks the ranges: the key and expected range of every value that would switch a
-    /// limit off or refuse everything.
+    /// Returns the key and the expected range of every value that would disable a limit or reject
+    /// every request.
     #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         const DAY_SECONDS: u64 = 86_400;
@@ -186,7 +189,7 @@ impl ApiConfig {
                 MAX_CHUNK_BYTES,
                 1 << 50,
             ),
-            // The least is the announced batch size.
+            // The minimum is the announced batch size.
             (
                 "api.max_batch_bytes",
                 self.max_batch_bytes,
@@ -201,7 +204,8 @@ impl ApiConfig {
                 256 << 20,
             ),
             ("api.memory_bytes", self.memory_bytes, 4 << 20, 4 << 30),
-            // From what HTTP/2 begins with, to what leaves a connection 63 streams.
+            // The minimum is HTTP/2's initial window. The maximum still leaves a connection 63
+            // streams.
             (
                 "api.upload_window_bytes",
                 self.upload_window_bytes,
@@ -235,7 +239,7 @@ impl ApiConfig {
                 "api.closure_directory_bytes",
                 self.closure_directory_bytes,
                 1,
-                // As many as the largest closure has, of 4 KiB each.
+                // Enough for the largest closure to consist of directories of 4 KiB each.
                 6 << 30,
             ),
             ("api.closure_depth", self.closure_depth as u64, 1, 1_000_000),
@@ -323,7 +327,7 @@ mod tests {
             assert_eq!(*found, format!("api.{key}"));
             assert!(message.contains("0: expected"), "{message}");
         }
-        // What is no limit may be left out.
+        // Settings that are not limits may be 0.
         let without = "resume_uploads = 0\nclosure_trust_seconds = 0\ndrain_bytes = 0";
         let config: ApiConfig = toml::from_str(without).unwrap();
         assert_eq!(config.faults(), []);

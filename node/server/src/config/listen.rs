@@ -12,7 +12,7 @@ use serde::{
 
 use super::{TrustedProxy, proxies};
 
-/// Default of `listen.connections`: enough for several thousand machines.
+/// The default of `listen.connections`, which is enough for several thousand machines.
 pub(crate) const DEFAULT_CONNECTIONS: usize = 8_192;
 
 const EXPECTED: &str = "an IP address and a port, such as \"0.0.0.0:8980\", \":8980\", \
@@ -22,31 +22,31 @@ const EXPECTED: &str = "an IP address and a port, such as \"0.0.0.0:8980\", \":8
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ListenConfig {
-    /// For clients (bst, bazel, …).
+    /// The address for clients (bst, bazel, …).
     #[serde(deserialize_with = "one")]
     pub client: SocketAddr,
-    /// More addresses for clients. Access rules tell them apart by their port: one that
-    /// only CI reaches may allow more.
+    /// Additional addresses for clients. Access rules can distinguish them by port, so a port that
+    /// only CI can reach may allow more.
     #[serde(deserialize_with = "several")]
     pub client_extra: Vec<SocketAddr>,
-    /// Ports among those for clients on which gRPC responses are compressed with gzip, if the
-    /// client accepts it. Most do, so this says nothing about their distance: name the ports of
-    /// remote clients only.
+    /// The client ports on which gRPC responses are compressed with gzip, if the client accepts it.
+    /// Most clients accept it even on a fast network, so list only the ports of remote clients.
     pub gzip_ports: Vec<u16>,
-    /// For the other nodes. Never expose it to clients.
+    /// The address for the other nodes. Never expose it to clients.
     #[serde(deserialize_with = "one")]
     pub peer: SocketAddr,
-    /// For health checks, metrics and the `weir` commands. On loopback by default, since
-    /// without access rules whoever reaches it by TLS may change the cluster.
+    /// The address for health checks, metrics and the `weir` commands. It is on loopback by
+    /// default, since without access rules anybody who reaches it over TLS may change the cluster.
     #[serde(deserialize_with = "one")]
     pub admin: SocketAddr,
     /// Whether the client ports also serve metrics, the dashboard and the admin commands. They do
     /// so only over TLS, and only to credentials that have the permission.
     pub public_admin: bool,
-    /// Limit of the open connections of each of these, of which one address or certificate may
-    /// have half: each takes memory and a file. Those beyond are closed at once.
+    /// Maximum number of open connections on each port, since each takes memory and a file
+    /// descriptor. One address or certificate may use half of them. Further connections are closed
+    /// immediately.
     pub connections: usize,
-    /// Proxies that are believed about the address and the scheme of their clients.
+    /// The proxies that are trusted to report the address and the scheme of their clients.
     pub trusted_proxies: Vec<TrustedProxy>,
 }
 
@@ -66,7 +66,7 @@ impl Default for ListenConfig {
 }
 
 impl ListenConfig {
-    /// Every address, with its key.
+    /// Returns every listen address with its configuration key.
     #[doc(hidden)]
     pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
         let extra = self.client_extra.iter();
@@ -79,8 +79,8 @@ impl ListenConfig {
         main.into_iter().chain(extra).collect()
     }
 
-    /// Addresses that cannot be bound because an earlier one takes their port, ports for gzip that
-    /// are not for clients, and proxies that contradict each other.
+    /// Returns the configuration errors: addresses whose port is taken by an earlier one, gzip
+    /// ports that are not client ports, and contradictory proxy entries.
     #[doc(hidden)]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let all = self.all();
@@ -125,7 +125,7 @@ fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.port() > 0 && (a == b || includes(a, b) || includes(b, a))
 }
 
-/// `true` if a socket on `[::]` also takes IPv4, as it does by default.
+/// Returns `true` if a socket on `[::]` also accepts IPv4, as it does by default.
 fn is_dual_stack() -> bool {
     !fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value.starts_with(b"1"))
 }
@@ -151,7 +151,7 @@ fn parse(text: &str) -> Result<SocketAddr, String> {
     }
 }
 
-/// A listen address in a file: a text, or a port alone.
+/// A listen address in the configuration file, written as a string or as just a port number.
 struct Listen(SocketAddr);
 
 impl<'de> Deserialize<'de> for Listen {

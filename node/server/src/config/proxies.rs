@@ -10,13 +10,14 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Most entries. Each new connection is compared with all of them.
+/// Maximum number of trusted proxy entries. Each new connection is compared with all of them.
 const MAX_PROXIES: usize = 1_024;
 
 const EXPECTED: &str = "an IP address or network and one of x-forwarded-for, forwarded and \
                         proxy-protocol, such as \"10.0.0.0/24 x-forwarded-for\"";
 
-/// The addresses of a proxy, and how it names its clients. Written as `ADDRESS[/BITS] MECHANISM`.
+/// The network of a trusted proxy, and how the proxy reports its clients. Written as
+/// `ADDRESS[/BITS] MECHANISM`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TrustedProxy {
@@ -31,7 +32,7 @@ pub(crate) enum ProxyMechanism {
     XForwardedFor,
     /// The header `Forwarded` (RFC 7239).
     Forwarded,
-    /// A header of the PROXY protocol, version 1 or 2, before the first byte of the client.
+    /// A PROXY protocol header, version 1 or 2, sent before the client's first byte.
     ProxyProtocol,
 }
 
@@ -46,7 +47,8 @@ impl ProxyMechanism {
         }
     }
 
-    /// The mechanism of the narrowest entry that has this address; none if it is not listed.
+    /// Returns the mechanism of the most specific entry that contains `address`, or `None` if no
+    /// entry does.
     pub(crate) fn of(address: IpAddr, proxies: &[TrustedProxy]) -> Option<Self> {
         let address = address.to_canonical();
         let listed = proxies.iter().filter(|it| it.network.contains(&address));
@@ -56,7 +58,7 @@ impl ProxyMechanism {
 }
 
 impl TrustedProxy {
-    /// Describes an effect of this entry that its author is unlikely to want.
+    /// Returns a warning if this entry has an effect that the operator is unlikely to want.
     #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         let local = [
@@ -75,7 +77,7 @@ impl TrustedProxy {
     }
 }
 
-/// The faults of a whole list.
+/// Returns the errors in a list of trusted proxies: too many entries, or conflicting ones.
 pub(crate) fn faults(proxies: &[TrustedProxy]) -> Vec<String> {
     if proxies.len() > MAX_PROXIES {
         return vec![format!("expected at most {MAX_PROXIES} entries")];

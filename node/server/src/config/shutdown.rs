@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weir_core::types::units::deserialize::seconds;
 
-/// Upper bound of both times.
+/// The upper bound of `delay_seconds` and `grace_seconds`.
 const MAX_SECONDS: u64 = 3_600;
 
 /// `[shutdown]`: how long a stopping node keeps serving. The rest of a shutdown takes up to three
@@ -14,11 +14,11 @@ const MAX_SECONDS: u64 = 3_600;
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ShutdownConfig {
-    /// Time after SIGTERM for which the node fails its readiness checks and still accepts
-    /// requests, so that load balancers can take it out.
+    /// How long after SIGTERM the node fails its readiness checks but still accepts requests, so
+    /// that load balancers can stop routing to it.
     #[serde(deserialize_with = "seconds")]
     pub delay_seconds: u64,
-    /// Time that the requests in progress then get to finish.
+    /// How long the requests in progress may take to finish after that delay.
     #[serde(deserialize_with = "seconds")]
     pub grace_seconds: u64,
 }

@@ -1,4 +1,4 @@
-//! Accepted connections, each with what is known of its other end.
+//! Accepts connections, and attaches what is known about the remote end to each.
 
 use std::{
     future::{poll_fn, ready},
@@ -34,20 +34,21 @@ use super::{
     port::Port,
 };
 
-/// Pause after an error that is not of one connection, as when no file can be opened.
+/// The delay after an accept error that is not specific to one connection, such as running out of
+/// file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The first bytes of an HTTP/2 connection (RFC 9113, section 3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Deadline for the bytes that show the protocol of a connection. What follows has its own: for
-/// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
+/// The timeout for the first bytes, which reveal a connection's protocol. Later stages have their
+/// own timeouts, for HTTP/1.1 headers and for responses to HTTP/2 pings.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
-/// Accepts the connections of a port. Greetings go on side by side, so that no client
-/// waits for another one. At `stop` the socket is closed, and those under way may finish.
+/// Accepts the connections of a port. Handshakes run concurrently, so that no client waits for
+/// another. When `stop` is cancelled, the socket is closed, and handshakes in progress may finish.
 pub(super) fn accept(
     socket: TcpListener,
     handshake: Handshake,
@@ -60,24 +61,25 @@ pub(super) fn accept(
     });
     let greeted = sockets.map(move |stream| {
         let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
-        // The first poll closes a connection that is one too many. Left to a task, a burst of
-        // them could take all open files before any was rejected.
+        // The first poll closes a connection that exceeds the limit. If that were left to a task, a
+        // burst of connections could use up all file descriptors before any was rejected.
         if let Some(outcome) = (&mut greeted).now_or_never() {
             return ready(outcome).left_future();
         }
-        // A handshake takes a millisecond of CPU: not on the thread that accepts.
+        // A handshake takes a millisecond of CPU, so run it outside the accepting task.
         let greeted = spawn(greeted);
         greeted.map(|outcome| outcome.ok().flatten()).right_future()
     });
-    // The port's limit of connections bounds them.
+    // The port's connection limit bounds the number of handshakes.
     let greeted = greeted.buffer_unordered(usize::MAX);
     greeted
         .filter_map(ready)
         .take_until(first_request_deadline(stop))
 }
 
-/// Ends when a stopping node gives up on connections that have sent no request. A proxy sends one as
-/// soon as it has connected, and cannot retry it once it has.
+/// Completes when a stopping node should close the connections that have sent no request. The grace
+/// period is for proxies, which send a request as soon as they have connected, and cannot retry it
+/// once it is sent.
 pub(super) async fn first_request_deadline(stop: CancellationToken) {
     stop.cancelled().await;
     sleep(FIRST_REQUEST_GRACE).await;
@@ -108,7 +110,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-/// The bytes of a connection, which may come by TLS.
+/// The byte stream of a connection, either plaintext or TLS.
 pub(super) type Transport = Either<ReadAhead<TcpStream>, Box<TlsStream<ReadAhead<TcpStream>>>>;
 
 /// An accepted connection. Every request on it carries the [`Connection`] as an
@@ -119,10 +121,11 @@ pub(super) struct Accepted {
     /// Bytes that were read to detect the protocol, and are read again.
     peeked: Bytes,
     connection: Connection,
-    /// None if the other end has no certificate.
+    /// Completes when the remote end's certificate is no longer accepted. It is `None` if there is
+    /// no certificate.
     revocation: Option<Revocation>,
     meter: FloodMeter,
-    /// Nothing is read until it ends.
+    /// The pause imposed by flood protection. Nothing is read until it ends.
     pause: Option<Pin<Box<Sleep>>>,
     _place: Place,
 }
@@ -151,7 +154,7 @@ impl Accepted {
         &self.connection
     }
 
-    /// Waits for the first bytes, and returns `true` if they are those of HTTP/2.
+    /// Waits for the first bytes, and returns `true` if they are the HTTP/2 preface.
     pub(super) async fn is_http2(&mut self) -> io::Result<bool> {
         let mut first = Vec::with_capacity(PREFACE.len());
         let reading = async {
@@ -174,11 +177,13 @@ impl AsyncRead for Accepted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The server always waits for more to read, also while it answers.
+        // Checking here is enough, because the server always has a read pending, even while it
+        // responds.
         if let Some(revocation) = &mut self.revocation
             && Pin::new(revocation).poll(context).is_ready()
         {
-            // It may be asked again.
+            // A completed future must not be polled again, so replace it with one that is always
+            // ready.
             self.revocation = Some(poll_fn(|_| Poll::Ready(())).boxed());
             let why = "the peer's certificate is no longer accepted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
@@ -194,7 +199,8 @@ impl AsyncRead for Accepted {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        // Peers have no limit of streams that the meter could go by.
+        // Peers are exempt, because they have no stream limit on which the meter could base its
+        // credits.
         let is_flood =
             self.connection.port != Port::Peer && self.meter.receive(&buffer.filled()[before..]);
         self.pause = is_flood.then(|| Box::pin(sleep(flood::PAUSE)));

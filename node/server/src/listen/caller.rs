@@ -1,5 +1,5 @@
-//! Callers: the connection that a request came by, the identity behind it, and the
-//! instance that it names.
+//! Describes the caller of a request: the connection on which it arrived, the caller's identity,
+//! and the instance that it names.
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,62 +19,63 @@ use super::{
     via::Via,
 };
 
-/// The connection that a request came by, and who has sent it. Each request carries it as
-/// an extension.
+/// The connection on which a request arrived, and the identity of its sender. Each request carries
+/// this as an extension.
 #[derive(Clone, Debug)]
 pub struct Connection {
     pub port: Port,
-    /// Number of the port on this node.
+    /// The number of the local port that the client connected to.
     pub local_port: u16,
-    /// Address of the client, or of a proxy in front of it that is not trusted.
+    /// The address of the client, or of an untrusted proxy in front of it.
     pub address: Option<SocketAddr>,
     pub identity: Identity,
-    /// `true` if nobody in between can read or change what is sent: with TLS, on this
-    /// machine, or where the configuration says so.
+    /// `true` if the traffic cannot be read or changed in transit, because it uses TLS, stays on
+    /// this machine, or is declared safe in the configuration.
     pub is_secure: bool,
     /// `true` if the connection to this node uses TLS.
     pub is_tls: bool,
     pub route: Route,
-    /// The rules for this request; none if this node has none that it can read.
+    /// The access rules for this request, or `None` if this node has no rules that it can parse.
     pub access: Option<AppliedAccess>,
-    /// None unless builds are recorded or somebody runs `weir tail`.
+    /// What the handler reports about the call. It is `None` unless builds are recorded or `weir
+    /// tail` is running.
     pub notes: Option<Arc<CallNotes>>,
-    /// The clusters that have passed this request on, if it comes from a mirror.
+    /// The clusters that have forwarded this request, if it comes from a mirror.
     pub via: Via,
-    /// None until admission control has counted the request.
+    /// The call's admission state, or `None` until admission control has admitted the request.
     pub call: Option<Arc<Call>>,
 }
 
-/// The sender of a call, within the instance that the call names. The functions of
-/// `service` take one, so that no call gets past the check of its instance name.
+/// The sender of a call, scoped to the instance that the call names. The functions of `service`
+/// require one, so that no call can bypass the validation of its instance name.
 #[derive(Clone, Debug)]
 pub struct Caller {
     connection: Connection,
     scope: InstanceScope,
-    /// The digest function that the call names; none for that of the instance.
+    /// The digest function that the call specifies, or `None` to use the instance's default.
     function: Option<DigestFunction>,
 }
 
 impl Connection {
-    /// The caller of one call that names this instance.
+    /// Validates an instance name, and returns the caller scoped to that instance.
     pub fn caller(&self, instance: impl Into<String>) -> Result<Caller, InstanceError> {
         Ok(self.within(InstanceScope::new(instance)?))
     }
 
-    /// `true` if the client uses TLS, to this node or to a proxy.
+    /// Returns `true` if the client uses TLS, either to this node or to a proxy.
     pub fn is_https(&self) -> bool {
         self.route.is_https.unwrap_or(self.is_tls)
     }
 
-    /// Verdict of the rules on the sender in an instance.
+    /// Evaluates the access rules for the sender in `instance`.
     pub fn verdict(&self, instance: &str) -> Result<Verdict, Denied> {
         let access = self.access.as_ref().ok_or(Denied::NoRules)?;
         let rules = &access.rules;
         Ok(rules.decide(&self.identity, self.local_port, instance))
     }
 
-    /// Checks that an operator may look at the cluster (`pull`) or change it (`admin`).
-    /// On the admin port, callers on the node's own machine always may, so that no rule can lock
+    /// Checks that the sender may inspect the cluster (`pull`) or change it (`admin`). On the admin
+    /// port, callers on the node's own machine are always allowed, so that no rule can lock
     /// everybody out.
     pub fn check_operator(&self, right: Permission) -> Result<(), Denied> {
         if self.is_local_operator() {
@@ -121,12 +122,12 @@ impl Connection {
         Err(Denied::Unauthenticated(reason.into()))
     }
 
-    /// `true` for a caller who may look at the cluster.
+    /// Returns `true` if the sender may inspect the cluster.
     pub fn is_operator(&self) -> bool {
         self.check_operator(Permission::Pull).is_ok()
     }
 
-    /// `true` if the caller may see the names of refs and results in an instance.
+    /// Returns `true` if the sender may see the names of refs and results in `instance`.
     pub fn may_see(&self, instance: &str) -> bool {
         let is_admin = || {
             self.verdict("")
@@ -135,8 +136,8 @@ impl Connection {
         self.is_local_operator() || is_admin() || self.check(Permission::Pull, instance).is_ok()
     }
 
-    /// `true` if the sender may be anybody who can reach the port: it has no right in any instance,
-    /// or no credentials and no right to upload.
+    /// Returns `true` if the sender could be anybody who can reach the port: it has no permission
+    /// in any instance, or it is anonymous and may not upload.
     pub fn is_guest(&self) -> bool {
         let rules = self.access.as_ref().map(|access| &access.rules);
         let may = rules.and_then(|rules| rules.highest_right(&self.identity, self.local_port));
@@ -164,14 +165,14 @@ impl Connection {
         Ok(permit)
     }
 
-    /// Changes the notes of the call, if anybody reads them.
+    /// Updates the notes of the call, if they are being collected.
     pub fn note(&self, change: impl FnOnce(&mut Noted)) {
         if let Some(notes) = &self.notes {
             notes.write(change);
         }
     }
 
-    /// The caller of a call whose instance name was checked already.
+    /// Returns the caller scoped to an instance whose name is already validated.
     pub fn within(&self, scope: InstanceScope) -> Caller {
         self.note(|noted| noted.instance = Some(scope.name().to_owned()));
         if let Some(call) = &self.call {
@@ -186,7 +187,7 @@ impl Connection {
 }
 
 impl Caller {
-    /// The same with the digest function that its call names, if it does.
+    /// Returns this caller with the digest function that its call specifies, if any.
     pub fn hashing_by(self, function: Option<DigestFunction>) -> Self {
         Self { function, ..self }
     }
@@ -195,7 +196,8 @@ impl Caller {
         &self.connection
     }
 
-    /// Notes a lookup or a push. Without a name, the path of the HTTP request stands for it.
+    /// Records a lookup or a push in the call's notes. If the name is empty, the path of the HTTP
+    /// request is used instead.
     pub fn note(&self, cache: Cache, outcome: Outcome, name: impl FnOnce() -> String) {
         self.connection.note(|noted| {
             noted.entry = Some(BuildEntry {
@@ -216,13 +218,14 @@ impl Caller {
         self.check(Permission::Pull).map(drop)
     }
 
-    /// Checks a right of the caller in its instance, before something that writes nothing.
+    /// Checks that the caller has a permission in its instance. Use this for operations that write
+    /// nothing.
     pub fn check(&self, right: Permission) -> Result<Permit, Denied> {
         self.connection.check(right, self.instance())
     }
 
-    /// Checks that the caller may write in its instance, and says what to do with what it
-    /// sends. Counts what is not kept.
+    /// Checks that the caller may write in its instance, and returns whether to store or discard
+    /// the data. Discarded writes are counted.
     pub fn permit(&self, right: Permission) -> Result<Permit, Denied> {
         let permit = self.check(right)?;
         if let (Permit::Skip, Some(access)) = (permit, &self.connection.access) {
@@ -231,7 +234,7 @@ impl Caller {
         Ok(permit)
     }
 
-    /// The highest right of the caller in its instance; none if it may do nothing.
+    /// Returns the caller's effective permission in its instance, or `None` if it has no access.
     pub fn may(&self) -> Option<Permission> {
         let verdict = self.connection.verdict(self.instance()).ok()?;
         let limit = match (&self.connection.identity, self.connection.is_secure) {
@@ -242,7 +245,7 @@ impl Caller {
         verdict.may.map(|right| right.min(limit))
     }
 
-    /// `true` if anybody may read in its instance, without credentials.
+    /// Returns `true` if anonymous callers may read in the caller's instance.
     pub fn is_public(&self) -> bool {
         let connection = &self.connection;
         connection.access.as_ref().is_some_and(|access| {
@@ -252,8 +255,8 @@ impl Caller {
         })
     }
 
-    /// The keyspace of the blobs of its instance. Names of blobs that a client sends are taken
-    /// into it, whatever is done with them.
+    /// Returns the keyspace of the blobs in the caller's instance. Every digest that the client
+    /// sends is interpreted in this keyspace.
     pub fn keyspace(&self) -> Keyspace {
         let access = self.connection.access.as_ref();
         let space = access.map_or(Keyspace::SHARED, |access| {
@@ -262,24 +265,25 @@ impl Caller {
         space.hashed_by(self.function.unwrap_or(space.function))
     }
 
-    /// The age from which on values of its space are misses; none for no limit.
+    /// Returns the age at which entries in the caller's key-value space become misses, or `None`
+    /// for no limit.
     pub fn max_age(&self) -> Option<Duration> {
         let access = self.connection.access.as_ref();
         access.and_then(|access| access.rules.max_age(self.instance()))
     }
 
-    /// The identity, as refs and logs have it.
+    /// Returns the caller's identity as it appears in refs and logs.
     pub fn identity(&self) -> String {
         self.connection.identity.to_string()
     }
 
-    /// Name of the instance; may be empty.
+    /// Returns the name of the instance, which may be empty.
     pub fn instance(&self) -> &str {
         self.scope.name()
     }
 }
 
-/// For logs: `anonymous@192.0.2.7:41234`.
+/// Formats the connection for logs, as in `anonymous@192.0.2.7:41234`.
 impl fmt::Display for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address {
@@ -289,7 +293,7 @@ impl fmt::Display for Connection {
     }
 }
 
-/// For logs: `anonymous@192.0.2.7:41234/main`.
+/// Formats the caller for logs, as in `anonymous@192.0.2.7:41234/main`.
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.connection, self.instance())

@@ -1,8 +1,9 @@
-//! Limit of the open connections of a port, which callers share evenly.
+//! Limits the open connections of a port, and shares them evenly among callers.
 //!
-//! A connection takes memory and a file before anybody knows whose it is. So an address or certificate
-//! gets another only while it has fewer than are free: about half if it is alone, a third beside one like it.
-//! A trusted HTTP proxy may have all of them, since they are those of many clients.
+//! A connection takes memory and a file descriptor before its caller is known. So an address or
+//! certificate gets another connection only while it has fewer than remain free: about half of all
+//! if it is alone, and a third if there is another like it. A trusted HTTP proxy may use all of
+//! them, since it serves many clients.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -23,24 +24,25 @@ use super::{
     quota::{Holder, Quota, QuotaPermit},
 };
 
-/// Memory of a connection with lean buffers, and what full ones take at most.
+/// The memory of a connection with small buffers. `FULL_BYTES` is the maximum that full-size
+/// buffers add.
 const LEAN_BYTES: u64 = 48 << 10;
 const FULL_BYTES: u64 = 768 << 10;
 
-/// The last sixteenth of the connections is for callers that have fewer than two.
+/// The last 1/`RESERVED_PART` of the connections is reserved for callers that have fewer than two.
 const RESERVED_PART: usize = 16;
 const FEW: usize = 2;
 
-/// Interval in which an idle connection looks whether its place is needed.
+/// The interval at which an idle connection checks whether its slot is needed.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
 
-/// The numbers of connections that a port may have.
+/// The connection limits of a port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConnectionLimits {
     pub open: usize,
-    /// Of those, the ones with buffers of full size.
+    /// The number of open connections that may have full-size buffers.
     pub full_size: usize,
-    /// What allows fewer than the operator has configured.
+    /// The resource that limits the connections to fewer than the operator configured, if any.
     pub limited_by: Option<Resource>,
 }
 
@@ -53,8 +55,8 @@ impl ConnectionLimits {
         }
     }
 
-    /// As many of the configured ones as fit into so much memory and so many files. A quarter of the
-    /// memory at least is for full buffers.
+    /// Returns the configured limit, reduced to what fits into `memory_bytes` and `files`
+    /// descriptors. At least a quarter of the memory is left for full-size buffers.
     pub fn within(configured: usize, memory_bytes: u64, files: usize) -> Self {
         let fitting = (memory_bytes / 4 * 3 / LEAN_BYTES) as usize;
         let limits = [
@@ -71,7 +73,7 @@ impl ConnectionLimits {
     }
 }
 
-/// Open connections of each port, and those that were rejected. Clones share them.
+/// Metrics of the open and the rejected connections of each port. Clones share them.
 #[derive(Clone, Debug)]
 pub struct ConnectionCounts {
     open: Family<PortLabel, Gauge>,
@@ -83,7 +85,7 @@ struct PortLabel {
     port: &'static str,
 }
 
-/// The connections of one port.
+/// Counts and limits the connections of one port.
 pub(super) struct Connections {
     limits: ConnectionLimits,
     all: Arc<Semaphore>,
@@ -93,7 +95,7 @@ pub(super) struct Connections {
     refused: Counter,
 }
 
-/// Counts as an open connection until it is dropped.
+/// A guard that counts as one open connection until it is dropped.
 pub(super) struct Place {
     connections: Arc<Connections>,
     _of_all: OwnedSemaphorePermit,
@@ -121,7 +123,7 @@ impl ConnectionCounts {
         (open, self.refused.get_or_create_owned(&label))
     }
 
-    /// Adds the figures to a page.
+    /// Registers these metrics in a registry.
     pub(crate) fn register(&self, page: &mut Registry) {
         page.register("connections", "Open connections by port", self.open.clone());
         page.register(
@@ -150,7 +152,7 @@ impl Connections {
         })
     }
 
-    /// Counts a new connection; none if it is one too many.
+    /// Counts a new connection. Returns `None` if the port is at its limit.
     pub(super) fn admit(self: &Arc<Self>) -> Option<Place> {
         let Ok(of_all) = Arc::clone(&self.all).try_acquire_owned() else {
             self.limits.limited_by.into_iter().for_each(shortage::note);
@@ -166,7 +168,8 @@ impl Connections {
         })
     }
 
-    /// Ends when a connection that is idle from now on should make way, as nearly all are taken.
+    /// Completes when a connection that has just become idle should be closed, because nearly all
+    /// slots are in use.
     pub(super) async fn crowded(&self) {
         loop {
             sleep(IDLE_CHECK).await;
@@ -182,12 +185,14 @@ impl Place {
         self.full_size.is_none()
     }
 
-    /// Counts the connection for the address of its client, too; none if it is one too many.
+    /// Also counts the connection against its client's address. Returns `None` if that address is
+    /// at its limit.
     pub(super) fn at(self, address: IpAddr) -> Option<Self> {
         self.held_by(Holder::machine(address))
     }
 
-    /// Counts the connection for the identity of its certificate, too; none if it is one too many.
+    /// Also counts the connection against the identity in its certificate. Returns `None` if that
+    /// identity is at its limit.
     pub(super) fn identified(self, identity: &Identity) -> Option<Self> {
         match Holder::proven(identity) {
             Some(holder) => self.held_by(holder),
@@ -196,7 +201,7 @@ impl Place {
     }
 
     fn held_by(mut self, holder: Holder) -> Option<Self> {
-        // This one counts as free.
+        // Count this connection's own slot as free.
         let free = self.connections.all.available_permits() + 1;
         let reserved = self.connections.limits.open / RESERVED_PART;
         let limit = free.saturating_sub(reserved).max(free.min(FEW));

@@ -1,4 +1,4 @@
-//! The deadline that a gRPC client sets for the beginning of its response (`grpc-timeout`).
+//! Enforces the deadline that a gRPC client sets for the start of its response (`grpc-timeout`).
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ pub(super) fn deadline_of(headers: &HeaderMap) -> Option<Duration> {
     parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// At most eight digits and a unit; anything else is no deadline.
+/// Parses a `grpc-timeout` value of at most eight digits and a unit. Anything else means no
+/// deadline.
 fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let count: u32 = digits.parse().ok().filter(|_| digits.len() <= 8)?;

@@ -1,27 +1,32 @@
-//! Rate limit of HTTP/2 control frames, against floods (RFC 9113, section 10.5).
+//! Rate-limits HTTP/2 control frames to protect against floods (RFC 9113, section 10.5).
 //!
-//! The HTTP server bounds the memory that a flood takes, but not the processor time: it reads
-//! WINDOW_UPDATE, PRIORITY and unknown frames as fast as they come. Here each frame that carries
-//! no request costs a credit, and useful traffic earns credits. A connection without any is not
-//! read for a moment. It is not closed, so a client that is merely odd is merely slower.
+//! The HTTP server bounds the memory that a flood takes, but not the CPU time: it reads
+//! WINDOW_UPDATE, PRIORITY and unknown frames as fast as they arrive. Here, each frame that carries
+//! no request costs a credit, and useful traffic earns credits. A connection that runs out of
+//! credits is not read for a moment. It is not closed, so a client that is merely unusual is only
+//! slowed down.
 
 use std::time::Duration;
 
 use super::{accept::PREFACE, wrong_protocol::HTTP2_PREFACE};
 
-/// Time for which a connection without credits is not read. It has all of them again afterwards.
+/// How long a connection that has run out of credits is not read. Its credits are then reset to
+/// `BURST`.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
-/// Credits at the beginning and after a pause.
+/// The credits that a connection has initially and after a pause.
 const BURST: i64 = 1_000;
-/// Most credits that are saved up: for window updates of 4 GiB that are under way, and more.
+/// Maximum number of credits that a connection can accumulate. It is more than enough for the
+/// window updates of 4 GiB in flight.
 const CREDITS_LIMIT: i64 = 1 << 19;
-/// Cost of opening a stream whose body is yet to come. 256 of them cost less than a burst.
+/// The cost of opening a stream whose body is still to come. Opening 256 streams costs less than
+/// `BURST`.
 const OPENING: i64 = 3;
-/// Credits for bytes of a request, or a whole one: for its opening, window updates, a ping and a
-/// reset.
+/// The credits earned by a frame of request data or by a complete request. They pay for opening the
+/// stream, window updates, a ping and a reset.
 const EARNED: i64 = 16;
-/// Bytes of answers that earn a credit; more than the answer to a control frame has.
+/// The number of response bytes that earn one credit. It is more than the size of a response to a
+/// control frame.
 const SENT_PER_CREDIT: usize = 32;
 
 const FRAME_HEAD_BYTES: usize = 9;
@@ -29,11 +34,12 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const END_STREAM: u8 = 1;
 
-/// Counter of the frames that one connection receives.
+/// Tracks the credits of one connection, based on the HTTP/2 frames that it receives.
 pub(super) struct FloodMeter {
-    /// Bytes of the preface that have come; none if the connection is not of HTTP/2.
+    /// The number of HTTP/2 preface bytes received so far, or `None` if the connection does not use
+    /// HTTP/2.
     greeted: Option<usize>,
-    /// Bytes until the next frame begins.
+    /// The number of bytes until the next frame header.
     skip: usize,
     head: Vec<u8>,
     credits: i64,
@@ -49,7 +55,7 @@ impl FloodMeter {
         }
     }
 
-    /// Counts received bytes; `true` if the connection has to pause now.
+    /// Accounts for received bytes. Returns `true` if reading from the connection has to pause.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) -> bool {
         self.greeted = self.greeted.and_then(|greeted| {
             let len = bytes.len().min(HTTP2_PREFACE.len() - greeted);
@@ -83,7 +89,7 @@ impl FloodMeter {
         is_spent
     }
 
-    /// Counts sent bytes.
+    /// Earns credits for bytes that were sent.
     pub(super) fn send(&mut self, bytes: usize) {
         self.earn((bytes / SENT_PER_CREDIT) as i64);
     }

@@ -1,4 +1,4 @@
-//! Fuzz targets of what precedes a request's body: see [`weir_core::testing::fuzzing`].
+//! Fuzz targets for everything that precedes a request's body. See [`weir_core::testing::fuzzing`].
 
 use std::net::SocketAddr;
 
@@ -14,10 +14,11 @@ use super::{
     via::{VIA, Via},
 };
 
-/// The targets of this crate.
+/// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[("headers", headers)];
 
-/// A header of the PROXY protocol, a RequestMetadata message, or the value of an HTTP header.
+/// Parses the input as a PROXY protocol header, as a RequestMetadata message, and as the value of
+/// an HTTP header.
 fn headers(input: &[u8]) {
     drop(read_v1(&mut &*input).now_or_never());
     drop(read_v2(&mut &*input).now_or_never());
@@ -35,7 +36,7 @@ fn headers(input: &[u8]) {
     }
 }
 
-/// Whatever a client has sent, the entry that a proxy appends decides the address.
+/// Checks that the entry that a proxy appends determines the address, whatever the client sent.
 fn check_appended(sent: &[u8]) {
     let address = SocketAddr::from(([192, 0, 2, 1], 0));
     let check = |name, entry: &str, parse: fn(&HeaderMap) -> ProxiedClient| {

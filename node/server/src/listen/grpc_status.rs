@@ -47,7 +47,7 @@ impl From<TooManyCalls> for Status {
     }
 }
 
-/// RESOURCE_EXHAUSTED with a retry delay (`RetryInfo`), which some clients respect.
+/// Returns RESOURCE_EXHAUSTED with a retry delay (`RetryInfo`), which some clients respect.
 pub fn retry_later(message: String) -> Status {
     let info = RetryInfo {
         retry_delay: prost_types::Duration::try_from(Duration::from_secs(1)).ok(),

@@ -1,5 +1,5 @@
-//! First bytes of a connection: the PROXY header, the TLS handshake, and clients that speak another
-//! protocol than the port.
+//! Handles the first bytes of a connection: the PROXY header, the TLS handshake, and clients that
+//! use the wrong protocol for the port.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -26,21 +26,22 @@ use super::{
 };
 use crate::config::ProxyMechanism;
 
-/// Deadline for the first byte of a connection, and for its TLS handshake.
+/// The timeout for a connection's first byte and its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The usual reason of a client to end a handshake.
+/// The end of the message for a client that aborts the handshake, usually because it does not trust
+/// the certificate.
 const TRUST: &str = "trust this node's certificate: name the CA in its configuration, and the host \
                      as the certificate does";
 
-/// First byte of a TLS connection: the type of a handshake record.
+/// The first byte of a TLS connection, which is the record type of a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Greets the clients of one port.
+/// Performs the connection setup for the clients of one port.
 pub(super) struct Handshake {
     pub(super) port: Port,
     pub(super) tls: PortTls,
-    /// Plain text is accepted beside TLS.
+    /// `true` if plaintext connections are accepted in addition to TLS.
     pub(super) plain: bool,
     pub(super) proxies: Proxies,
     pub(super) public_admin: bool,
@@ -49,7 +50,7 @@ pub(super) struct Handshake {
     pub(super) unread: Option<WindowBudget>,
 }
 
-/// A client that is not let in.
+/// The reason why a client's connection is not accepted.
 #[derive(Debug, thiserror::Error)]
 enum HandshakeError {
     #[error("it speaks TLS, and this port plain text; use http://, or set tls.certificate")]
@@ -71,13 +72,13 @@ enum HandshakeError {
     MalformedProxyHeader(io::Error),
     #[error("TLS handshake failed: {0}")]
     Handshake(String),
-    /// It is gone, or has said nothing. Health checks do that.
+    /// The client disconnected or sent nothing, as health checks do.
     #[error(transparent)]
     Silent(#[from] io::Error),
 }
 
 impl Handshake {
-    /// Lets a client in; none if it cannot be served, which is logged.
+    /// Sets up a new connection. Returns `None`, and logs the reason, if it cannot be served.
     pub(super) async fn greet(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
         let address = stream.peer_addr().ok()?;
         match timeout(HANDSHAKE_TIMEOUT, self.connect(stream, address)).await {
@@ -124,7 +125,8 @@ impl Handshake {
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
-                // A sidecar grants no local rights, but its hop to this node stays on this machine.
+                // A sidecar's connection gets no local privileges, but it is secure because it
+                // stays on this machine.
                 let is_local = address.ip().to_canonical().is_loopback();
                 connection.is_secure = is_local || self.proxies.allow_insecure_push;
                 let link = self.link(&place);
@@ -134,8 +136,9 @@ impl Handshake {
         }
     }
 
-    /// On a client port the header is required: if a proxy could omit it, its clients could send
-    /// their own. Balancers differ in whether their health checks have one, so the admin port skips it.
+    /// Reads the PROXY header. On a client port the header is required, because if a proxy could
+    /// omit it, its clients could send their own. Load balancers differ in whether their health
+    /// checks send one, so on the admin port it is optional and ignored.
     async fn read_proxy_header(
         &self,
         stream: &mut TcpStream,
@@ -197,7 +200,8 @@ impl Handshake {
         }
     }
 
-    /// The identity behind a verified certificate, if there is one.
+    /// Returns the identity in a verified client certificate, if there is one, and a future that
+    /// completes when the certificate is revoked.
     fn identify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -238,7 +242,7 @@ impl Handshake {
         }
     }
 
-    /// The reason of a failed handshake, with what to do about the usual ones.
+    /// Converts the error of a failed TLS handshake, adding advice for the common causes.
     fn refusal(&self, error: &io::Error) -> HandshakeError {
         use AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let is_between_nodes = matches!(self.tls, PortTls::BetweenNodes(_));
@@ -247,10 +251,10 @@ impl Handshake {
             Some(RustlsError::AlertReceived(UnknownCA | BadCertificate | CertificateUnknown)) => {
                 format!("the client does not {TRUST}")
             }
-            // A node says so if it distrusts. This one has ceased to wait, as for a port that is
-            // bound and not served yet.
+            // A node that distrusts the certificate sends an alert. This one just timed out, as
+            // happens while a port is bound but not served yet.
             None if is_between_nodes => return HandshakeError::Silent(error.kind().into()),
-            // Not all clients say why.
+            // Not all clients send an alert with the reason.
             None => format!("the client ended it; it may not {TRUST}"),
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 match is_between_nodes {

@@ -1,7 +1,7 @@
-//! Connections of HTTP/1.1.
+//! Serves HTTP/1.1 connections.
 //!
-//! hyper keeps its buffers at the largest size that they have had. So it serves a connection only
-//! while requests come, and an idle one waits here without any.
+//! hyper never shrinks its buffers. So it serves a connection only while requests are arriving, and
+//! an idle connection waits here without buffers.
 
 use std::{
     convert::Infallible,
@@ -33,17 +33,18 @@ use weir_net::http2::ClientLink;
 
 use super::connections::Connections;
 
-/// Deadline for the headers of the first request on a connection.
+/// The timeout for the headers of the first request on a connection.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Deadline for those of each later one. A load balancer has to be the one that closes an idle
-/// connection, or it may send a request just as the node does. The most patient keep theirs for 600 s.
+/// The timeout for the headers of each later request. A load balancer must be the one to close an
+/// idle connection, or it may send a request just as the node closes it. The longest idle timeout
+/// of common load balancers is 600 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 
-/// Time without a request after which the buffers are given back.
+/// The idle time after which a connection's buffers are released.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// Half of the largest buffer, which has to hold the headers of a request.
+/// Half of the maximum buffer size. The buffer has to hold all headers of a request.
 const HALF_BUFFER_BYTES: usize = 204 << 10;
 
 /// Serves a connection until it is closed. After `stop`, the request in progress is finished.
@@ -82,7 +83,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Returns what it has read of the next request once the connection is idle; none if that has ended.
+/// Serves requests with hyper until the connection is idle. Returns the bytes already read of the
+/// next request, or `None` if the connection has ended.
 async fn serve_while_busy(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     link: &ClientLink,
@@ -126,7 +128,7 @@ async fn serve_while_busy(
     Ok(None)
 }
 
-/// Counts a request or a response until it is dropped.
+/// A guard that counts a request or a response as unfinished until it is dropped.
 struct Unfinished(Arc<AtomicUsize>);
 
 impl Unfinished {
@@ -142,7 +144,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// A body that counts as unfinished until its end.
+/// A request or response body that counts as unfinished until it ends.
 struct Tracked {
     inner: Body,
     unfinished: Option<Unfinished>,
@@ -185,8 +187,8 @@ impl http_body::Body for Tracked {
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        // The rest of an unread request must never be taken for the next one, so the connection stays
-        // with hyper, which reads that rest or closes it.
+        // The unread rest of a request must never be mistaken for the next request. So the
+        // connection stays with hyper, which either reads that rest or closes it.
         if let Some(Unfinished(count)) = self.unfinished.as_ref().filter(|_| self.is_request) {
             count.fetch_add(1, Relaxed);
         }
@@ -201,7 +203,7 @@ mod tests {
     use super::*;
     use crate::listen::{ConnectionCounts, Port, connections::ConnectionLimits};
 
-    /// A client of a server that responds with the path and the length of the request.
+    /// Returns a connection to a server that responds with the path and the length of each request.
     fn connect() -> DuplexStream {
         let (client, socket) = duplex(1 << 10);
         tokio::spawn(async move {

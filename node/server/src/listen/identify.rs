@@ -1,8 +1,8 @@
-//! Identification of callers: gives the [`Connection`] of each request the identity behind
-//! its credentials, and the access rules as they are now.
+//! Authenticates callers: stores the identity from each request's credentials, and the current
+//! access rules, in its [`Connection`].
 //!
-//! Nothing is rejected here: health checks need no rights, and arguments are checked before
-//! them. So a long call is neither ended by new rules nor by the end of its token.
+//! Nothing is rejected here, because health checks need no permission, and arguments are validated
+//! before permissions. A long call is not ended by new rules or by the expiry of its token.
 
 use std::task::{Context, Poll};
 
@@ -13,7 +13,7 @@ use weir_auth::access::{AccessSource, AppliedAccess, Identity};
 
 use super::{GzipOffered, caller::Connection, via::Via};
 
-/// The services of a port, whose callers are identified.
+/// A service wrapper that authenticates the caller of each request.
 #[derive(Clone)]
 pub(super) struct Identified<S> {
     pub(super) inner: S,
@@ -67,8 +67,9 @@ where
     }
 }
 
-/// Gives the request its identity. If it `may_wait` and its token names a key that can still be
-/// fetched, leaves it as it is, and returns what to wait for before the next attempt.
+/// Stores the caller's identity in the request. If `may_wait` is set and the token's signing key
+/// may still be fetched, leaves the request unchanged and returns a future to await before trying
+/// again.
 fn identify<B>(
     request: &mut Request<B>,
     access: AppliedAccess,
@@ -76,8 +77,8 @@ fn identify<B>(
 ) -> Option<(BoxFuture<'static, ()>, AppliedAccess)> {
     let known = &request.extensions().get::<Connection>()?.identity;
     let (headers, uri) = (request.headers(), request.uri());
-    // Any page would act with the address and the credentials of its browser (cross-site request
-    // forgery). Browsers name the origin in all requests that may change something.
+    // Otherwise any web page could act with its browser's address and credentials (cross-site
+    // request forgery). Browsers send `Origin` in every request that may change something.
     let is_of_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
     let identity = match is_of_page {
         true => Identity::Rejected("the request has the header Origin: web pages may only GET"),

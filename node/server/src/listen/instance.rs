@@ -1,7 +1,7 @@
 //! Instance names of the Remote Execution API.
 
-/// Longest instance name. It is part of every ref key, so it costs memory and
-/// log space on every node.
+/// Maximum length of an instance name in bytes. The name is part of every ref key, so it costs
+/// memory and log space on every node.
 pub const INSTANCE_BYTES: usize = 256;
 
 /// Reserved words, which may not be a segment of an instance name: they mark the end
@@ -16,12 +16,12 @@ pub const RESERVED: [&str; 7] = [
     "compressed-blobs",
 ];
 
-/// A checked instance name: nothing, or segments joined by slashes.
+/// A validated instance name, which is either empty or consists of segments joined by slashes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct InstanceScope(String);
 
-/// The fault of an instance name. The text does not repeat the name, which may be huge,
-/// or made to spoil a terminal.
+/// The reason why an instance name is invalid. The message does not repeat the name, which may be
+/// huge or contain terminal escape sequences.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InstanceError {
     #[error("instance name is longer than {INSTANCE_BYTES} bytes")]
@@ -73,7 +73,8 @@ fn check(name: &str) -> Result<(), InstanceError> {
     })
 }
 
-/// `true` for control characters, and for those that change the text around them.
+/// Returns `true` for control characters, and for invisible characters that change how the
+/// surrounding text is displayed.
 pub fn is_unprintable(character: char) -> bool {
     character.is_control()
         || matches!(character,

@@ -1,4 +1,4 @@
-//! What a client of the Remote Execution API says about itself in the headers of each call.
+//! The request metadata that a Remote Execution API client sends in the headers of each call.
 
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -8,14 +8,14 @@ use weir_proto::{
     reapi::ToolDetails,
 };
 
-/// Pants uses the older name.
+/// The names of the metadata header. Pants uses the second, older name.
 static HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("build.bazel.remote.execution.v2.requestmetadata-bin"),
     HeaderName::from_static("google.devtools.remoteexecution.v1test.requestmetadata-bin"),
 ];
 
-/// Some fields of a RequestMetadata message. The generated type would allocate a string for each
-/// of its eight, in every call of a build.
+/// Selected fields of a RequestMetadata message, borrowed from its bytes. The generated type would
+/// allocate a string for each of its eight fields on every call of a build.
 #[derive(Default)]
 pub struct Metadata<'a> {
     tool_details: &'a [u8],
@@ -28,7 +28,8 @@ pub fn header(headers: &HeaderMap) -> Option<&HeaderValue> {
     HEADERS.iter().find_map(|name| headers.get(name))
 }
 
-/// The message in that header; empty if it is absent or malformed.
+/// Decodes the Base64 metadata header. Returns an empty message if the header is absent or
+/// malformed.
 pub fn message(header: Option<&HeaderValue>) -> Vec<u8> {
     let mut text = header.map_or(&[][..], HeaderValue::as_bytes);
     while let [unpadded @ .., b'='] = text {
@@ -38,12 +39,13 @@ pub fn message(header: Option<&HeaderValue>) -> Vec<u8> {
 }
 
 impl<'a> Metadata<'a> {
-    /// A malformed message says nothing.
+    /// Parses a RequestMetadata message. A malformed message yields empty fields.
     pub fn of(message: &'a [u8]) -> Self {
         Self::decode(message).unwrap_or_default()
     }
 
-    /// Name and version of the client's program; empty if it does not tell.
+    /// Returns the name and version of the client's program, or an empty string if it does not send
+    /// them.
     pub fn tool(&self) -> String {
         let tool = ToolDetails::decode(self.tool_details).unwrap_or_default();
         let tool = format!("{} {}", tool.tool_name, tool.tool_version);

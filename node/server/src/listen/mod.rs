@@ -1,6 +1,6 @@
 //! Listeners of a node: sockets, callers, admission of requests, and orderly shutdown.
 //!
-//! All ports have one stack; a port differs by its [`PortSettings`] alone:
+//! All ports use the same stack, and differ only in their [`PortSettings`]:
 //!
 //! ```text
 //! accept, handshake (TLS) ─► HTTP/2, HTTP/1.1 ─► identify ─► layers (weir_node::serve) ─► routes
@@ -9,15 +9,15 @@
 //!                                                                                        service
 //! ```
 //!
-//! Every request carries the `Connection` that it came by, with who has sent it. A protocol
-//! makes a `Caller` of that and the instance that a call names. The functions of `service`
-//! take one, and first ask it whether it may.
+//! Every request carries the `Connection` on which it arrived, including the sender's identity. A
+//! protocol handler combines that with the instance that the call names into a `Caller`. The
+//! functions of `service` take a `Caller`, and check its permissions first.
 //!
 //! Behind a proxy, `proxies` finds the client's address, and `request_end` keeps responses from
 //! overtaking their requests.
 //!
-//! Limits are the same for all protocols, too: `port` has those of connections and their
-//! streams, `admission` those of memory and calls.
+//! Limits are also the same for all protocols: `port` limits connections and their streams, and
+//! `admission` limits memory and calls.
 
 mod accept;
 pub mod admission;

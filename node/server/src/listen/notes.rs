@@ -1,4 +1,4 @@
-//! What a handler finds out about its call, for `weir tail` and the log of builds.
+//! What a handler reports about its call, for `weir tail` and the build log.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -16,7 +16,7 @@ pub struct CallNotes {
 #[derive(Default, Debug)]
 pub struct Noted {
     pub instance: Option<String>,
-    /// Its last lookup, or its push.
+    /// The call's last lookup, or its push.
     pub entry: Option<BuildEntry>,
     /// `true` for the empty request with which BuildStream tests a server when it starts.
     pub is_probe: bool,

@@ -8,21 +8,23 @@ use weir_net::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX, W
 use super::{connections::ConnectionLimits, proxies::Proxies};
 use crate::config::{ApiConfig, DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
 
-/// Limit of open streams on a connection. BuildStream opens tens, a
-/// proxy in front of a build farm some hundreds.
+/// Maximum number of open streams on a connection. BuildStream opens tens, and a proxy in front of
+/// a build farm some hundreds.
 const STREAMS: u32 = 256;
 
-/// Flow control window of a stream until its connection needs more, and when memory is short.
+/// The initial flow control window of a stream. It grows if the connection needs more and memory is
+/// available.
 const STREAM_WINDOW: u32 = 256 << 10;
 
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Wait for a client's response to an HTTP/2 ping. The ping queues behind a download in the buffers
-/// of the socket and of proxies; 4 MiB take 262 s at 128 kbit/s.
+/// The timeout for a client's response to an HTTP/2 ping. The ping queues behind a download in the
+/// buffers of the socket and of proxies, and 4 MiB take 262 s at 128 kbit/s.
 const PING_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// HTTP/2 settings of the ports for clients and operators. The window of a connection, which has a
-/// limit, holds those of all its streams. So from a fixed window of 8 MiB on there are fewer streams.
+/// Returns the HTTP/2 settings of the client and admin ports. A connection's window has a maximum
+/// size and must cover the windows of all its streams, so a fixed stream window of 8 MiB or more
+/// allows fewer streams.
 fn outside(stream_window: u32) -> Http2Settings {
     Http2Settings {
         streams: STREAMS.min(WINDOW_MAX / stream_window),
@@ -33,29 +35,29 @@ fn outside(stream_window: u32) -> Http2Settings {
     }
 }
 
-/// A port of a node. There are three, so that clients reach neither the services between
-/// nodes nor those for operators.
+/// The kind of a node's port. There are three, so that clients can reach neither the services
+/// between nodes nor those for operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Port {
-    /// The public services.
+    /// The port for build tools and other clients.
     Client,
-    /// Blobs and Raft between nodes.
+    /// The port for blob transfers and Raft between nodes.
     Peer,
-    /// Status, joining, health.
+    /// The port for status, joining and health checks.
     Admin,
 }
 
-/// TLS of a port.
+/// The TLS configuration of a port.
 #[derive(Clone)]
 pub(super) enum PortTls {
     None,
-    /// By the certificates in the configuration.
+    /// TLS for clients and operators, with the certificates from the configuration.
     Outside(Arc<Tls>),
-    /// By those that nodes issue themselves.
+    /// TLS between nodes, with the certificates that nodes issue themselves.
     BetweenNodes(Arc<NodeTls>),
 }
 
-/// Extension of the requests on a listener that offers gzip for gRPC responses.
+/// A request extension that marks requests on a listener that offers gzip for gRPC responses.
 #[derive(Clone, Copy)]
 pub struct GzipOffered;
 
@@ -70,7 +72,7 @@ pub struct PortSettings {
     /// `true` if HTTP/1.1 is accepted, too.
     pub(super) http1: bool,
     pub(super) tls: PortTls,
-    /// `true` if plain text is accepted, too, where there is TLS.
+    /// `true` if plaintext connections are accepted even when TLS is configured.
     pub(super) plain: bool,
     pub(super) proxies: Proxies,
     /// `true` if gRPC responses may be compressed with gzip.
@@ -78,16 +80,17 @@ pub struct PortSettings {
     /// `true` if this client port also serves operators.
     pub(super) public_admin: bool,
     pub(super) connections: ConnectionLimits,
-    /// Time for which a client may take nothing of a response; none for no limit.
+    /// How long a client may read nothing of a response, or `None` for no limit.
     pub(super) stall: Option<Duration>,
-    /// Memory for bytes that wait for their requests; none for no limit.
+    /// The memory budget for request bytes that were received but not read by their handler yet, or
+    /// `None` for no limit.
     pub(super) unread: Option<WindowBudget>,
-    /// Time that callers get to finish their calls when the node stops.
+    /// How long calls in progress may take to finish when the node stops.
     pub(super) stop_limit: Duration,
 }
 
 impl PortSettings {
-    /// For clients.
+    /// Returns the default settings of a client port.
     #[must_use]
     pub fn client(address: SocketAddr) -> Self {
         Self {
@@ -108,7 +111,8 @@ impl PortSettings {
         }
     }
 
-    /// For the other nodes, which retry elsewhere.
+    /// Returns the default settings of the peer port. Its shutdown grace period is short, because
+    /// other nodes retry elsewhere.
     #[must_use]
     pub fn peer(address: SocketAddr) -> Self {
         Self {
@@ -129,8 +133,9 @@ impl PortSettings {
         }
     }
 
-    /// For operators, who retry on another node. Health checks and the commands on the
-    /// node's own machine go on with plain text where there is TLS.
+    /// Returns the default settings of the admin port. Its shutdown grace period is short, because
+    /// operators retry on another node. It accepts plaintext even with TLS configured, for health
+    /// checks and for commands on the node's own machine.
     #[must_use]
     pub fn admin(address: SocketAddr) -> Self {
         Self {
@@ -151,7 +156,7 @@ impl PortSettings {
         }
     }
 
-    /// With this configuration of TLS, and what was loaded from its files.
+    /// Sets the TLS configuration, and the certificates loaded from its files.
     #[must_use]
     pub fn with_tls(mut self, config: &TlsConfig, tls: Option<&Arc<Tls>>) -> Self {
         self.tls = tls.cloned().map_or(PortTls::None, PortTls::Outside);
@@ -159,21 +164,22 @@ impl PortSettings {
         self
     }
 
-    /// With these proxies, which are believed about their clients.
+    /// Sets the proxies that are trusted to report their clients' address and scheme.
     #[must_use]
     pub fn with_trusted_proxies(mut self, proxies: &[TrustedProxy]) -> Self {
         self.proxies.trusted = proxies.to_vec();
         self
     }
 
-    /// With this time for the calls in progress when the node stops.
+    /// Sets how long calls in progress may take to finish when the node stops.
     #[must_use]
     pub fn with_stop_limit(self, stop_limit: Duration) -> Self {
         Self { stop_limit, ..self }
     }
 
-    /// With this fixed flow control window for each upload of a client, unless it is 0. Nodes begin
-    /// with half of it, since a node receives two copies from them for each upload that it passes on.
+    /// Sets a fixed flow control window for each client upload, unless `bytes` is 0. The peer port
+    /// starts with half of it, since a node receives two copies from other nodes for each upload
+    /// that it forwards.
     #[must_use]
     pub fn with_upload_window(mut self, bytes: u64) -> Self {
         let bytes = bytes.min(WIDEST_WINDOW.into()) as u32;
@@ -188,13 +194,13 @@ impl PortSettings {
         self
     }
 
-    /// With or without gzip for the gRPC responses of clients that accept it.
+    /// Sets whether gRPC responses are compressed with gzip for clients that accept it.
     #[must_use]
     pub fn with_gzip(self, gzip: bool) -> Self {
         Self { gzip, ..self }
     }
 
-    /// Sets whether credentials on this client port can have the rights of an operator.
+    /// Sets whether credentials on this client port can have an operator's permissions.
     #[must_use]
     #[doc(hidden)]
     pub fn with_public_admin(self, public_admin: bool) -> Self {
@@ -204,7 +210,7 @@ impl PortSettings {
         }
     }
 
-    /// With this limit of open connections.
+    /// Sets the maximum number of open connections.
     #[must_use]
     pub fn with_connections(self, connections: usize) -> Self {
         Self {
@@ -213,7 +219,8 @@ impl PortSettings {
         }
     }
 
-    /// With the limits of a client port. All of those share the budget for `unread` bytes.
+    /// Sets the connection limits and the stall timeout of a client port. All client ports share
+    /// the budget for `unread` bytes.
     #[must_use]
     #[doc(hidden)]
     pub fn with_client_limits(
@@ -230,7 +237,7 @@ impl PortSettings {
         }
     }
 
-    /// With TLS between nodes.
+    /// Enables TLS between nodes on this port.
     pub(super) fn between_nodes(self, tls: Arc<NodeTls>) -> Self {
         Self {
             plain: tls.accepts_plain(),
@@ -241,7 +248,7 @@ impl PortSettings {
 }
 
 impl Port {
-    /// The name as in the configuration: `listen.client`.
+    /// Returns the port's name as in the configuration, such as `client` for `listen.client`.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Client => "client",
@@ -270,7 +277,8 @@ mod tests {
 
     use super::*;
 
-    /// To the server, a client whose ping is stuck behind a download looks like this one.
+    /// To the server, a client whose ping is stuck behind a download looks like the silent client
+    /// in this test.
     #[tokio::test(start_paused = true)]
     async fn a_client_has_minutes_to_respond_to_a_ping() {
         let (mut client, socket) = tokio::io::duplex(1 << 16);

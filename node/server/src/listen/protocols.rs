@@ -1,4 +1,4 @@
-//! The task of one connection: it detects HTTP/1.1 or HTTP/2, and passes the requests on.
+//! The task that serves one connection: it detects HTTP/1.1 or HTTP/2, and dispatches the requests.
 
 use std::sync::{
     Arc,
@@ -24,11 +24,11 @@ use super::{
 };
 use crate::telemetry::requests::is_grpc;
 
-/// The services of a port.
+/// The function that handles every request on a port.
 pub(super) type Respond =
     Box<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
-/// What the connections of a port share.
+/// The state that all connections of a port share.
 pub(super) struct Protocols {
     pub(super) http2: Http2Settings,
     /// `true` if HTTP/1.1 is accepted, too.
@@ -36,7 +36,7 @@ pub(super) struct Protocols {
     pub(super) proxies: Proxies,
     pub(super) connections: Arc<Connections>,
     pub(super) respond: Respond,
-    /// Ends each connection after its requests in progress.
+    /// When cancelled, closes each connection after its requests in progress have finished.
     pub(super) stop: CancellationToken,
 }
 
@@ -59,7 +59,7 @@ impl Protocols {
             request.extensions_mut().insert(connection);
             after_request_end(request, |request| with_deadline(request, &self.respond))
         };
-        // A token of its own, or all connections would poll one mutex.
+        // Use a child token, because otherwise all connections would contend for one mutex.
         let stop = self.stop.child_token();
         let is_http2 = tokio::select! {
             is_http2 = stream.is_http2() => is_http2,
@@ -89,7 +89,7 @@ impl Protocols {
     }
 }
 
-/// HTTP caches need the header, which hyper adds to responses by HTTP/1.1.
+/// Adds the `Date` header, which HTTP caches need. For HTTP/1.1, hyper adds it itself.
 fn with_date(mut response: Response<Body>) -> Response<Body> {
     if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(system_now())) {
         response.headers_mut().entry(DATE).or_insert(date);

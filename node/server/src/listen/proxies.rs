@@ -1,9 +1,9 @@
 //! Clients behind proxies: their address and scheme, as far as a trusted proxy vouches for them.
 //!
-//! A client can send any header, and proxies append to what they receive. So only the last entry
-//! counts, and only in the one header that `listen.trusted_proxies` names for the proxy. Walking on
-//! through entries that name other trusted proxies would let any client in a trusted network choose
-//! its address.
+//! A client can send any header, and proxies append to what they receive. So only the last entry is
+//! used, and only from the one header that `listen.trusted_proxies` specifies for the proxy.
+//! Following the chain through entries that name other trusted proxies would let any client in a
+//! trusted network choose its address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -18,7 +18,7 @@ use crate::config::{ProxyMechanism, TrustedProxy};
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// The address from which Istio's sidecar passes on the connections of other machines.
+/// The source address from which Istio's sidecar forwards the connections of other machines.
 const SIDECAR_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
 /// Returns `true` if a connection was opened by a caller on this machine. A loopback source alone
@@ -31,12 +31,12 @@ pub(super) fn is_local(source: IpAddr, destination: IpAddr) -> bool {
 /// How a request reached this node. The default is a direct connection.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Route {
-    /// The mechanism of the other end, if that is a trusted proxy.
+    /// How the remote end reports its clients, if it is a trusted proxy.
     pub(super) trusted: Option<ProxyMechanism>,
     /// `true` if the request has a header that HTTP proxies add. Anybody can send one, so it must
     /// not grant anything.
     pub is_forwarded: bool,
-    /// Whether the client uses TLS, if a proxy has said so.
+    /// Whether the client uses TLS, if a proxy has reported that.
     pub(super) is_https: Option<bool>,
     /// `true` if the connection's addresses show that its caller may be on another machine.
     pub(super) is_remote: bool,
@@ -45,13 +45,14 @@ pub struct Route {
 }
 
 impl Route {
-    /// `true` if the client has not seen this node's certificate.
+    /// Returns `true` if the request came through a proxy that terminates TLS, so the client has
+    /// not seen this node's certificate.
     pub fn ends_tls_at_proxy(self) -> bool {
         self.is_forwarded || self.is_https.is_some()
     }
 }
 
-/// What a proxy says about its client.
+/// What a proxy reports about its client.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct ProxiedClient {
     pub(super) address: Option<SocketAddr>,
@@ -65,7 +66,7 @@ impl ProxiedClient {
     }
 }
 
-/// The proxies of one port.
+/// The proxy settings of one port.
 #[derive(Clone, Default)]
 pub(super) struct Proxies {
     pub(super) trusted: Vec<TrustedProxy>,
@@ -74,7 +75,7 @@ pub(super) struct Proxies {
 }
 
 impl Proxies {
-    /// Completes the connection of a request from its headers.
+    /// Updates a request's connection with the client address and scheme from its proxy headers.
     pub(super) fn resolve(&self, connection: &mut Connection, headers: &HeaderMap) {
         let added = [X_FORWARDED_FOR, X_FORWARDED_PROTO, FORWARDED, VIA];
         connection.route.is_forwarded = added.iter().any(|name| headers.contains_key(name));
@@ -83,7 +84,8 @@ impl Proxies {
             Some(ProxyMechanism::Forwarded) => forwarded(headers).apply(connection),
             Some(ProxyMechanism::ProxyProtocol) => {}
             None => {
-                // Without a list, anybody may ask for https:// links and a Secure cookie.
+                // If no trusted proxies are configured, believe the header. It only results in
+                // https:// links and a Secure cookie.
                 let scheme = headers.get(X_FORWARDED_PROTO);
                 if self.trusted.is_empty() && scheme.is_some_and(|scheme| scheme == "https") {
                     connection.route.is_https = Some(true);
@@ -119,15 +121,15 @@ pub(super) fn forwarded(headers: &HeaderMap) -> ProxiedClient {
     }
 }
 
-/// The last entry of a list that may span several lines.
+/// Returns the last entry of a comma-separated header that may span several lines.
 fn last_entry<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     let line = headers.get_all(name).iter().next_back()?;
     let entry = split_from_end(line.as_bytes(), b',').next()?;
     str::from_utf8(entry).ok().map(str::trim)
 }
 
-/// Splits at the separators outside quotes. It starts at the end, where the proxy has written, so
-/// that an open quote of the client cannot swallow that part.
+/// Splits `text` at the separators outside quotes, starting from the end. The proxy's entry is at
+/// the end, so an unclosed quote from the client cannot swallow it.
 fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut is_quoted = false;
     text.rsplit(move |byte| {
@@ -136,7 +138,8 @@ fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// An IP address with or without a port; none for `unknown` and obfuscated names.
+/// Parses an IP address with or without a port. Returns `None` for `unknown` and for obfuscated
+/// names.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let without_port = || text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     let address = text.parse().ok();

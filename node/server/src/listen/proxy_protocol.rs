@@ -1,4 +1,4 @@
-//! The header of the PROXY protocol, with which a TCP load balancer names its client.
+//! Parses the PROXY protocol header, with which a TCP load balancer reports its client's address.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -11,29 +11,32 @@ use tokio::{
 
 use super::proxies::ProxiedClient;
 
-/// The first bytes of each version. No TLS handshake and no HTTP request begins with them.
+/// The first bytes of a version 1 and a version 2 header. No TLS handshake or HTTP request begins
+/// with them.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
 
-/// Longest line of version 1, by its specification.
+/// Maximum length of a version 1 header, according to the specification.
 const V1_BYTES: usize = 107;
-/// Bytes of version 2 up to its length, which the last two hold.
+/// The length of the fixed part of a version 2 header. Its last two bytes hold the length of the
+/// variable part.
 const V2_FIXED_BYTES: usize = 16;
-/// Most bytes after these. Cloud load balancers send about a hundred.
+/// Maximum length of the variable part of a version 2 header. Cloud load balancers send about a
+/// hundred bytes.
 const V2_VARIABLE_BYTES: usize = 4 << 10;
 
-/// Flag in the first byte of the SSL field: the client has connected over TLS.
+/// The flag in the first byte of the SSL field that shows that the client connected over TLS.
 const CLIENT_SSL: u8 = 1;
 
-/// Pause between two looks at a signature that has arrived in part.
+/// The interval at which a partially received signature is checked again.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// `true` if these first bytes of a connection are those of a header.
+/// Returns `true` if the first bytes of a connection start a PROXY header.
 pub(super) fn begins(first: &[u8]) -> bool {
     SIGNATURES.iter().any(|it| first.starts_with(it))
 }
 
-/// Reads the header and not a byte more; none if the connection begins with something else. The
-/// caller limits the time. A malformed header is [`io::ErrorKind::InvalidData`].
+/// Reads exactly the PROXY header. Returns `None` if the connection begins with something else. The
+/// caller must apply a timeout. A malformed header fails with [`io::ErrorKind::InvalidData`].
 pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<ProxiedClient>> {
     let mut first = [0; SIGNATURES[0].len()];
     loop {
@@ -54,7 +57,7 @@ pub(super) async fn read_v1(stream: &mut (impl AsyncRead + Unpin)) -> io::Result
     while !line.ends_with(b"\n") && line.len() < V1_BYTES {
         line.push(stream.read_u8().await?);
     }
-    // The parser slices text by bytes.
+    // The parser slices the text at byte offsets, which is safe only for ASCII.
     if !line.is_ascii() {
         return Err(malformed("it is not ASCII"));
     }

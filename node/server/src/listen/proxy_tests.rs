@@ -1,5 +1,5 @@
-//! Protects: a trusted proxy is believed about its client, by its one mechanism and no further, and
-//! never counts as local.
+//! Protects: a trusted proxy's report about its client is accepted only through its configured
+//! mechanism, and the proxy never counts as local.
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -48,7 +48,8 @@ async fn serve(port: fn(SocketAddr) -> PortSettings, proxy: &str) -> SocketAddr 
     address
 }
 
-/// The body of the response; none if the connection is closed without one.
+/// Sends a request and returns the response body, or `None` if the connection is closed without
+/// one.
 async fn ask(stream: &mut TcpStream, headers: &str) -> Option<String> {
     let request = format!("GET / HTTP/1.1\r\nhost: weir\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;

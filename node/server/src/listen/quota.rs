@@ -1,4 +1,4 @@
-//! Callers as they are counted, and how many connections each has.
+//! Counts the connections of each caller.
 
 use std::{
     collections::HashMap,
@@ -9,28 +9,29 @@ use std::{
 use parking_lot::Mutex;
 use weir_auth::access::Identity;
 
-/// The one who is counted.
+/// The key by which a caller is counted: its machine's address, or its authenticated identity.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Holder {
     Machine(IpAddr),
     Proven(Identity),
 }
 
-/// A count for each [`Holder`]. It takes memory only for those that hold something.
+/// A connection count for each [`Holder`]. Only holders with a nonzero count take memory.
 #[derive(Default)]
 pub(super) struct Quota {
-    /// A blocking mutex: held to change one number.
+    /// The counts. The blocking mutex is held only to change one of them.
     held: Mutex<HashMap<Holder, usize>>,
 }
 
-/// Counts against a quota until it is dropped.
+/// A guard that counts against a quota until it is dropped.
 pub(super) struct QuotaPermit {
     quota: Arc<Quota>,
     holder: Holder,
 }
 
 impl Holder {
-    /// By the address that a machine cannot change at will: of IPv6, its network (64 bits).
+    /// Returns the holder for a client address. For IPv6 this is the /64 network, because a machine
+    /// can change the rest of its address freely.
     pub(super) fn machine(address: IpAddr) -> Self {
         Self::Machine(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -38,7 +39,8 @@ impl Holder {
         })
     }
 
-    /// By an identity; none if anybody could claim it.
+    /// Returns the holder for an authenticated identity, or `None` if the caller is not
+    /// authenticated.
     pub(super) fn proven(identity: &Identity) -> Option<Self> {
         let is_proven = !matches!(
             identity,
@@ -49,7 +51,8 @@ impl Holder {
 }
 
 impl Quota {
-    /// Counts one more; none if the holder has `limit` already, which is at least one.
+    /// Increments the holder's count. Returns `None` if it has already reached `limit`, which must
+    /// be at least one.
     pub(super) fn take(self: &Arc<Self>, holder: Holder, limit: usize) -> Option<QuotaPermit> {
         let mut held = self.held.lock();
         let count = held.entry(holder.clone()).or_default();

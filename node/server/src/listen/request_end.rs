@@ -1,10 +1,10 @@
-//! Holds a response back until its request has ended.
+//! Delays a response until its request has ended.
 //!
 //! HTTP/2 lets a server respond early and reset the rest of the request, and HTTP/1.1 lets it close
-//! the connection. Proxies and some clients then lose the response: HAProxy reports CANCELLED in
-//! place of an OK or of the reason for a rejection. So what a service leaves unread is discarded here
-//! first, within a limit, since a client on a direct connection should not have to send a large blob
-//! that is present already.
+//! the connection. Proxies and some clients then lose the response: HAProxy reports CANCELLED
+//! instead of OK or the reason for a rejection. So whatever a service leaves unread is first read
+//! and discarded here. The amount is limited, since a client on a direct connection should not have
+//! to send a large blob that is already present.
 
 use std::{
     mem,
@@ -26,22 +26,25 @@ use tonic::{Status, body::Body};
 
 use super::caller::Connection;
 
-/// Bytes that are discarded of any request: about what its client has sent already.
+/// The number of unread bytes that are discarded from any request. It is about what the client has
+/// already sent.
 const USUAL_BYTES: u64 = 256 << 10;
-/// Longest wait for all of these.
+/// The total timeout for discarding the default number of bytes.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes that are discarded of a request through a proxy: the default of `api.max_blob_bytes`.
+/// The number of additional bytes that are discarded from a request through a proxy. It is the
+/// default of `api.max_blob_bytes`.
 const FORWARDED_BYTES: u64 = 64 << 30;
-/// Longest wait for the next bytes, where more than the usual ones are discarded.
+/// The timeout for each read when more than the default number of bytes is discarded.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Extension of a response: so many more bytes of its request are discarded before it is sent.
+/// A response extension that makes the server discard this many additional request bytes before it
+/// sends the response.
 #[derive(Clone, Copy)]
 pub struct DiscardBytes(pub u64);
 
-/// Responds to a request after its end. A service that still reads the request when it responds is
-/// left alone.
+/// Calls `respond`, and delays the response until the unread rest of the request is discarded. If
+/// the service is still reading the request when it responds, the response is not delayed.
 pub(super) fn after_request_end(
     request: Request<Body>,
     respond: impl FnOnce(Request<Body>) -> BoxFuture<'static, Response<Body>>,
@@ -87,12 +90,12 @@ async fn discard(mut body: Body, more_bytes: u64) {
     }
 }
 
-/// A request body that hands back what is unread when it is dropped.
+/// A request body that hands its unread rest back when it is dropped.
 struct Returning {
     inner: Body,
-    /// `true` while the client waits to be asked for the body (`Expect: 100-continue`).
+    /// `true` while the client is waiting for permission to send the body (`Expect: 100-continue`).
     is_held_back: bool,
-    /// None once the body has ended or failed.
+    /// The channel for the unread rest, or `None` once the body has ended or failed.
     unread: Option<oneshot::Sender<Body>>,
 }
 
@@ -125,7 +128,7 @@ impl Drop for Returning {
     fn drop(&mut self) {
         let has_more = !self.is_held_back && !self.inner.is_end_stream();
         if let Some(unread) = self.unread.take().filter(|_| has_more) {
-            // It fails if the response has been sent.
+            // This fails if the response has already been sent.
             let _ = unread.send(mem::take(&mut self.inner));
         }
     }
@@ -141,8 +144,8 @@ mod tests {
 
     const PIECE: &[u8] = &[0; 64 << 10];
 
-    /// Milliseconds until the response to a request of so many pieces, each after a pause, which a
-    /// service does not read.
+    /// Returns the milliseconds until the response to a request that the service does not read. The
+    /// request has `pieces` pieces, each sent after a pause.
     async fn response_time(pieces: usize, pause_ms: u64, more: Option<u64>, expect: bool) -> u128 {
         let frames = stream::repeat(()).take(pieces).then(move |()| async move {
             sleep(Duration::from_millis(pause_ms)).await;

@@ -1,4 +1,4 @@
-//! Servers of the ports: bind, serve, stop in order.
+//! The server of a port: binds it, serves it, and shuts it down gracefully.
 
 use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ pub struct Listener {
     counts: ConnectionCounts,
 }
 
-/// A port with its server task, which goes on until [`RunningServer::stop`].
+/// A port whose server task runs until [`RunningServer::stop`] is called.
 pub struct RunningServer {
     task: JoinHandle<()>,
     stop: CancellationToken,
@@ -49,7 +49,7 @@ impl Listener {
         })
     }
 
-    /// Encrypts the connections of other nodes.
+    /// Enables TLS for the connections of other nodes.
     #[must_use]
     #[doc(hidden)]
     pub fn between_nodes(self, tls: Arc<NodeTls>) -> Self {
@@ -57,7 +57,8 @@ impl Listener {
         Self { settings, ..self }
     }
 
-    /// Lets flow control windows grow with the distance, unless they are configured.
+    /// Lets flow control windows grow with the round-trip time within `budget`, unless a fixed
+    /// window is configured.
     #[must_use]
     pub fn with_window_budget(mut self, budget: &WindowBudget) -> Self {
         if !self.settings.has_fixed_window {
@@ -66,19 +67,20 @@ impl Listener {
         self
     }
 
-    /// Counts its connections in these figures.
+    /// Reports this listener's connections in `counts`.
     #[must_use]
     pub fn counted(self, counts: ConnectionCounts) -> Self {
         Self { counts, ..self }
     }
 
-    /// The address that is bound, with its port where the settings have 0.
+    /// Returns the bound address. If the settings specify port 0, it has the port that the system
+    /// chose.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
-    /// Starts to serve: `service` gets every request of the port, whose callers may do
-    /// what `access` says. It has to be always ready, as routers are.
+    /// Starts serving. `service` gets every request on the port, and `access` provides the rules
+    /// for its callers. The service must always be ready, as routers are.
     pub fn serve<S, B>(self, service: S, access: AccessSource) -> RunningServer
     where
         S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
@@ -151,8 +153,8 @@ impl Listener {
 }
 
 impl RunningServer {
-    /// Accepts no more requests, and waits for the current ones as long as the settings
-    /// of the port say.
+    /// Stops accepting requests, and waits for those in progress, up to the port's shutdown grace
+    /// period.
     pub async fn stop(mut self) {
         self.stop.cancel();
         let stopped = tokio::time::timeout(self.stop_limit, &mut self.task);
@@ -214,7 +216,8 @@ mod tests {
         };
         let request = b"PUT / HTTP/1.0\r\n\r\n";
         let connect = async || TcpStream::connect(address).await.unwrap();
-        // One waits for its first byte, and one for those that tell HTTP/1 from HTTP/2.
+        // One connection has sent nothing, and the other too little to distinguish HTTP/1 from
+        // HTTP/2.
         let (silent, mut begun) = (connect().await, connect().await);
         begun.write_all(&request[..1]).await.unwrap();
         ask(connect().await, request).await;

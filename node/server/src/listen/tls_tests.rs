@@ -1,5 +1,5 @@
-//! Protects: who is let in on a port with TLS, and what others are told; connections live
-//! through a change of files, and end with their certificate.
+//! Protects: a TLS port accepts the right clients and gives the others a useful error; connections
+//! survive a reload of the TLS files, and close when their certificate is no longer accepted.
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -43,7 +43,7 @@ fn issue(ca: &Authority, purpose: Purpose, name: &str) -> Issued {
     ca.issue(purpose, &[name.to_owned()], 90).unwrap()
 }
 
-/// Answers who the caller is, and whether it may upload.
+/// Responds with the caller's identity, and whether it may upload.
 async fn whoami(request: Request<Body>) -> Result<Response<Full<Bytes>>, Infallible> {
     let connection = request.extensions().get::<Connection>().unwrap();
     let may = connection
@@ -121,7 +121,8 @@ impl Scene {
             .await
     }
 
-    /// The error of a client that is not let in. In TLS 1.3 it learns of it when it reads.
+    /// Returns the error that a rejected client sees. In TLS 1.3, it sees the error only when it
+    /// reads.
     async fn refusal(&self, own: &Issued) -> String {
         let error = match self.connect(Some(own)).await {
             Ok(mut stream) => ask(&mut stream).await.unwrap_err(),
@@ -131,7 +132,7 @@ impl Scene {
     }
 }
 
-/// Sends a request, and reads as much of the answer as there is at once.
+/// Sends a request, and returns the part of the response that one read yields.
 async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> std::io::Result<String> {
     let asking = async {
         stream
@@ -159,7 +160,8 @@ async fn a_certificate_is_an_identity_and_none_is_needed() {
     let response = ask(&mut stream).await.unwrap();
     assert!(response.contains("ci.example@127.0.0.1:"), "{response}");
 
-    // Of a CA of the same name, and of the right one for another purpose.
+    // One certificate is from another CA with the same name, and one is from the right CA but for
+    // another purpose.
     let other = Authority::open(&scene.dir.path().join("other")).unwrap();
     let forged = issue(&other, Purpose::Client, "ci.example");
     let server = issue(&scene.ca, Purpose::Server, "ci.example");
@@ -232,7 +234,7 @@ mod slow {
         for stream in [&mut one, &mut two] {
             assert!(ask(stream).await.unwrap().contains("200 OK"));
         }
-        // Idle meanwhile, and told nevertheless.
+        // The connection is closed even though it is idle.
         let following = tokio::spawn(scene.tls.clone().follow(Task::new("tls-reload")));
         scene
             .ca

@@ -1,29 +1,32 @@
-//! The clusters that a request has passed through on its way from upstream to upstream.
+//! Tracks the clusters that a request has passed through on its way from upstream to upstream.
 
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
 use weir_core::ClusterId;
 
-/// Request header with the ids of the clusters, separated by commas.
+/// The request header that lists the ids of those clusters, separated by commas.
 pub const VIA: &str = "weir-via";
 
-/// Metadata key of a GetCapabilities response whose request has passed through the same cluster.
+/// The metadata key that marks a GetCapabilities response whose request had already passed through
+/// the responding cluster.
 pub const LOOP_KEY: &str = "weir-loop";
 
-/// Metadata key of a GetCapabilities response to a mirror, with the id of the cluster that responds.
+/// The metadata key with which a GetCapabilities response tells a mirror the id of the responding
+/// cluster.
 pub const CLUSTER_KEY: &str = "weir-cluster";
 
-/// Most clusters that pass a request on. It bounds the requests that one miss can cause.
+/// Maximum number of clusters that forward a request. It bounds the requests that one miss can
+/// cause.
 const MAX_HOPS: usize = 4;
 
-/// The clusters that have passed a request on; none if it comes from a client. Anybody can send
-/// the header, and gains only that no upstream is asked.
+/// The clusters that have forwarded a request. The list is empty if the request comes directly from
+/// a client. Anybody can send the header, but its only effect is that no upstream is queried.
 #[derive(Clone, Default, Debug)]
 pub struct Via(Option<Arc<[ClusterId]>>);
 
 impl Via {
-    /// Reads the header of a request, and ignores one that is malformed.
+    /// Parses the header of a request. A malformed header is ignored.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         let parse = |value: &HeaderValue| {
             let ids = value.to_str().ok()?.split(',').take(MAX_HOPS);
@@ -36,13 +39,14 @@ impl Via {
         self.clusters().contains(&cluster)
     }
 
-    /// The header with which `cluster` passes the request on; none if it must not.
+    /// Returns the header with which `cluster` forwards the request, or `None` if it must not be
+    /// forwarded.
     pub fn next_hop(&self, cluster: ClusterId) -> Option<HeaderValue> {
         let may_pass = self.clusters().len() < MAX_HOPS && !self.contains(cluster);
         may_pass.then(|| header(&[self.clusters(), &[cluster]].concat()))
     }
 
-    /// The header of a request by `cluster` that nobody passes on.
+    /// Returns the header for a request from `cluster` that must not be forwarded any further.
     pub fn last_hop(cluster: ClusterId) -> HeaderValue {
         header(&[cluster; MAX_HOPS])
     }

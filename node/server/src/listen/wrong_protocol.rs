@@ -1,4 +1,4 @@
-//! Answers for clients that speak plain text to a port with TLS, each in its own protocol.
+//! Responses for clients that send plaintext to a TLS port, each in the client's own protocol.
 
 use std::time::Duration;
 
@@ -10,15 +10,16 @@ use tokio::{
 
 const ADVICE: &str = "This port speaks TLS: use https:// or grpcs://, not http:// or grpc://.";
 
-/// First bytes of an HTTP/2 connection, with which no request of HTTP/1.1 begins (RFC 9113,
+/// The first bytes of an HTTP/2 connection, with which no HTTP/1.1 request begins (RFC 9113,
 /// section 3.4).
 pub(super) const HTTP2_PREFACE: &[u8] = b"PRI ";
 
-/// Time for the client to read the answer. If the connection were closed with bytes of
-/// the client unread, the answer would be lost.
+/// The time that the client gets to read the response. Closing the connection while the client's
+/// bytes are unread would discard the response.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Answers a client that has sent something, and waits until it has read that.
+/// Sends an error response to a plaintext client, and waits until the client has closed the
+/// connection.
 pub(super) async fn answer(mut stream: TcpStream) {
     let mut first = [0; HTTP2_PREFACE.len()];
     let answering = async {
@@ -32,7 +33,7 @@ pub(super) async fn answer(mut stream: TcpStream) {
         while stream.read(&mut [0; 1024]).await? > 0 {}
         std::io::Result::Ok(())
     };
-    // Whoever does not listen has the log of this node.
+    // If the client does not read the response, the reason is still in this node's log.
     let _ = timeout(FAREWELL, answering).await;
 }
 
@@ -45,14 +46,15 @@ fn bad_request() -> Vec<u8> {
     .into_bytes()
 }
 
-/// Empty SETTINGS, then GOAWAY with the advice as debug data, which gRPC clients print.
+/// Returns an empty SETTINGS frame, followed by GOAWAY with the advice as debug data, which gRPC
+/// clients print.
 fn go_away() -> Vec<u8> {
     const SETTINGS: u8 = 4;
     const GOAWAY: u8 = 7;
     const INADEQUATE_SECURITY: u32 = 0xc;
     const LAST_STREAM: u32 = 0;
     let frame = |kind, payload: &[u8]| {
-        // Length of the payload, kind, flags, stream 0.
+        // The frame header: payload length, type, flags and stream 0.
         let [_, length @ ..] = (payload.len() as u32).to_be_bytes();
         [&length[..], &[kind, 0, 0, 0, 0, 0], payload].concat()
     };

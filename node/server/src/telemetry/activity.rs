@@ -1,5 +1,5 @@
-//! Activity of clients: the counters behind the dashboard, the log of builds, and live requests
-//! for `weir tail`.
+//! Client activity: the counters behind the dashboard, the build log, and the live requests for
+//! `weir tail`.
 
 use std::{
     net::SocketAddr,
@@ -30,16 +30,17 @@ use crate::{
     },
 };
 
-/// Requests that wait for a slow reader. It misses further ones: no client waits for it.
+/// Maximum number of requests buffered for a slow `weir tail` reader. Beyond that it misses
+/// requests, so that no client has to wait for it.
 const BACKLOG: usize = 1_024;
 
-/// Longest name, path or message that is passed on.
+/// Maximum number of characters of a name, path or message that are reported.
 const TEXT_CHARACTERS: usize = 300;
 
-/// The status that tells BuildStream that a service exists.
+/// The status code that tells BuildStream that a service exists.
 const PROBE_PASSED: &str = "INVALID_ARGUMENT";
 
-/// The requests of clients on one node. Clones share it.
+/// Records the client requests on one node. Clones share the records.
 #[derive(Clone, Debug)]
 pub struct Activity(Arc<ActivityState>);
 
@@ -51,20 +52,20 @@ struct ActivityState {
     builds: Option<Arc<BuildLog>>,
 }
 
-/// A request of a client that is under way.
+/// A client request that is in progress and is recorded when it ends.
 pub(super) struct Observed {
     activity: Activity,
-    /// None if nobody wanted them when it began.
+    /// The request's details, or `None` if nothing needed them when it began.
     details: Option<Box<Details>>,
 }
 
-/// Headers are kept as they are, and decoded only if they are needed.
+/// The details of a request. Headers are stored undecoded, and are decoded only if they are needed.
 struct Details {
     identity: Identity,
     address: Option<SocketAddr>,
     notes: Arc<CallNotes>,
     metadata: Option<HeaderValue>,
-    /// Of a plain HTTP request.
+    /// The URI and the user agent, if this is a plain HTTP request.
     http: Option<(Uri, Option<HeaderValue>)>,
     http_status: Option<StatusCode>,
     message: Option<HeaderValue>,
@@ -88,19 +89,19 @@ impl Activity {
         }))
     }
 
-    /// None unless builds are recorded.
+    /// Returns the build log, or `None` if builds are not recorded.
     #[doc(hidden)]
     pub fn builds(&self) -> Option<Arc<BuildLog>> {
         self.0.builds.clone()
     }
 
-    /// The requests that begin from now on, each at its end.
+    /// Subscribes to the requests that start from now on. Each is reported when it ends.
     #[doc(hidden)]
     pub fn tail(&self) -> broadcast::Receiver<RequestRow> {
         self.0.live.subscribe()
     }
 
-    /// Requests and errors since the start.
+    /// Returns the request durations and the error count since startup.
     pub(super) fn requests(&self) -> Traffic {
         Traffic {
             durations: self.0.durations.each_ref().map(|count| count.load(Relaxed)),
@@ -119,7 +120,7 @@ impl Activity {
 }
 
 impl Observed {
-    /// Notes the message of the gRPC status.
+    /// Records the message of the gRPC status.
     pub(super) fn describe(&mut self, message: &HeaderValue) {
         if let Some(details) = &mut self.details {
             details.message = Some(message.clone());
@@ -147,7 +148,8 @@ impl Observed {
         let Some(details) = self.details else { return };
         let mut noted = details.notes.take();
         noted.is_probe &= code == PROBE_PASSED;
-        // A value counts as dropped until it is stored.
+        // A key-value upload is noted as dropped until it is stored, so discard that note if it was
+        // rejected.
         (noted.entry).take_if(|entry| entry.outcome() == Outcome::Dropped && code == "4xx");
         if let Some(entry) = &mut noted.entry {
             entry.name = match std::mem::take(&mut entry.name) {
@@ -156,7 +158,7 @@ impl Observed {
             };
         }
         if shared.live.receiver_count() > 0 {
-            // An error means that nobody tails any more.
+            // An error means that `weir tail` is no longer running.
             let _ = shared.live.send(details.row(&noted, name, code, took));
         }
         if let Some(builds) = shared.builds.as_ref().filter(|_| name.is_of_build()) {
@@ -184,7 +186,7 @@ impl Details {
         }))
     }
 
-    /// The message of the gRPC status, or the path of the HTTP request.
+    /// Returns the message of the gRPC status, or the path of the HTTP request.
     fn detail(&self) -> String {
         let encoded = match (&self.http, &self.message) {
             (Some((uri, _)), _) => uri.path().as_bytes(),
@@ -215,7 +217,7 @@ impl Details {
 
     fn record(&self, builds: &BuildLog, mut noted: Noted, name: RequestName, code: &str) {
         let is_rejected = !is_success(code) && code != CANCELLED && !noted.is_probe;
-        // Health checks and `weir doctor` ask for nothing else.
+        // Health checks and `weir doctor` call only this method, and must not appear as builds.
         if name.method == "GetCapabilities" && !is_rejected {
             return;
         }
@@ -264,7 +266,7 @@ impl Details {
     }
 }
 
-/// What a Bazel action does: `CppCompile //base:strings`.
+/// Returns a label that describes a Bazel action, such as `CppCompile //base:strings`.
 fn label(metadata: &Metadata<'_>) -> String {
     match (metadata.mnemonic, metadata.target) {
         ("", "") => String::new(),
@@ -272,9 +274,9 @@ fn label(metadata: &Metadata<'_>) -> String {
     }
 }
 
-/// Shortens a client's text, and removes control characters: it must not steer a terminal.
+/// Truncates a client's text and removes control characters, so that it cannot control a terminal.
 fn printable(text: String) -> String {
-    // Without an early exit, many bytes are checked at once.
+    // Without an early exit, the compiler can vectorize this check.
     let is_plain = |all: bool, byte: u8| all & matches!(byte, b' '..=b'~');
     if text.len() <= TEXT_CHARACTERS && text.bytes().fold(true, is_plain) {
         return text;

@@ -1,5 +1,5 @@
-//! Sizes of the blobs that are read and written through this node, and of questions for
-//! missing ones.
+//! Histograms of the sizes of the blobs read and written through this node, and of the sizes of
+//! FindMissing requests.
 
 use std::{fmt, sync::Arc};
 
@@ -10,12 +10,13 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Bounds of the sizes of blobs, in bytes: 1 KiB to 1 GiB. Up to 1 MiB they share files.
+/// The histogram bucket bounds for blob sizes, from 1 KiB to 1 GiB. Blobs of up to 1 MiB are stored
+/// in shared segments.
 const BLOB_BYTES: [u64; 6] = [1 << 10, 1 << 14, 1 << 17, 1 << 20, 1 << 25, 1 << 30];
-/// Bounds of the digests in a question for missing blobs.
+/// The histogram bucket bounds for the number of digests in a FindMissing request.
 const BATCH_DIGESTS: [f64; 6] = [1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0];
 
-/// All of these histograms. Clones share them.
+/// The histograms of blob sizes and FindMissing request sizes. Clones share them.
 #[derive(Clone, Debug)]
 pub struct BlobSizes {
     blobs: Family<[(&'static str, &'static str); 1], SizeHistogram>,
@@ -51,23 +52,23 @@ impl BlobSizes {
     }
 }
 
-/// A histogram of sizes. The one of the library takes a lock for each value; this takes it
-/// once for a batch, which may have thousands of blobs.
+/// A histogram of sizes that takes its lock once per batch, which may have thousands of blobs. The
+/// library's histogram takes a lock for each value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SizeHistogram {
-    // A blocking mutex: held to add some numbers, never across an await.
+    // A blocking mutex, held only for a few additions and never across an await.
     counts: Arc<Mutex<SizeCounts>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SizeCounts {
     bytes: u64,
-    /// Blobs up to each bound and above the one before; the last entry has no bound.
+    /// The number of blobs in each bucket, not cumulative. The last bucket has no upper bound.
     blobs: [u64; BLOB_BYTES.len() + 1],
 }
 
 impl SizeHistogram {
-    /// Sum of all sizes.
+    /// Returns the sum of all observed sizes.
     pub(super) fn bytes(&self) -> u64 {
         self.counts.lock().bytes
     }
@@ -75,7 +76,7 @@ impl SizeHistogram {
     pub(super) fn observe(&self, sizes: impl IntoIterator<Item = u64>) {
         let mut new = SizeCounts::default();
         for size in sizes {
-            // Clients may ask for blobs of any size.
+            // Clients may request blobs of any size, so the sum can overflow.
             new.bytes = new.bytes.wrapping_add(size);
             new.blobs[BLOB_BYTES.partition_point(|bound| *bound < size)] += 1;
         }

@@ -1,4 +1,4 @@
-//! Metrics of the memory limit, and of who uses the client port.
+//! Metrics of memory use, and of client port usage by instance and identity.
 
 use std::{
     fmt,
@@ -19,10 +19,11 @@ use crate::listen::admission::Limits;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Reads the memory of the store's index.
+/// A function that returns the memory used by the store's index, in bytes.
 pub type IndexBytes = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// The sources of these metrics, once a node has created them. Clones share them.
+/// The data sources of the memory and usage metrics, which are set once the node has created them.
+/// Clones share them.
 #[derive(Clone, Default)]
 pub struct Load(Arc<OnceLock<(MemoryShares, Arc<Limits>, IndexBytes)>>);
 
@@ -100,7 +101,7 @@ fn register_callers(page: &mut Registry, limits: &Limits) {
     page.register("caller_wait_seconds", help, waited);
 }
 
-/// A client's text as the value of a label, which the encoder writes as it is.
+/// Escapes a client's text for use as a label value, because the encoder does no escaping.
 fn escaped(text: &str) -> String {
     let text = text.replace('\\', "\\\\").replace('"', "\\\"");
     text.replace(char::is_control, "\u{fffd}")

@@ -1,7 +1,7 @@
-//! Figures that are counted where things happen, for `/metrics`.
+//! The counters and histograms behind `/metrics` that are updated as events happen.
 //!
-//! Label values come from closed lists, or have a limit, so that a node has little more than a
-//! thousand lines.
+//! Label values come from fixed lists or are limited in number, so that a node's metrics page has
+//! little more than a thousand lines.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,15 +24,15 @@ use super::{
 };
 use crate::listen::ConnectionCounts;
 
-/// Bounds of the durations of requests, in seconds: from a question that is answered from
-/// memory to the upload of some gigabytes.
+/// The histogram bucket bounds for request durations, in seconds. They range from a lookup served
+/// from memory to an upload of several gigabytes.
 const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
 
-/// Most series of requests beside the 34 that begin at zero and the four of [`overflow`]. Each is
-/// ten lines, and the rest of the page has up to 465.
+/// Maximum number of request series in addition to the 34 that are initialized to zero and the four
+/// of [`overflow`]. Each series is ten lines, and the rest of the page has up to 465.
 const FURTHER_SERIES: usize = 25;
 
-/// Everything that this node counts. Clones share it.
+/// All metrics that this node counts. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub requests: RequestTimes,
@@ -41,7 +41,8 @@ pub struct Metrics {
     #[doc(hidden)]
     pub dropped_pushes: DroppedPushes,
     pub sizes: BlobSizes,
-    /// Uploads and pushes that were answered OK and not kept, as an access rule says.
+    /// Counts the uploads and pushes that were acknowledged but discarded because of an access
+    /// rule.
     pub skipped: Counter,
     pub connections: ConnectionCounts,
     pub peer_bytes: PeerBytes,
@@ -50,7 +51,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Traffic of clients since the start.
+    /// Returns the totals of client traffic since startup.
     #[doc(hidden)]
     pub fn traffic(&self) -> Traffic {
         let (hits, lookups) = match self.activity.builds() {
@@ -69,7 +70,7 @@ impl Metrics {
         }
     }
 
-    /// Adds the figures to a page.
+    /// Registers all these metrics in a registry.
     #[doc(hidden)]
     pub fn register(&self, page: &mut Registry) {
         page.register(
@@ -110,11 +111,11 @@ impl Metrics {
     }
 }
 
-/// Durations and number of requests, by method and status. Clones share them.
+/// The durations and counts of requests, by method and status. Clones share them.
 #[derive(Clone, Debug)]
 pub struct RequestTimes {
     series: Family<RequestLabels, Histogram>,
-    /// Series that may still be added. A blocking mutex: held to add one.
+    /// The number of series that may still be added. The blocking mutex is held only to add one.
     room: Arc<Mutex<usize>>,
     failed_blobs: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -162,7 +163,7 @@ impl RequestTimes {
             return histogram.observe(seconds);
         }
         let mut room = self.room.lock();
-        // Another request may have added it meanwhile.
+        // Another request may have added the series in the meantime.
         if self.series.get(&labels).is_none() {
             match *room {
                 0 => labels = overflow(name, is_fault),
@@ -173,8 +174,8 @@ impl RequestTimes {
     }
 }
 
-/// Labels of a request for whose own there is no room. They keep what alerts ask: whether it is of
-/// a client, and whether the server is to blame.
+/// Returns the fallback labels for a request once the limit on series is reached. They preserve
+/// what alerts need: whether the request came from a client, and whether the server was at fault.
 fn overflow(name: RequestName, is_fault: bool) -> RequestLabels {
     let is_of_client =
         name.service.starts_with("http/") || request_names::of_clients().any(|known| known == name);
@@ -188,7 +189,7 @@ fn overflow(name: RequestName, is_fault: bool) -> RequestLabels {
 fn labels(name: RequestName, code: &'static str) -> RequestLabels {
     RequestLabels {
         service: name.service,
-        // Each method and code is ten lines, and these have fifty methods.
+        // Each method and code takes ten lines, and these services have fifty methods.
         method: match name.service {
             "Peer" | "Raft" | "Admin" => "all",
             _ => name.method,
@@ -197,7 +198,7 @@ fn labels(name: RequestName, code: &'static str) -> RequestLabels {
     }
 }
 
-/// The cache that a lookup is in.
+/// The cache in which a lookup is made.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Cache {
     Refs,
@@ -205,19 +206,19 @@ pub enum Cache {
     Values,
 }
 
-/// Outcome of looking something up in the cache.
+/// The outcome of a cache lookup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lookup {
     Hit,
-    /// Nobody has it.
+    /// No node has the entry.
     Absent,
-    /// It is known, and lacks a blob.
+    /// The entry exists, but one of its blobs is missing.
     Incomplete,
-    /// Too few nodes answer to tell.
+    /// Too few nodes responded to determine whether the entry exists.
     Unreachable,
 }
 
-/// The reason why a lookup of a ref was answered as a miss although the ref may exist.
+/// The reason why a ref lookup returned a miss although the ref may exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unconfirmed {
     /// No majority confirmed that this node has the latest refs.
@@ -231,7 +232,7 @@ pub enum Unconfirmed {
 impl Unconfirmed {
     const ALL: [Self; 3] = [Self::NoQuorum, Self::NoState, Self::Unreadable];
 
-    /// The name in metrics and responses.
+    /// Returns the reason's name as it appears in metrics and responses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -271,7 +272,7 @@ impl DroppedPushes {
     }
 }
 
-/// Number of lookups by outcome. Clones share it.
+/// The numbers of lookups by cache and outcome. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Lookups {
     results: Family<LookupLabels, Counter>,
@@ -307,12 +308,13 @@ impl Default for Lookups {
 }
 
 impl Lookups {
-    /// Counts a lookup.
+    /// Counts one lookup in `cache` with its outcome.
     pub fn count(&self, cache: Cache, result: Lookup) {
         self.of(cache, result).inc();
     }
 
-    /// Counts a lookup of a ref that was answered as a miss; its result is `unreachable`.
+    /// Counts a ref lookup that returned an unconfirmed miss. Its outcome is recorded as
+    /// `unreachable`.
     pub fn count_unconfirmed(&self, reason: Unconfirmed) {
         self.count(Cache::Refs, Lookup::Unreachable);
         let labels = [("reason", reason.name())];

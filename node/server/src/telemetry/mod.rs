@@ -1,4 +1,4 @@
-//! What a node counts.
+//! The metrics and activity records of a node.
 //!
 //! ```text
 //!   requests, lookups ───► metrics  /metrics

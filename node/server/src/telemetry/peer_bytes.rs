@@ -1,11 +1,12 @@
-//! Bytes between this node and the others, by direction and zone.
+//! Counts the bytes transferred between this node and the others, by direction and zone.
 
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
 
-/// The four counters. Clones share them.
+/// The counters of bytes sent to and received from nodes in the same zone and in other zones.
+/// Clones share them.
 #[derive(Clone, Debug)]
 pub struct PeerBytes {
     series: Family<[(&'static str, &'static str); 2], Counter>,

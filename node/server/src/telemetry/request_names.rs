@@ -1,9 +1,9 @@
-//! Names of services, methods and status codes, as metrics and traces have them.
+//! The names of services, methods and status codes in metrics and traces.
 //!
-//! The lists are closed, so that no client can add a label: whatever is in none of them
-//! is `other`.
+//! The lists are fixed, so that no client can add a label value. Anything that is not listed is
+//! reported as `other`.
 
-/// A method that is counted by its name.
+/// The service and method name under which a request is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RequestName {
     pub(super) service: &'static str,
@@ -15,12 +15,12 @@ pub(super) const OTHER: RequestName = RequestName {
     method: "other",
 };
 
-/// Status of a call that ended before its answer did.
+/// The status of a call that ended before its response was complete.
 pub(super) const CANCELLED: &str = "CANCELLED";
-/// Status of a call without one.
+/// The status of a call whose response had no valid status.
 pub(super) const UNKNOWN: &str = "UNKNOWN";
 
-/// gRPC status codes by number.
+/// The names of the gRPC status codes, indexed by number.
 const CODES: [&str; 17] = [
     "OK",
     CANCELLED,
@@ -44,7 +44,7 @@ const CODES: [&str; 17] = [
 /// A service: its package, its name, and its methods.
 type Service = (&'static str, &'static str, &'static [&'static str]);
 
-/// Services of clients.
+/// The gRPC services that clients use.
 const CLIENT_SERVICES: &[Service] = &[
     (
         "build.bazel.remote.execution.v2",
@@ -90,7 +90,7 @@ const CLIENT_SERVICES: &[Service] = &[
     ),
 ];
 
-/// Services of peers, operators and tools.
+/// The gRPC services that peers, operators and tools use.
 const OTHER_SERVICES: &[Service] = &[
     (
         "weir.cluster.v1",
@@ -210,7 +210,7 @@ const OTHER_SERVICES: &[Service] = &[
 ];
 
 impl RequestName {
-    /// `true` for the protocols that build tools use.
+    /// Returns `true` for the protocols that build tools use.
     pub(super) fn is_of_build(self) -> bool {
         let mut services = CLIENT_SERVICES.iter();
         self.service.starts_with("http/") || services.any(|known| known.1 == self.service)
@@ -223,12 +223,12 @@ impl std::fmt::Display for RequestName {
     }
 }
 
-/// `true` for a status that is no error. A cache miss is none.
+/// Returns `true` for a status that is not an error. A cache miss is not an error.
 pub fn is_success(code: &str) -> bool {
     matches!(code, "OK" | "NOT_FOUND" | "2xx" | "3xx" | "404")
 }
 
-/// The name of a gRPC method by the path of its request, `/package.Service/Method`.
+/// Returns the name of the gRPC method with the request path `/package.Service/Method`.
 pub(super) fn of_path(path: &str) -> RequestName {
     let known = |path: &str| {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;
@@ -242,8 +242,8 @@ pub(super) fn of_path(path: &str) -> RequestName {
     known(path).unwrap_or(OTHER)
 }
 
-/// The name of a plain HTTP request. Those of the HTTP cache API are `http/cas`, `http/ac` and
-/// `http/kv`.
+/// Returns the name of a plain HTTP request. The services of the HTTP cache API are `http/cas`,
+/// `http/ac` and `http/kv`.
 pub(super) fn of_http(method: &http::Method, path: &str) -> RequestName {
     const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PROPFIND", "MKCOL"];
     let known = METHODS.iter().find(|known| **known == method.as_str());
@@ -258,7 +258,7 @@ pub(super) fn of_http(method: &http::Method, path: &str) -> RequestName {
     }
 }
 
-/// The status of an answer by its `grpc-status`.
+/// Returns the name of the status code in a `grpc-status` header.
 pub(super) fn of_grpc_status(value: &[u8]) -> &'static str {
     let number = std::str::from_utf8(value)
         .ok()
@@ -272,7 +272,8 @@ pub(super) fn of_grpc_code(code: tonic::Code) -> &'static str {
     CODES[code as usize]
 }
 
-/// The class of an HTTP status. A miss is one of its own: it is no error.
+/// Returns the class of an HTTP status. 404 has its own class, because a cache miss is not an
+/// error.
 pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
     match status.as_u16() {
         ..200 => "1xx",
@@ -284,13 +285,14 @@ pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
     }
 }
 
-/// Methods whose metrics begin at zero, so that the first error counts in a rate. Few clients use
-/// the two that are left out, and each would add twenty lines to every page.
+/// Returns the methods whose metrics are initialized to zero, so that their first error shows up in
+/// a rate. SplitBlob and SpliceBlob are omitted, because few clients use them and each would add
+/// twenty lines to every page.
 pub(super) fn beginning_at_zero() -> impl Iterator<Item = RequestName> {
     of_clients().filter(|name| !matches!(name.method, "SplitBlob" | "SpliceBlob"))
 }
 
-/// Methods of the services of clients.
+/// Returns all methods of the services that clients use.
 pub(super) fn of_clients() -> impl Iterator<Item = RequestName> {
     CLIENT_SERVICES.iter().flat_map(|(_, service, methods)| {
         methods.iter().map(|method| RequestName { service, method })
@@ -304,7 +306,7 @@ mod tests {
 
     use super::*;
 
-    /// Services of the compiled protocols that no node has.
+    /// The services in the compiled protocols that Weir does not serve.
     const NOT_SERVED: [&str; 2] = ["Execution", "Operations"];
 
     #[test]

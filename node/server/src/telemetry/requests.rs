@@ -1,9 +1,8 @@
-//! Counter of requests: a layer around the services of a listener that measures each call
-//! to its end, and gives it a span.
+//! A layer around a listener's services that measures each call until it ends, and creates a
+//! tracing span for it.
 //!
-//! A call ends when its answer has been sent or dropped, so a stream that a client leaves
-//! is counted too. The status of a gRPC call is in its trailers, or in its headers if it
-//! has no body.
+//! A call ends when its response has been sent or dropped, so a stream that a client abandons is
+//! counted too. The status of a gRPC call is in its trailers, or in its headers if it has no body.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +30,7 @@ use crate::readiness::{QUORUM_PATH, READY_PATH};
 
 const GRPC_STATUS: &str = "grpc-status";
 
-/// Statuses for which the server is to blame.
+/// The statuses that indicate a server fault.
 const FAULTS: [&str; 6] = [
     "DATA_LOSS",
     "DEADLINE_EXCEEDED",
@@ -41,13 +40,13 @@ const FAULTS: [&str; 6] = [
     "5xx",
 ];
 
-/// Callers of a listener.
+/// The kind of callers that a listener serves, which determines how requests are traced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Callers {
-    /// Their requests begin traces.
+    /// Clients, each of whose requests is traced.
     Clients,
-    /// Peers and operators: what they do by themselves is not traced, and a request for a
-    /// client belongs to the trace of that.
+    /// Peers and operators. Their own work is not traced, but a request made on behalf of a client
+    /// joins that client's trace.
     Others,
 }
 
@@ -59,7 +58,7 @@ pub struct RequestLayer {
     callers: Callers,
 }
 
-/// The services of a listener, with their requests counted.
+/// A service whose requests are counted and traced.
 #[derive(Clone)]
 pub struct Counted<S> {
     inner: S,
@@ -76,7 +75,7 @@ impl RequestLayer {
         }
     }
 
-    /// Begins to count a request.
+    /// Starts measuring a request.
     fn begin(&self, request: &mut Request<impl Sized>) -> Call {
         let headers = request.headers();
         let (is_grpc, path) = (is_grpc(headers), request.uri().path());
@@ -116,7 +115,7 @@ impl RequestLayer {
     }
 }
 
-/// `true` if a request is a gRPC call.
+/// Returns `true` if a request is a gRPC call.
 #[doc(hidden)]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
@@ -160,11 +159,11 @@ where
 pub use PendingResponse as Answering;
 
 pin_project! {
-    /// A response that is being produced.
+    /// The future of a response whose call is being measured.
     pub struct PendingResponse<F> {
         #[pin]
         inner: F,
-        // Goes on to the body.
+        // Moved into the response body once the response is ready.
         call: Option<Call>,
     }
 }
@@ -193,8 +192,8 @@ where
     }
 }
 
-/// Extension of a gRPC response that is OK although blobs in it have failed. Its call is counted with
-/// the code of the worst.
+/// An extension of a gRPC response that is OK although some blobs in it failed. The call is counted
+/// with the worst of their status codes.
 #[derive(Clone, Default)]
 #[doc(hidden)]
 pub struct FailedBlobs(BTreeMap<&'static str, u64>);
@@ -213,7 +212,7 @@ impl FailedBlobs {
     }
 }
 
-/// A call under way. It is counted when this is dropped, and so once.
+/// A call in progress. It is recorded exactly once, when this value is dropped.
 struct Call {
     times: RequestTimes,
     name: RequestName,
@@ -263,7 +262,7 @@ impl Drop for Call {
     }
 }
 
-/// The body of an answer, which ends its call.
+/// A response body that records its call when it is dropped.
 pub struct CountedBody<B> {
     inner: B,
     call: Call,

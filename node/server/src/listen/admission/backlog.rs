@@ -1,7 +1,8 @@
-//! Bytes that wait for a slow client: the part of a request that has arrived, or the part of a
-//! response that was not read yet.
+//! Buffers the bytes of a slow client: the part of a request that has arrived, or the part of a
+//! response that has not been read yet.
 //!
-//! They stay in memory as far as that can be kept, and otherwise go to a temporary file.
+//! The bytes stay in memory as long as memory can be reserved for them, and otherwise go to a
+//! temporary file.
 
 use std::{collections::VecDeque, io, mem, ops::Range, sync::Arc};
 
@@ -15,23 +16,25 @@ use super::{
 };
 use crate::spool::{Spool, SpoolFile};
 
-/// Shorter pieces are copied together, since each keeps the whole buffer alive in which it came.
+/// Pieces shorter than this are copied into one buffer, because each would keep alive the whole
+/// buffer in which it arrived.
 const SHORT_BYTES: usize = OWN_BYTES as usize / 2;
 
-/// A queue of bytes.
+/// A FIFO queue of bytes, held in memory or in a temporary file.
 pub struct Backlog {
     parts: VecDeque<Part>,
-    /// The newest bytes, while they are too few for a part.
+    /// The newest bytes, while there are too few of them to form a part.
     short: BytesMut,
     len: u64,
     share: Share,
-    /// For the parts in memory.
+    /// The reserved permit that covers the parts in memory.
     kept: MemoryPermit,
     spool: Spool,
-    /// For the parts in the file.
+    /// The permit that covers the parts in the temporary file.
     spooled: MemoryPermit,
     file: Option<SpoolFile>,
-    /// A working permit, if neither memory nor disk could be spared.
+    /// The working permit that was acquired because neither spare memory nor disk space was
+    /// available.
     admitted: Option<MemoryPermit>,
 }
 
@@ -41,7 +44,7 @@ enum Part {
 }
 
 impl Limits {
-    /// An empty backlog for the request of a call.
+    /// Creates an empty backlog for the request of a call.
     pub fn backlog(&self, call: Option<&Arc<Call>>) -> Backlog {
         self.backlog_within(&self.requests, call)
     }
@@ -75,8 +78,9 @@ impl Backlog {
         self.len == 0
     }
 
-    /// Appends bytes of a request. If there is no room for them, it waits for the `working_bytes`
-    /// that the whole request needs, and holds them at the client's pace as a last resort.
+    /// Appends bytes of a request. If there is neither spare memory nor disk space for them, as a
+    /// last resort it waits for the `working_bytes` that the whole request needs, and holds that
+    /// memory at the client's pace.
     pub async fn push(&mut self, data: Bytes, working_bytes: u64) -> Result<(), Overloaded> {
         if !self.try_push(data).await {
             self.admitted = Some(self.share.acquire(working_bytes).await?);
@@ -84,7 +88,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// Appends bytes; `false` if they had to stay in memory that no permit covers.
+    /// Appends bytes. Returns `false` if they had to stay in memory that no permit covers.
     pub(super) async fn try_push(&mut self, data: Bytes) -> bool {
         self.len += data.len() as u64;
         if data.len() >= SHORT_BYTES {
@@ -128,12 +132,12 @@ impl Backlog {
         Ok(())
     }
 
-    /// The working permit that [`Self::push`] has had to take, if any.
+    /// Takes the working permit that [`Self::push`] had to acquire, if any.
     pub fn take_permit(&mut self) -> Option<MemoryPermit> {
         self.admitted.take()
     }
 
-    /// Waits for the memory to work on the request.
+    /// Waits for the working memory that is needed to process the request.
     pub async fn admit(&mut self, working_bytes: u64) -> Result<MemoryPermit, Overloaded> {
         match self.take_permit() {
             Some(permit) => Ok(permit),
@@ -141,7 +145,8 @@ impl Backlog {
         }
     }
 
-    /// Takes the oldest bytes, at most `limit` of them; none if it is empty.
+    /// Removes and returns the oldest bytes, at most `limit` of them. Returns `None` if the backlog
+    /// is empty.
     pub async fn pop(&mut self, limit: usize) -> Result<Option<Bytes>, Error> {
         if self.parts.is_empty() && !self.short.is_empty() {
             self.parts
@@ -167,7 +172,7 @@ impl Backlog {
         Ok(Some(data))
     }
 
-    /// All bytes in one piece. Call it after [`Self::admit`].
+    /// Returns all bytes as one contiguous buffer. Call [`Self::admit`] first.
     pub async fn into_bytes(mut self) -> Result<Bytes, Error> {
         let first = self.pop(usize::MAX).await?.unwrap_or_default();
         if self.is_empty() {

@@ -1,6 +1,8 @@
-//! Calls in progress, and the account of their caller: an identity, or without credentials an address.
+//! Tracks the calls in progress in an account for each caller. A caller is an identity or, without
+//! credentials, an address.
 //!
-//! Calls beyond a limit are rejected and do not wait: waiting calls are what the limit bounds.
+//! Calls beyond a limit are rejected instead of queued, because the purpose of the limit is to
+//! bound the waiting calls.
 
 use std::{
     collections::HashMap,
@@ -32,30 +34,33 @@ use super::{
 };
 use crate::listen::{caller::Connection, deadline::deadline_of, quota::Holder};
 
-/// Memory of a call: its task and headers, and what it may hold without a permit.
+/// The memory budgeted for each call: its task and headers, and the bytes that it may hold without
+/// a permit.
 const CALL_BYTES: u64 = OWN_BYTES + (8 << 10);
 
-/// Calls that a caller may have in progress, or begin in a row, without taking turns. Short calls
-/// end before the next begins, however many wait in the run queue.
+/// The number of calls that a caller may have in progress, or start consecutively, before it has to
+/// yield to other callers. Consecutive calls count because short calls end before the next begins,
+/// however many are waiting in the run queue.
 const LIGHT_CALLS: usize = 8;
 
-/// Bytes that count as much as a request, for turns.
+/// A heavy caller yields to other tasks once for each request, and once for each this many bytes
+/// transferred.
 pub(super) const TURN_BYTES: u64 = 64 << 10;
 
-/// Time after a call of another caller in which the node still counts as shared.
+/// How long the node still counts as shared after a call from a different caller.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
-/// Longest single pause for a rate limit: half the usual timeout of proxies.
+/// Maximum length of a single rate limit delay. It is half the usual timeout of proxies.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// The accounts of a port.
+/// The accounts of all callers on a port.
 pub(super) struct Callers {
     per_caller: usize,
     limit: usize,
     pub(super) cores: usize,
     /// `true` while several callers use the node.
     is_shared: AtomicBool,
-    // A blocking mutex: held to count a call.
+    // A blocking mutex, held only to count a call.
     table: Mutex<Table>,
 }
 
@@ -63,36 +68,41 @@ struct Table {
     accounts: HashMap<Holder, Arc<Account>>,
     opened: u64,
     calls: usize,
-    /// Accounts with calls in progress.
+    /// The number of accounts with calls in progress.
     active: usize,
-    /// The account of the last call, and when that last changed.
+    /// The number of the account that made the latest call, and the time at which that account last
+    /// changed.
     latest: (u64, Option<Instant>),
-    /// Its calls since then.
+    /// The number of consecutive calls from that account.
     in_a_row: usize,
 }
 
 struct Account {
     number: u64,
-    /// Changed under the lock of the table.
+    /// The number of calls in progress. It is changed only while the table is locked.
     calls: AtomicUsize,
     is_heavy: AtomicBool,
     turns: Semaphore,
     rates: Rates,
 }
 
-/// One call, as its [`Connection`] carries it.
+/// The admission state of one call, which its [`Connection`] carries.
 pub struct Call {
     pub(super) payer: Payer,
     account: Arc<Account>,
     limits: Weak<Limits>,
-    /// Time from which on a rate limit no longer delays it, so that it does not fail at its deadline.
+    /// The time after which rate limits no longer delay the call, so that it does not miss its
+    /// deadline.
     unpaced_from: Option<Instant>,
-    /// Set when it names its instance.
+    /// The usage counters and rate limits of the call. They are set once the call names its
+    /// instance.
     terms: OnceLock<Terms>,
-    /// Bytes and microseconds of waiting from before that.
+    /// The bytes received before the instance was known. `early_wait` is the waiting time until
+    /// then, in microseconds.
     early_bytes: AtomicU64,
     early_wait: AtomicU64,
-    /// Memory of its message, until it is answered. A blocking mutex: held to replace it.
+    /// The permit for the memory of the current request message, held until the response. The
+    /// blocking mutex is held only to replace it.
     message: Mutex<Option<MemoryPermit>>,
 }
 
@@ -101,13 +111,13 @@ struct Terms {
     rates: Option<Arc<RuleRates>>,
 }
 
-/// Counts a call as in progress until it is dropped.
+/// A guard that counts a call as in progress until it is dropped.
 pub struct CallPermit {
     pub(super) limits: Arc<Limits>,
     pub(super) call: Arc<Call>,
 }
 
-/// The error of a call that is one too many.
+/// The error for a call that exceeds its caller's limit on concurrent calls.
 #[derive(Debug, thiserror::Error)]
 pub enum TooManyCalls {
     #[error(
@@ -151,7 +161,8 @@ impl Callers {
         if own >= self.per_caller {
             return Err(TooManyCalls::Configured(own));
         }
-        // Many callers together must not lock out those who have credentials, or few calls.
+        // Reserve some capacity, so that many callers together cannot lock out those that have
+        // credentials or few calls.
         let reserved = usize::from(is_guest) * (self.limit / 4)
             + usize::from(own >= LIGHT_CALLS) * (self.limit / 8);
         let free = self.limit.saturating_sub(table.calls + reserved);
@@ -190,7 +201,7 @@ impl Table {
         if let Some(account) = self.accounts.get(&holder) {
             return Arc::clone(account);
         }
-        // As rarely as the table grows.
+        // Prune unused accounts only when the table would have to grow, to amortize the cost.
         if self.accounts.len() == self.accounts.capacity() {
             let is_needed = |it: &Arc<Account>| Arc::strong_count(it) > 1 || it.rates.is_in_use();
             self.accounts.retain(|_, account| is_needed(account));
@@ -209,7 +220,7 @@ impl Table {
 }
 
 impl Limits {
-    /// Counts a request as a call, and gives its [`Connection`] the [`Call`].
+    /// Admits a request as a new call, and stores the [`Call`] in the request's [`Connection`].
     pub fn admit(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -255,7 +266,7 @@ impl CallPermit {
         &self.call
     }
 
-    /// Waits for the caller's turn to begin a request.
+    /// Waits until rate limits and fair scheduling allow the caller to start a request.
     pub async fn begin(&self) {
         if let Some(pause) = self.call.pause(&self.limits, TURN_BYTES) {
             pause.await;
@@ -271,7 +282,8 @@ impl Drop for CallPermit {
 }
 
 impl Call {
-    /// Applies the limits of the instance that the call names first, and counts it there.
+    /// Applies the rate limits of `instance` to the call, and counts the call's usage there. Only
+    /// the first instance that a call names has an effect.
     pub(crate) fn enter_instance(&self, connection: &Connection, instance: &str) {
         let Some(limits) = self.limits.upgrade() else {
             return;
@@ -294,7 +306,8 @@ impl Call {
         });
     }
 
-    /// Holds the memory of the call's message in the place of the one before.
+    /// Holds the permit for the call's current message, releasing the permit of the previous
+    /// message.
     pub fn hold_message(&self, permit: Option<MemoryPermit>) {
         let before = std::mem::replace(&mut *self.message.lock(), permit);
         drop(before);
@@ -318,12 +331,12 @@ impl Call {
         }
     }
 
-    /// The wait before the call may go on with so many bytes, if there is one: for its rate limits,
-    /// and for its turns on the processors.
+    /// Returns a future to await before the call transfers `bytes` more, or `None` if it need not
+    /// wait. The wait enforces rate limits and a fair share of CPU time.
     ///
-    /// The runtime is fair to tasks, so it would give a caller as much as it has calls. In a turn, a
-    /// caller instead has one task for each core wait behind all others. That costs nothing while
-    /// processors are idle.
+    /// The runtime schedules tasks fairly, so a caller would get CPU time in proportion to its
+    /// number of calls. To prevent that, a heavy caller's tasks yield to all other tasks, and only
+    /// one of them per core does so at a time. This costs nothing while processors are idle.
     pub(super) fn pause(
         self: &Arc<Self>,
         limits: &Limits,

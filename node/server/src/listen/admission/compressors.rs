@@ -1,18 +1,18 @@
 //! Threads that compress responses.
 //!
-//! Compression is optional: when all threads are busy, bytes are sent as they are. So a node under
-//! load spends bandwidth instead of making clients queue for its processors.
+//! Compression is optional: when all threads are busy, bytes are sent uncompressed. A node under
+//! load thus spends bandwidth instead of making clients queue for its processors.
 
 use std::{num::NonZero, sync::Arc, thread::available_parallelism, time::Duration};
 
 use tokio::{sync::Semaphore, time::timeout};
 use weir_core::task::spawn_blocking;
 
-/// Longest wait for a thread: about the time to compress 1 MiB with gzip, so that a short burst
-/// is still compressed.
+/// Maximum time to wait for a compression thread. It is about the time to compress 1 MiB with gzip,
+/// so that a short burst is still compressed.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// One permit for each core. Clones share them.
+/// Limits concurrent compression to one thread per core. Clones share the limit.
 #[derive(Clone)]
 pub struct Compressors(Arc<Semaphore>);
 
@@ -27,7 +27,7 @@ impl Compressors {
         Self(Arc::new(Semaphore::new(threads)))
     }
 
-    /// Runs `work` on a blocking thread; `None` if none is free in time.
+    /// Runs `work` on a blocking thread. Returns `None` if no thread becomes free in time.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -35,7 +35,7 @@ impl Compressors {
         let permit = timeout(WAIT_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await;
         let permit = permit.ok()?.ok()?;
         let done = spawn_blocking(move || {
-            // Held by the thread, which continues if the call is cancelled.
+            // The thread holds the permit, because it keeps running if the call is cancelled.
             let _permit = permit;
             work()
         });

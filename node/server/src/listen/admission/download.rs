@@ -1,8 +1,9 @@
 //! Downloads within the memory budget.
 //!
-//! One that can keep memory streams its blob without copying it. Any other reads in *turns*: it opens
-//! the blob at its offset, hands out what the client takes in a moment, and drops the rest.
-//! So a client that has stopped reading holds neither memory nor a file.
+//! A download that can reserve memory streams its blob without copying it. Any other download reads
+//! in *bursts*: it opens the blob at its current offset, hands out what the client reads within a
+//! short time, and drops the rest. A client that has stopped reading therefore holds neither memory
+//! nor a file.
 
 use std::{ops::Range, sync::Arc};
 
@@ -21,20 +22,21 @@ use super::{
     response::{GRACE, ResponsePermit, SLICE_BYTES},
 };
 
-/// Memory of a turn: a buffer, and what its source reads ahead.
+/// The memory of one burst: a buffer, and another that the source reads ahead.
 const TURN_BYTES: u64 = 2 * STREAM_BUFFER_BYTES as u64;
 
-/// Memory of a stream: also two buffers that wait in the connection.
+/// The memory of a continuous stream: that of a burst, plus two buffers queued in the connection.
 const STREAM_BYTES: u64 = 2 * TURN_BYTES;
 
-/// Bytes that a turn reads at least. It reads twice as many as the client took in the one before.
+/// Minimum number of bytes that a burst reads. Otherwise it reads twice as many as the client
+/// consumed in the previous burst.
 const LEAST_READ_BYTES: u64 = 256 << 10;
 
-/// Opens a range of the blob, or of whatever else is downloaded.
+/// A function that opens a byte range of the blob, or of whatever else is being downloaded.
 pub type Opener =
     Box<dyn Fn(ByteRange) -> BoxFuture<'static, Result<BlobStream, Error>> + Send + Sync>;
 
-/// The bytes of a download, with the memory that its response has to hold.
+/// The byte stream of a download, with the memory permit that its response has to hold.
 pub struct Download {
     stream: BlobStream,
     permit: Option<MemoryPermit>,
@@ -46,7 +48,7 @@ impl Download {
         Self { stream, permit }
     }
 
-    /// For a stream from [`Turns::read`].
+    /// Wraps a stream from [`Turns::read`], which manages its own memory.
     pub fn sliced(stream: BlobStream) -> Self {
         Self {
             stream,
@@ -54,7 +56,7 @@ impl Download {
         }
     }
 
-    /// Makes it the body of a response, in the form that `encode` gives its bytes.
+    /// Turns the download into the body of `response`, using `encode` to convert the byte stream.
     pub fn into_body_of<A, B>(
         self,
         mut response: Response<A>,
@@ -69,21 +71,21 @@ impl Download {
     }
 }
 
-/// How a download gets its memory.
+/// The way in which an admitted download gets its memory.
 pub enum Admitted {
-    /// It may be read as one stream, whose response takes this permit.
+    /// The blob may be read as one continuous stream, whose response holds this permit.
     Stream(MemoryPermit),
     Turns(Turns),
 }
 
-/// A download that has the memory for its first turn.
+/// A download that has to read in bursts, and holds the memory for its first burst.
 pub struct Turns {
     share: Share,
     permit: MemoryPermit,
 }
 
 impl Share {
-    /// Waits for the memory to begin a download from a blob of this size.
+    /// Waits for the memory to start a download from a blob of `size` bytes.
     pub async fn admit_download(&self, size: u64) -> Result<Admitted, Overloaded> {
         if let Some(permit) = self.keep(size.min(STREAM_BYTES)) {
             return Ok(Admitted::Stream(permit));
@@ -99,10 +101,10 @@ impl Share {
     }
 }
 
-/// An open part of the blob.
+/// One burst of a download: an open range of the blob, and the permit for its memory.
 struct Turn {
     source: BlobStream,
-    /// The rest of the buffer that was taken from it last.
+    /// The unsent part of the latest buffer from `source`.
     buffer: Bytes,
     _permit: MemoryPermit,
 }
@@ -112,14 +114,15 @@ struct Reader {
     open: Opener,
     offset: u64,
     end: u64,
-    /// The offset at which the last turn began.
+    /// The offset at which the latest burst started.
     began: u64,
-    /// None once its time is up. An async mutex: held while its source is waited for.
+    /// The current burst, or `None` once it has expired. This is an async mutex, because it is held
+    /// while waiting for the source.
     turn: Arc<Mutex<Option<Turn>>>,
 }
 
 impl Turns {
-    /// Reads a range. Fails if its first bytes cannot be read.
+    /// Streams a byte range in bursts. Fails if its first bytes cannot be read.
     pub async fn read(self, open: Opener, range: Range<u64>) -> Result<BlobStream, Error> {
         let (offset, end) = (range.start, range.end);
         let mut reader = Reader {
@@ -176,7 +179,8 @@ impl Reader {
         };
         let length = wanted.min(self.end - offset);
         let mut source = (self.open)(ByteRange { offset, length }).await?;
-        // Before the time runs, so that each turn advances however slow its source is.
+        // Read the first buffer before starting the timer, so that each burst makes progress
+        // however slow the source is.
         let buffer = source.try_next().await?.unwrap_or_default();
         if buffer.is_empty() && length > 0 {
             return Err(Error::Internal("a download ended early".into()));

@@ -1,12 +1,13 @@
-//! A budget of memory that callers share fairly.
+//! A memory budget that callers share fairly.
 //!
 //! ```text
 //!   ├─ small ─┼────────────────── bulk ──────────────────┤
-//!       1/8                  ├─── kept: at most half ────┤
+//!       1/8                  ├─ reserved: at most half ──┤
 //! ```
 //!
-//! A *working* permit is waited for, in the lane of its size, and the caller who holds least is
-//! next. A *kept* permit is granted at once or not at all, and may be held at a client's pace.
+//! A call waits for a *working* permit in the lane for its size, and the caller that holds the
+//! least memory is served next. A *reserved* permit is granted immediately or not at all, and may
+//! be held at a client's pace.
 
 mod lane;
 
@@ -23,29 +24,31 @@ use self::lane::{Lane, Waiter};
 use super::{OWN_BYTES, calls::Call};
 use crate::listen::caller::Caller;
 
-/// Largest permit of the lane for small calls.
+/// Maximum size of a permit in the lane for small calls.
 pub const SMALL_BYTES: u64 = 256 << 10;
 
-/// A caller may keep at most so many times what it leaves free: 7/8 if it is alone, and the same as
-/// each of several.
+/// A caller may reserve at most this many times what it leaves free. That is 7/8 of the total if it
+/// is alone, and an equal share for each of several callers.
 pub(super) const KEPT_PER_FREE: u64 = 7;
 
-/// Wait after which a call that holds nothing else shows that the node lacks memory.
+/// The wait after which a call that holds no other permit is reported as a memory shortage.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// Time after its work in which a caller still counts as contending: its next request is on its way.
+/// How long a caller still counts as contending after its work has ended, since its next request
+/// may be in transit.
 const RETURNS_WITHIN: Duration = Duration::from_millis(20);
 
-/// A limited number of bytes, handed out as permits.
+/// A fixed number of bytes of memory, handed out as permits.
 #[derive(Clone)]
 pub struct MemoryBudget(Arc<Budget>);
 
 struct Budget {
     bytes: u64,
-    /// Most that one caller works with while another does; an eighth of it in small permits.
+    /// Maximum working memory of one caller while others are contending. In the small lane, the
+    /// limit is an eighth of this.
     depth: u64,
     patience: Duration,
-    // A blocking mutex: held to change some numbers. No permit is dropped under it.
+    // A blocking mutex, held only to update counters. No permit may be dropped while it is held.
     ledger: Mutex<Ledger>,
 }
 
@@ -56,12 +59,12 @@ struct Ledger {
     kept: u64,
     kept_by_guests: u64,
     kept_by: HashMap<Payer, u64>,
-    /// When several callers last had working permits.
+    /// The last time at which several callers held or awaited working permits.
     contended_at: Option<Instant>,
 }
 
-/// Who a permit counts against. Guests may be anybody, with any number of addresses, so together
-/// they get no more than half of what others want too.
+/// Identifies the caller that a permit counts against. Guests may be anybody, with any number of
+/// addresses, so under contention all guests together get no more than half.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Payer {
     pub(super) account: u64,
@@ -75,14 +78,14 @@ enum Kind {
     Kept,
 }
 
-/// A budget as one caller uses it.
+/// One caller's handle for acquiring permits from a memory budget.
 #[derive(Clone)]
 pub struct Share {
     budget: Arc<Budget>,
     call: Option<Arc<Call>>,
 }
 
-/// The error of a call that waited too long for memory.
+/// The error for a call that waited too long for memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "this node holds {limit_bytes} bytes of requests, its limit (api.memory_bytes); \
@@ -92,7 +95,7 @@ pub struct Overloaded {
     pub(crate) limit_bytes: u64,
 }
 
-/// A part of a [`MemoryBudget`]; returned when dropped.
+/// A part of a [`MemoryBudget`], which is released when the permit is dropped.
 pub struct MemoryPermit {
     budget: Arc<Budget>,
     payer: Payer,
@@ -114,7 +117,7 @@ impl MemoryBudget {
         self.share(caller.connection().call.as_ref())
     }
 
-    /// A share of no caller, for the node's own work.
+    /// Returns a handle for the node's own work, which counts against no caller.
     pub fn for_the_node(&self) -> Share {
         self.share(None)
     }
@@ -131,7 +134,7 @@ impl MemoryBudget {
         ledger.small.used() + ledger.bulk.used() + ledger.kept
     }
 
-    /// `true` if a call has waited for a quarter of its patience.
+    /// Returns `true` if a call has been waiting for at least a quarter of the wait timeout.
     pub fn is_starving(&self) -> bool {
         let ledger = self.0.ledger.lock();
         let oldest = [&ledger.small, &ledger.bulk].map(Lane::waiting_since);
@@ -145,12 +148,13 @@ impl Budget {
         self.bytes / 8
     }
 
-    /// What the bulk lane may use beside the kept permits.
+    /// Returns the capacity of the bulk lane, which shrinks by the size of the reserved permits.
     fn bulk_bytes(&self, ledger: &Ledger) -> u64 {
         (self.bytes - self.small_bytes()).saturating_sub(ledger.kept)
     }
 
-    /// The lane of a working permit, with its size and the most that one caller may hold of it.
+    /// Returns the lane for a working permit of this kind, the lane's capacity, and the maximum
+    /// that one caller may hold in it.
     fn lane<'a>(&self, ledger: &'a mut Ledger, kind: Kind) -> (&'a mut Lane, u64, u64) {
         ledger
             .contended_at
@@ -166,7 +170,8 @@ impl Budget {
         (lane, bytes, depth.min(bytes - bytes / 8))
     }
 
-    /// Keeps so many bytes more, of which `counted` are in the bulk lane already.
+    /// Tries to reserve `bytes` more for a caller. `counted` is the part of them that is already
+    /// counted in the bulk lane.
     fn try_keep(&self, ledger: &mut Ledger, payer: Payer, bytes: u64, counted: u64) -> bool {
         let Some(free) = (self.bytes / 2).checked_sub(ledger.kept.saturating_add(bytes)) else {
             return false;
@@ -198,7 +203,7 @@ impl Budget {
         });
     }
 
-    /// Changes the ledger, and then admits the waiting calls whose turn it is.
+    /// Applies `change` to the ledger, and then grants permits to the waiting calls that now fit.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut Ledger) -> T) -> T {
         let mut ledger = self.ledger.lock();
         let outcome = change(&mut ledger);
@@ -211,7 +216,7 @@ impl Budget {
         }
         drop(ledger);
         for (permit, grant) in admitted {
-            // A call that has just given up returns it.
+            // If the call has just stopped waiting, the permit is dropped and so released.
             drop(grant.send(permit));
         }
         outcome
@@ -244,7 +249,8 @@ impl Share {
         self.call.as_ref().map_or(NODE, |call| call.payer)
     }
 
-    /// Waits for a working permit. One that is larger than its lane is granted when that is empty.
+    /// Waits for a working permit. A permit that is larger than its lane is granted once the lane
+    /// is empty.
     pub async fn acquire(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
         if let Some(permit) = self.try_acquire(bytes) {
             return Ok(permit);
@@ -252,7 +258,7 @@ impl Share {
         Box::pin(self.wait(bytes.min(self.budget.bytes))).await
     }
 
-    /// A working permit if nobody would have to wait longer for it.
+    /// Returns a working permit if one is available without overtaking a waiting call.
     pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
         let (budget, payer) = (&self.budget, self.payer());
         if bytes <= OWN_BYTES {
@@ -288,18 +294,20 @@ impl Share {
         permit.ok_or(self.overloaded())
     }
 
-    /// A permit that may be held at the client's pace; none if there is no memory to spare.
+    /// Reserves memory that may be held at the client's pace. Returns `None` if there is no memory
+    /// to spare.
     pub fn keep(&self, bytes: u64) -> Option<MemoryPermit> {
         let mut permit = self.keep_nothing();
         (bytes <= OWN_BYTES || permit.keep_more(bytes)).then_some(permit)
     }
 
-    /// An empty kept permit, for [`MemoryPermit::keep_more`].
+    /// Returns an empty reserved permit, to be grown with [`MemoryPermit::keep_more`].
     pub(super) fn keep_nothing(&self) -> MemoryPermit {
         self.budget.permit(self.payer(), Kind::Kept, 0)
     }
 
-    /// As [`Self::keep`], for a call that cannot go on without. It gets at most a quarter of the budget.
+    /// Like [`Self::keep`], for a call that cannot continue without the memory. The permit is
+    /// capped at a quarter of the budget.
     pub fn keep_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
         let kept = self.keep(bytes.min(self.budget.bytes / 4));
         kept.ok_or(self.overloaded())
@@ -311,7 +319,7 @@ impl Share {
     }
 }
 
-/// Lets those behind a call go on when it stops waiting.
+/// A guard that lets the calls queued behind a waiter proceed when that waiter leaves the queue.
 struct Leaving<'a>(&'a Arc<Budget>);
 
 impl Drop for Leaving<'_> {
@@ -321,7 +329,8 @@ impl Drop for Leaving<'_> {
 }
 
 impl MemoryPermit {
-    /// Turns a working permit into a kept one; `false` if there is no memory to spare.
+    /// Converts a working permit into a reserved one. Returns `false` if there is no memory to
+    /// spare.
     pub fn keep(&mut self) -> bool {
         let (payer, kind, bytes) = (self.payer, self.kind, self.bytes);
         if kind == Kind::Kept {
@@ -344,7 +353,7 @@ impl MemoryPermit {
         is_kept
     }
 
-    /// Adds to a kept permit; `false` if there is no memory to spare.
+    /// Grows a reserved permit by `bytes`. Returns `false` if there is no memory to spare.
     pub(super) fn keep_more(&mut self, bytes: u64) -> bool {
         debug_assert!(self.kind == Kind::Kept);
         let budget = &self.budget;
@@ -361,7 +370,7 @@ impl MemoryPermit {
         self.bytes <= SMALL_BYTES
     }
 
-    /// Returns the part beyond `bytes`.
+    /// Shrinks the permit to `bytes`, releasing the rest.
     pub fn shrink_to(&mut self, bytes: u64) {
         let more = self.bytes.saturating_sub(bytes);
         if more > 0 {

@@ -1,16 +1,16 @@
-//! Admission control for all protocols of a port: memory, fair turns and rate limits.
+//! Admission control for all protocols of a port: memory, fair scheduling and rate limits.
 //!
 //! One rule keeps slow clients from stalling others (docs/adr/0037):
 //!
-//! > Memory that a call waits for is held only while the node works. Memory that is held while a
-//! > client is waited for is optional.
+//! > Memory that a call waits for is held only while the node works. Memory that is held while
+//! > waiting for a client is optional.
 //!
-//! So a transfer first tries to [keep](memory_budget::Share::keep) the memory that lets it stream.
-//! If there is none to spare, it goes on without. The bytes of a request then wait in a
-//! [`backlog`] on disk, and a [`download`] reads its blob in short turns.
+//! So a transfer first tries to [reserve](memory_budget::Share::keep) the memory that lets it
+//! stream. If there is none to spare, it continues without. The bytes of a request then wait in a
+//! [`backlog`] on disk, and a [`download`] reads its blob in short bursts.
 //!
-//! A call never waits for a budget of which it holds a working permit, so requests and responses
-//! have one each.
+//! A call must never wait for a budget from which it already holds a working permit, so requests
+//! and responses have separate budgets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,31 +34,33 @@ pub mod response;
 mod tests;
 pub mod usage;
 
-/// Bytes of memory that a byte of a request takes on a node, on average over a cluster: it is
-/// received and decoded, and as an owner the node receives the copies of two other gateways.
+/// The bytes of memory that one request byte takes on a node, averaged over a cluster. The node
+/// receives and decodes it, and as an owner also receives copies from two other gateways.
 pub const COPIES: u64 = 4;
 
-/// Weight in the budget of a request that is decoded into lists: an empty entry takes two bytes on
-/// the wire and up to 48 in memory.
+/// The budget multiplier for a request that is decoded into lists. An empty entry takes two bytes
+/// on the wire and up to 48 in memory.
 pub const LIST_WEIGHT: u64 = 8;
 
-/// Memory that each call has without asking a budget. It is part of the share of calls.
+/// The memory that each call may use without a permit. It is accounted for in the `calls` share.
 pub const OWN_BYTES: u64 = 16 << 10;
 
-/// Memory of one caller's requests for each core, while others have some too: enough to keep disks
-/// and links busy, and so little that the others' writes do not queue long behind it.
+/// The request memory that one caller may hold per core while other callers are active. It is
+/// enough to keep disks and links busy, but small enough that the others' writes do not queue long
+/// behind it.
 const CONTENDED_BYTES: u64 = 4 << 20;
 
-/// The budgets and callers of a port, shared by all its services.
+/// The memory budgets and caller accounts of a port, shared by all its services.
 pub struct Limits {
     pub requests: MemoryBudget,
     pub responses: MemoryBudget,
-    /// Of SpliceBlob calls, which may read for minutes and must not keep downloads waiting.
+    /// The budget for SpliceBlob calls, which may read for minutes and must not keep downloads
+    /// waiting.
     pub splices: MemoryBudget,
-    /// Of blobs on their way from an upstream or the archive, which may be slow.
+    /// The budget for blobs in transit from an upstream or the archive, which may be slow.
     pub transfers: MemoryBudget,
-    /// Of backlogs in temporary files. Only half of a budget can be kept, so the rest of the spool
-    /// is left to transfers.
+    /// The budget for backlogs in temporary files. Only half of a budget can be reserved, so the
+    /// rest of the spool is left to transfers.
     spooled: MemoryBudget,
     spool: Spool,
     callers: Callers,
@@ -69,7 +71,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// With temporary files in the system's directory for them.
+    /// Creates the limits for a client port, with temporary files in the system's temporary
+    /// directory.
     pub fn new(config: &ApiConfig) -> Arc<Self> {
         Self::for_clients(config, Spool::default())
     }
@@ -78,7 +81,7 @@ impl Limits {
         Self::within(config.memory_shares(), config, spool)
     }
 
-    /// Limits of their own for the admin port: clients must not be able to lock operators out.
+    /// Creates separate limits for the admin port, so that clients cannot lock operators out.
     pub fn for_operators(config: &ApiConfig, spool: Spool) -> Arc<Self> {
         let shares = config.memory_shares();
         let shares = MemoryShares {
@@ -107,7 +110,8 @@ impl Limits {
         })
     }
 
-    /// Bytes in use, by the names of the shares of memory that are counted here.
+    /// Returns the bytes in use for each memory share that admission control tracks, with the
+    /// share's name.
     pub fn memory_in_use(&self) -> [(&'static str, u64); 5] {
         [
             ("calls", self.callers.used_bytes()),
@@ -118,7 +122,7 @@ impl Limits {
         ]
     }
 
-    /// Bytes of slow clients that wait in temporary files.
+    /// Returns the number of bytes buffered in temporary files for slow clients.
     pub fn spooled_bytes(&self) -> u64 {
         self.spooled.used_bytes()
     }

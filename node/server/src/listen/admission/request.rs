@@ -1,4 +1,4 @@
-//! The body of a request, read at the caller's pace and with a timeout for silence.
+//! Reads request bodies subject to the caller's rate limits and a stall timeout.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::listen::{caller::Connection, notes::CallNotes};
 
-/// The error of a message over the limit of its protocol.
+/// The error for a message that exceeds the size limit of its protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("message of {bytes} bytes is over the limit of {limit_bytes} bytes")]
 pub struct TooLong {
@@ -26,7 +26,7 @@ pub struct TooLong {
     pub limit_bytes: u64,
 }
 
-/// The error of a request body; `E` is that of the body inside.
+/// An error while reading a request body. `E` is the error type of the wrapped body.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError<E> {
     #[error(transparent)]
@@ -40,18 +40,18 @@ pub enum RequestError<E> {
         .0.as_secs()
     )]
     Stalled(Duration),
-    /// Of its temporary file.
+    /// The temporary file that buffers the request has failed.
     #[error(transparent)]
     Backlog(#[from] weir_core::Error),
 }
 
-/// See the [module](self).
+/// A request body that is read subject to the caller's rate limits and a stall timeout.
 pub struct RequestBody<B> {
     inner: B,
     limits: Arc<Limits>,
     call: Arc<Call>,
     notes: Option<Arc<CallNotes>>,
-    /// Bytes since the last pause.
+    /// The number of bytes read since the last pause.
     unpaced: u64,
 }
 
@@ -70,12 +70,13 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
         &self.call
     }
 
-    /// An empty backlog for its bytes.
+    /// Creates an empty backlog for the bytes of this request.
     pub fn backlog(&self) -> Backlog {
         self.limits.backlog(Some(&self.call))
     }
 
-    /// The next bytes; none at the end. An interrupted request ends with an error.
+    /// Returns the next bytes, or `None` at the end of the body. An interrupted request ends with
+    /// an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError<B::Error>> {
         if self.unpaced > 0
             && let Some(pause) = self.call.pause(&self.limits, self.unpaced)

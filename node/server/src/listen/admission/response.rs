@@ -1,7 +1,9 @@
-//! The body of a response: it holds its memory until its bytes are sent, at the caller's pace.
+//! Response bodies that hold their memory permit until their bytes are sent, subject to the
+//! caller's rate limits.
 //!
-//! A handler puts the permit for a response into its extensions. If that cannot be kept, the client
-//! has a moment to read, and the rest then waits in a backlog.
+//! A handler puts the permit for a response into its extensions. If that permit cannot be converted
+//! into a reserved one, the client gets a short time to read, and the rest is then moved to a
+//! backlog.
 
 use std::{
     pin::Pin,
@@ -23,14 +25,15 @@ use super::{
     OWN_BYTES, backlog::Backlog, calls::CallPermit, memory_budget::MemoryPermit, usage::Direction,
 };
 
-/// Time for which a working permit may wait for a client. One that reads in this time needs no disk,
-/// and slows down the next calls instead.
+/// How long a working permit may be held while waiting for a client. A client that reads within
+/// this time needs no temporary file, and slows down the following calls instead.
 pub(super) const GRACE: Duration = Duration::from_millis(50);
 
-/// Most bytes that are handed to a connection at a time without a permit. It may hold two.
+/// Maximum number of bytes that are passed to a connection at a time without a permit. The
+/// connection may hold two such slices.
 pub(super) const SLICE_BYTES: usize = OWN_BYTES as usize / 2;
 
-/// The extension of a response that has a permit.
+/// The response extension that carries the response's memory permit.
 #[derive(Clone)]
 pub struct ResponsePermit(Arc<MemoryPermit>);
 
@@ -40,7 +43,7 @@ impl From<MemoryPermit> for ResponsePermit {
     }
 }
 
-/// Bytes that return their permit when the last slice of them is dropped.
+/// Bytes that release their permit when the last slice of them is dropped.
 struct PermittedBytes {
     bytes: Bytes,
     _permit: Arc<MemoryPermit>,
@@ -61,7 +64,8 @@ pub fn hold_permit(bytes: Bytes, permit: Arc<MemoryPermit>) -> Bytes {
 }
 
 impl CallPermit {
-    /// Ends the work on a request. The call counts until its response is sent or dropped.
+    /// Finishes a request, and wraps its response in admission control. The call counts as in
+    /// progress until the response is sent or dropped.
     pub async fn respond(self, mut response: Response<Body>) -> Response<Body> {
         self.call.hold_message(None);
         let permit = response.extensions_mut().remove::<ResponsePermit>();
@@ -90,7 +94,7 @@ impl CallPermit {
 
 struct ResponseBody {
     inner: Body,
-    /// The bytes that are left, if that is known.
+    /// The number of bytes remaining, if known.
     length: Option<u64>,
     permit: Option<Arc<MemoryPermit>>,
     paused: Option<(BoxFuture<'static, ()>, Bytes)>,
@@ -140,27 +144,29 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// A response whose memory cannot be kept.
+/// A response body for which no memory could be reserved. What the client does not read in time is
+/// moved to a backlog.
 struct Aside {
-    /// What comes first.
+    /// The bytes already moved out of the body, which are sent first.
     backlog: Backlog,
-    /// The rest of the frame that was taken from the body last.
+    /// The unsent part of the latest frame from the body.
     frame: Bytes,
-    /// None after its end.
+    /// The wrapped body, or `None` once it has ended.
     body: Option<Body>,
-    /// Its trailers, or its error.
+    /// The body's trailers or its error, which are sent last.
     end: Option<Result<Frame<Bytes>, Status>>,
     permit: Option<Arc<MemoryPermit>>,
 }
 
-/// Sends a body in copied slices, so that the connection holds none of its memory.
+/// Wraps a body so that it is sent in copied slices, and the connection holds none of its memory.
+/// After a grace period, the unread rest is moved to `backlog` and the permit is released.
 fn set_aside(body: Body, permit: Arc<MemoryPermit>, backlog: Backlog) -> Body {
     let grace = if permit.is_small() {
         Duration::ZERO
     } else {
         GRACE
     };
-    // An async mutex: held while the body or the backlog is waited for.
+    // An async mutex, because it is held while waiting for the body or the backlog.
     let aside = Arc::new(Mutex::new(Aside {
         backlog,
         frame: Bytes::new(),
@@ -192,12 +198,14 @@ impl Aside {
         Some(Ok(Frame::data(Bytes::copy_from_slice(&slice))))
     }
 
-    /// Moves a frame to the backlog; `false` at the end, or if that is full.
+    /// Moves one frame to the backlog. Returns `false` at the end of the body, or if the backlog is
+    /// full.
     async fn move_frame(&mut self) -> bool {
         self.fill().await && self.backlog.try_push(std::mem::take(&mut self.frame)).await
     }
 
-    /// Sees that there is a frame; `false` at the end, from which on no memory is needed.
+    /// Reads the next frame from the body unless one is buffered. At the end of the body, releases
+    /// the permit and returns `false`.
     async fn fill(&mut self) -> bool {
         while self.frame.is_empty() {
             let Some(body) = &mut self.body else {

@@ -1,4 +1,5 @@
-//! Protects: slow clients hold no working memory, get all their bytes, and keep to their rates.
+//! Protects: slow clients hold no working memory, receive all their bytes, and stay within their
+//! rate limits.
 
 use std::{convert::Infallible, ops::Range};
 
@@ -47,12 +48,12 @@ fn try_call(
     Ok((permit, extensions.remove().unwrap()))
 }
 
-/// A call from an address; from 100 on it is that of a guest.
+/// Admits a call from the address with this host number. Hosts from 100 upwards are guests.
 pub(super) fn call_of(limits: &Arc<Limits>, host: u8, rules: &str) -> (CallPermit, Connection) {
     try_call(limits, host, rules, &HeaderMap::new()).unwrap()
 }
 
-/// Limits of which other clients keep all that can be kept.
+/// Returns limits in which other clients have reserved all the memory that can be reserved.
 fn crowded(spool: Spool) -> (Arc<Limits>, Vec<MemoryPermit>) {
     let config = ApiConfig {
         memory_bytes: 8 << 20,
@@ -87,7 +88,7 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
                 .push(rest.split_to(len.min(rest.len())), 4 << 20)
                 .await
                 .unwrap();
-            // Some pieces find memory.
+            // Free some memory, so that some pieces are held in memory.
             kept.pop();
             if rest.is_empty() {
                 break;

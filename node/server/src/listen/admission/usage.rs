@@ -1,7 +1,8 @@
 //! Requests, bytes and waiting time by instance and identity, for `/metrics`.
 //!
-//! Clients choose the names of instances, so only a fixed number of pairs get labels, and only where
-//! their caller has a permission. All others count as one.
+//! Clients choose instance names, so only a fixed number of instance and identity pairs get their
+//! own labels, and only if the caller has a permission in that instance. All other pairs are
+//! counted together.
 
 use std::{
     sync::{
@@ -15,13 +16,14 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use weir_auth::access::Identity;
 
-/// Pairs of instance and identity that have labels.
+/// Maximum number of instance and identity pairs that get their own labels.
 const LABELLED: usize = 32;
 
-/// Time without a request after which a pair gives its place to a new one.
+/// The idle time after which a pair's labels may be replaced by those of a new pair.
 const IDLE_SECONDS: u64 = 3_600;
 
-/// Both labels of the pairs that have none of their own. No identity is written like it.
+/// The instance and identity label for all pairs that have no labels of their own. No identity is
+/// formatted like this.
 const OTHER: &str = "(other)";
 
 #[derive(Clone, Copy)]
@@ -30,10 +32,10 @@ pub(super) enum Direction {
     Sent,
 }
 
-/// The counters of a port.
+/// The usage counters of a port, by instance and identity.
 pub struct Usage {
     began: Instant,
-    // A blocking lock: held to find or replace a pair.
+    // A blocking lock, held only to find or replace a pair.
     pairs: RwLock<Vec<Pair>>,
     other: Arc<Tally>,
 }
@@ -41,7 +43,7 @@ pub struct Usage {
 struct Pair {
     instance: String,
     identity: Identity,
-    /// Seconds from the beginning to its last request.
+    /// The time of the pair's last request, in seconds since the counters were created.
     used: AtomicU64,
     tally: Arc<Tally>,
 }
@@ -53,7 +55,7 @@ pub(super) struct Tally {
     wait_micros: AtomicU64,
 }
 
-/// The totals of one pair.
+/// The usage totals of one instance and identity pair.
 #[derive(Debug, PartialEq, Eq)]
 pub struct UsageRow {
     pub instance: String,
@@ -61,7 +63,7 @@ pub struct UsageRow {
     pub requests: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
-    /// For memory, turns and rate limits.
+    /// The total time spent waiting for memory, fair scheduling and rate limits.
     pub waited: Duration,
 }
 
@@ -76,7 +78,8 @@ impl Default for Usage {
 }
 
 impl Usage {
-    /// The counters of a caller in an instance; none for an instance in which it may do nothing.
+    /// Returns the counters for a caller in an instance. Pass `None` for an instance in which the
+    /// caller has no permission.
     pub(super) fn tally(&self, identity: &Identity, instance: Option<&str>) -> Arc<Tally> {
         let is_rejected = matches!(identity, Identity::Rejected(_));
         let Some(instance) = instance.filter(|_| !is_rejected) else {

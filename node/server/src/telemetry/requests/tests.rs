@@ -13,7 +13,7 @@ use crate::telemetry::metrics::Metrics;
 
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
 
-/// Place of the gRPC status in an answer.
+/// Where a response carries its gRPC status.
 #[derive(Clone, Copy)]
 enum Status {
     /// An error without a body.
@@ -22,7 +22,7 @@ enum Status {
     Nowhere,
 }
 
-/// A client's way with the answer.
+/// What the client does with the response.
 #[derive(Clone, Copy)]
 enum Client {
     Reads,
@@ -34,7 +34,7 @@ fn grpc_status(code: &str) -> HeaderMap {
     HeaderMap::from_iter([(GRPC_STATUS.parse().unwrap(), code.parse().unwrap())])
 }
 
-/// Sends one request; returns the series that counted it.
+/// Sends one request, and returns the series in which it was counted.
 async fn counted(request: Request<()>, status: Status, client: Client) -> String {
     let metrics = Metrics::default();
     let layer = RequestLayer::new(&metrics, Callers::Clients);

@@ -1,4 +1,4 @@
-//! A queue for memory in which the caller who holds least is next.
+//! A queue for memory in which the caller that holds the least is served next.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -12,16 +12,17 @@ pub(super) struct Waiter {
     pub(super) grant: oneshot::Sender<MemoryPermit>,
 }
 
-/// Place of a caller in the queue: by what it holds, then by its longest wait.
+/// A caller's position in the queue: ordered by the bytes that it holds, and then by its oldest
+/// waiter.
 type Rank = (u64, Instant, Payer);
 
 #[derive(Default)]
 pub(super) struct Lane {
     used: u64,
     used_by_guests: u64,
-    /// Those that hold something or wait.
+    /// The callers that hold or await a permit.
     callers: HashMap<Payer, Holder>,
-    /// Those that wait: others, and guests.
+    /// The waiting callers. Index 1 has the guests, and index 0 all others.
     queues: [BTreeSet<Rank>; 2],
 }
 
@@ -48,7 +49,8 @@ impl Lane {
             .min()
     }
 
-    /// Takes bytes of a lane of `size`, of which a caller may hold `most`, unless others wait.
+    /// Takes `bytes` without waiting, if they fit and no call is queued. `size` is the lane's
+    /// capacity, and `most` the limit per caller.
     pub(super) fn try_take(&mut self, payer: Payer, bytes: u64, size: u64, most: u64) -> bool {
         let held = self.callers.get(&payer).map_or(0, |it| it.held);
         let is_free =
@@ -59,7 +61,8 @@ impl Lane {
         is_free
     }
 
-    /// Returns `true` if the caller has nothing else here.
+    /// Queues a waiter. Returns `true` if its caller neither holds nor awaits anything else in this
+    /// lane.
     pub(super) fn enqueue(&mut self, payer: Payer, waiter: Waiter) -> bool {
         self.update(payer, |holder| {
             holder.waiting.push_back(waiter);
@@ -71,7 +74,8 @@ impl Lane {
         self.update(payer, |holder| holder.held -= bytes);
     }
 
-    /// Grants the next waiter its bytes, if they fit. Nobody overtakes it, so large ones do not starve.
+    /// Grants the next waiter its bytes, if they fit. No other waiter overtakes it, so large
+    /// requests do not starve.
     pub(super) fn admit_next(&mut self, size: u64, most: u64) -> Option<(Payer, Waiter)> {
         loop {
             let [others, guests] = self.queues.each_ref().map(BTreeSet::first);
@@ -97,7 +101,8 @@ impl Lane {
         (self.used == 0 || self.used + bytes <= size) && (held == 0 || held + bytes <= most)
     }
 
-    /// Changes a caller, and keeps the totals and its rank in step.
+    /// Applies `change` to a caller's entry, and updates the totals and the caller's queue position
+    /// to match.
     fn update<T>(&mut self, payer: Payer, change: impl FnOnce(&mut Holder) -> T) -> T {
         let holder = self.callers.entry(payer).or_default();
         let queue = &mut self.queues[usize::from(payer.is_guest)];

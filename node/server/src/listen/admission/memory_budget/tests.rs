@@ -12,13 +12,14 @@ fn budget(mib: u64) -> MemoryBudget {
     MemoryBudget::new(mib * MIB, u64::MAX, Duration::from_secs(60))
 }
 
-/// The shares of callers with these addresses; from 100 on they are guests.
+/// Returns the budget handles of callers with these host numbers. Hosts from 100 upwards are
+/// guests.
 fn shares<const N: usize>(budget: &MemoryBudget, hosts: [u8; N]) -> [Share; N] {
     let limits = Limits::new(&Default::default());
     hosts.map(|host| budget.share(Some(call_of(&limits, host, "").0.call())))
 }
 
-/// A call that has begun to wait.
+/// Starts to acquire a permit, and returns the pending future.
 fn waiting(share: &Share, bytes: u64) -> BoxFuture<'static, Result<MemoryPermit, Overloaded>> {
     let share = share.clone();
     let mut wait = async move { share.acquire(bytes).await }.boxed();
