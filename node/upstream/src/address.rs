@@ -4,16 +4,17 @@ use std::{fmt, str::FromStr};
 
 use weir_net::address::{self, AuthorityError};
 
-/// The server that a URL names.
+/// The host, port and scheme of an upstream's URL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Address {
-    /// A name or an IP address, without brackets.
+    /// A host name or an IP address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
     pub is_tls: bool,
 }
 
-/// The fault of a URL. The text does not repeat the URL, which may contain a secret.
+/// The reason why an upstream URL is invalid. The message does not repeat the URL, which may
+/// contain a secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AddressError {
     #[error("the URL must start with https:// or grpcs://, or without TLS http:// or grpc://")]
@@ -65,7 +66,7 @@ impl Address {
         address::is_loopback(&self.host)
     }
 
-    /// `host:port`.
+    /// Returns the address as `host:port`.
     pub(super) fn authority(&self) -> String {
         address::authority(&self.host, self.port)
     }

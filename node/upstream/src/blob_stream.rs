@@ -20,17 +20,18 @@ use super::{
     instance::RemoteInstance,
 };
 
-/// Largest buffer that a [`SourceStream`] yields.
+/// Maximum size of a buffer that a [`SourceStream`] yields.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Most consecutive messages without data. An endless series of them would never stall.
+/// Maximum number of consecutive messages without data. An endless series of them would never
+/// trigger the stall timeout.
 const MAX_EMPTY_MESSAGES: usize = 16;
 
-/// Most times that one read is resumed. Each has made progress.
+/// Maximum number of times that one read is resumed. Each attempt has made some progress.
 const MAX_RESUMES: usize = 32;
 
-/// Memory for the decoders of one upstream, in MiB. A stream that finds none left is read
-/// uncompressed.
+/// Returns the memory budget for the zstd decoders of one upstream, in MiB. When it is used up,
+/// further streams are read uncompressed.
 pub(super) fn decoder_mib() -> usize {
     memory::scaled(128).max(mib_to_decode(u64::MAX) as usize)
 }
@@ -39,7 +40,7 @@ fn mib_to_decode(size: u64) -> u32 {
     decoder_bytes(size).div_ceil(1 << 20) as u32
 }
 
-/// Starts a read, and waits for its first bytes: only they show that the blob exists.
+/// Starts a read and waits for its first bytes, because only they prove that the blob exists.
 pub(super) async fn open(
     remote: RemoteInstance,
     blob: Digest,
@@ -87,11 +88,11 @@ struct Reader {
     remote: RemoteInstance,
     blob: Digest,
     call: Call,
-    /// Bytes that have been received and not returned, and their offset in the blob.
+    /// The bytes that were received but not returned yet. `offset` is their position in the blob.
     unread: Bytes,
     offset: u64,
     resumes: usize,
-    /// None if the blob is read uncompressed.
+    /// The permit for the decoder's memory, or `None` if the blob is read uncompressed.
     decoder_memory: Option<OwnedSemaphorePermit>,
     _turn: OwnedSemaphorePermit,
 }
@@ -131,17 +132,17 @@ impl Reader {
     }
 }
 
-/// One call of Read.
+/// One ByteStream Read call.
 struct Call {
     messages: Streaming<ReadResponse>,
-    /// Bytes of the blob after which it has to end.
+    /// The number of blob bytes that the call still has to deliver.
     remaining: u64,
-    /// For a compressed stream, with the input that it has not used yet.
+    /// The decoder of a compressed stream, and the input that it has not consumed yet.
     decoder: Option<(Decoder, Bytes)>,
 }
 
 impl Call {
-    /// Reads from an offset, and returns the call with its first bytes.
+    /// Starts a Read call at `offset`, and returns the call with its first bytes.
     async fn start(
         remote: &RemoteInstance,
         blob: Digest,
@@ -183,7 +184,7 @@ impl Call {
         Ok((call, first))
     }
 
-    /// The next bytes of the blob.
+    /// Receives the next bytes of the blob, and checks that their total matches its size.
     async fn receive(&mut self, remote: &RemoteInstance) -> Result<Bytes, Failure> {
         let data = self.next_plain(remote).await?;
         let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest has"))?;
@@ -219,7 +220,7 @@ impl Call {
     }
 }
 
-/// The data of the next message, once the rate limit admits it.
+/// Returns the data of the next message, after waiting for the rate limit.
 async fn next_data(
     messages: &mut Streaming<ReadResponse>,
     remote: &RemoteInstance,

@@ -24,10 +24,10 @@ use super::{
     link::{Link, Patience},
 };
 
-/// Bytes of a batch response for each blob, besides its data.
+/// The bytes that each blob adds to a batch response in addition to its data.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
 
-/// Most concurrent calls for one batch or presence check.
+/// Maximum number of concurrent calls for one batch read or presence check.
 const CONCURRENT_CALLS: usize = 4;
 
 type Blobs = HashMap<Digest, Result<Bytes, SourceError>>;
@@ -60,7 +60,8 @@ impl BlobSource for RemoteInstance {
         if !self.features().await.ok()?.has_split {
             return None;
         }
-        // Not behind the breaker: whatever fails here, the blob may still be read whole.
+        // A failure here does not count towards the circuit breaker, because the blob may still be
+        // readable as a whole.
         let storage = &self.client.storage;
         let split = storage.call(self, blob.space, |client| async move {
             client.split(blob).await
@@ -97,7 +98,7 @@ impl BlobSource for RemoteInstance {
 }
 
 impl RemoteInstance {
-    /// Makes a request behind the breaker of the storage, and counts its failure.
+    /// Makes a request through the storage server's circuit breaker, and counts it if it fails.
     pub(super) async fn use_storage<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -130,7 +131,8 @@ impl RemoteInstance {
         .await
     }
 
-    /// Reads one of the parts that [`split`] returns. The result has each of its blobs.
+    /// Reads one of the parts that [`split`] returns. The result has an entry for each of its
+    /// blobs.
     async fn read_part(&self, blobs: Vec<Digest>, features: Features) -> Blobs {
         if let [blob] = blobs[..]
             && cost(&blob) > features.batch_bytes
@@ -149,8 +151,9 @@ impl RemoteInstance {
         }
     }
 
-    /// Reads a batch that was rejected, and learns from it. Servers and proxies have limits that
-    /// they do not announce, and each reports them with another code.
+    /// Retries a rejected batch in halves, and lowers the batch size limit if that works. Servers
+    /// and proxies have limits that they do not announce, and each reports them with a different
+    /// code.
     async fn read_in_halves(&self, blobs: &[Digest], mut features: Features) -> Blobs {
         features.batch_bytes = blobs.iter().map(cost).sum::<u64>() / 2;
         let (mut read, mut failure) = (Blobs::new(), None::<SourceError>);
@@ -187,7 +190,7 @@ impl RemoteInstance {
             client.counts.failures.inc();
             return Err(Failure::new(Kind::Unsent, cause));
         }
-        // Pays for the uncompressed size, and gets back what was saved.
+        // Charge the rate limit for the uncompressed size, and refund later what compression saved.
         let size = blobs.iter().map(|blob| blob.size).sum();
         self.admit(size).await;
         let entries = self.use_storage(|| async {
@@ -196,7 +199,7 @@ impl RemoteInstance {
                 client.read_batch(blobs, compressor).await
             });
             let entries = call.await?;
-            // A frontend reports the outage of its backend for each blob.
+            // A frontend reports an outage of its backend as an error for each blob.
             let errors = entries.values().filter_map(|entry| entry.as_ref().err());
             let outage = errors.cloned().map(Failure::from).find(Failure::is_outage);
             outage
@@ -259,8 +262,8 @@ fn cost(blob: &Digest) -> u64 {
     blob.size.saturating_add(BLOB_OVERHEAD_BYTES)
 }
 
-/// Splits blobs into the parts for single calls, each non-empty and of one keyspace. A blob above
-/// the limit is a part of its own. Duplicates and the empty blob are left out.
+/// Splits blobs into batches for single calls. Each batch is non-empty and has one keyspace. A blob
+/// larger than `limit` gets its own batch. Duplicates and the empty blob are omitted.
 fn split(blobs: &[Digest], limit: u64) -> Vec<Vec<Digest>> {
     let (mut parts, mut seen) = (Vec::<Vec<Digest>>::new(), HashSet::new());
     let mut bytes = 0_u64;

@@ -1,23 +1,24 @@
-//! Circuit breaker: after a few failures, requests fail at once, except for an occasional probe.
+//! A circuit breaker: after a few failures, requests fail immediately, except for an occasional
+//! probe.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Consecutive failures that open the breaker.
+/// The number of consecutive failures that opens the breaker.
 const THRESHOLD: usize = 3;
 
-/// Pause before the first probe. It doubles with each probe that fails, up to the longest.
+/// The delay before the first probe. It doubles with each failed probe, up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Interruptions that are further apart belong to different outages.
+/// Interruptions that are further apart than this belong to different outages.
 const OUTAGE_GAP: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Breaker {
     failures: usize,
-    /// The first and the last interrupted attempt since a response.
+    /// The times of the first and the latest interrupted attempt since the last response.
     interrupted: Option<(Instant, Instant)>,
     open: Option<Open>,
 }
@@ -29,7 +30,7 @@ struct Open {
     is_probing: bool,
 }
 
-/// Permission for one request, to be returned to [`Breaker::record`].
+/// Permission for one request. Pass it to [`Breaker::record`] with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
     Regular,
@@ -38,19 +39,20 @@ pub(super) enum Admission {
 
 #[derive(Clone, Copy)]
 pub(super) enum Outcome<'a> {
-    /// Of any kind.
+    /// The server responded, whether with success or an error.
     Response,
     Failure(&'a str),
     Cancelled,
 }
 
 impl Breaker {
-    /// The failure that keeps it open; none if it is closed.
+    /// Returns the failure that opened the breaker, or `None` if it is closed.
     pub(super) fn cause(&self) -> Option<&str> {
         self.open.as_ref().map(|open| &*open.cause)
     }
 
-    /// The same, but none if a probe is due.
+    /// Returns the reason for rejecting a request at `now`, or `None` if the breaker is closed or a
+    /// probe is due.
     pub(super) fn rejection(&self, now: Instant) -> Option<&str> {
         let open = self.open.as_ref()?;
         (open.is_probing || now < open.since + open.pause).then_some(&open.cause)
@@ -76,7 +78,7 @@ impl Breaker {
                     self.open(cause, FIRST_PAUSE, now);
                 }
             }
-            // A request from before the breaker opened does not extend its pause.
+            // A request that started before the breaker opened does not extend the delay.
             (None, _, Outcome::Cancelled) | (Some(_), Admission::Regular, _) => {}
             (Some(open), Admission::Probe, Outcome::Cancelled) => open.is_probing = false,
             (Some(open), Admission::Probe, Outcome::Failure(cause)) => {
@@ -86,7 +88,7 @@ impl Breaker {
         }
     }
 
-    /// Notes an attempt that was interrupted, and returns the beginning of its outage.
+    /// Records an interrupted attempt, and returns the time at which the current outage began.
     pub(super) fn note_interruption(&mut self, now: Instant) -> Instant {
         let ongoing = self
             .interrupted

@@ -1,4 +1,5 @@
-//! An operator's test of an upstream, on new connections and with freshly read credentials.
+//! The test of an upstream that an operator runs. It uses new connections and freshly read
+//! credentials.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -16,10 +17,11 @@ use super::{
     lookups::fetch_request,
 };
 
-/// Time for each call. Those to one server take two turns.
+/// The timeout for each call. The calls to one server are made in two consecutive rounds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The URI of a ref, and the contents of a blob, that no upstream is expected to have.
+/// A string that no upstream is expected to have, used both as the URI of a ref and as the content
+/// of a blob.
 const PROBE: &str = "urn:weir:upstream-check";
 
 #[derive(Debug, thiserror::Error)]
@@ -30,21 +32,23 @@ pub enum CheckError {
     Failed { url: String, cause: String },
 }
 
-/// The servers on which each service was found. It displays as a line for each service.
+/// The servers on which each service was found. It is displayed as one line per service.
 pub struct Services {
     assets: Found,
     results: Vec<Found>,
     blobs: Found,
 }
 
-/// The URL of a server, and why it does not provide a service, if it does not.
+/// The result of probing one server for a service: its URL, and the failure if it does not provide
+/// the service.
 struct Found {
     url: String,
     failure: Option<Failure>,
 }
 
-/// Checks that the servers respond and are not `cluster`, and that this node can read blobs. An
-/// upstream needs neither Remote Asset nor an action cache, but may not deny all that it has.
+/// Checks that the upstream's servers respond, are not `cluster` itself, and let this node read
+/// blobs. An upstream need not offer Remote Asset or an action cache, but the check fails if it
+/// denies access to all of these that it does offer.
 pub async fn check(
     name: &str,
     config: &Upstream,
@@ -69,7 +73,7 @@ pub async fn check(
     for link in caches {
         results.push(probe(link, remote.get_result(link, blob)));
     }
-    // Not FindMissingBlobs, which some servers deny to clients that only read.
+    // Use a read instead of FindMissingBlobs, which some servers deny to read-only clients.
     let read = storage.call(remote, blob.space, |client| async move {
         client.read(blob, 0).await?.message().await
     });
@@ -105,7 +109,7 @@ async fn check_server(remote: &RemoteInstance, link: &Link) -> Result<(), CheckE
     }
 }
 
-/// A service is there if it reports that it lacks the probe.
+/// Probes one service. NOT_FOUND for the probe's key shows that the service is available.
 async fn probe<T>(link: &Link, call: impl Future<Output = Result<T, Failure>>) -> Found {
     let failure = within(Instant::now(), CALL_TIMEOUT, call).await.err();
     Found {

@@ -10,41 +10,45 @@ use weir_state::upstreams::Upstream;
 
 use super::{blob_stream, features::Features, link::Link, rate::RateLimit, transport::MAX_STREAMS};
 
-/// Transfers of background copies that run at once, on a large node. They leave most of the memory
-/// and of the streams to clients.
+/// Maximum number of concurrent transfers for background copies, on a large node. This leaves most
+/// of the memory and streams to clients.
 const BACKGROUND_TRANSFERS: usize = 4;
 
-/// Most fetches that wait for a download by the upstream. Further ones are ordinary lookups.
+/// Maximum number of concurrent fetches that wait for the upstream to download a file. Further
+/// fetches are ordinary lookups.
 const DOWNLOADS: usize = 64;
 
 pub struct Client {
     pub name: String,
     pub config: Upstream,
     pub counts: Arc<Counts>,
-    /// Separate even for one URL, so that lookups do not queue behind blobs.
+    /// The link for lookups. It is separate from `storage` even for the same URL, so that lookups
+    /// do not queue behind blobs.
     pub(super) index: Link,
     pub(super) storage: Link,
-    /// For the action cache of a separate storage server, where Buildbarn has it.
+    /// The link to the action cache of a separate storage server, which is where Buildbarn has it.
     storage_index: Option<Link>,
     pub(super) rate: RateLimit,
     pub(super) background_transfers: Arc<Semaphore>,
     pub(super) downloads: Semaphore,
     pub(super) streams: Arc<Semaphore>,
-    /// One permit for each MiB that the decoders of compressed streams may take.
+    /// The memory budget for the decoders of compressed streams, with one permit per MiB.
     pub(super) decoder_mib: Arc<Semaphore>,
-    /// None until the upstream has been asked. A blocking mutex: held to copy the value.
+    /// The upstream's capabilities, or `None` until they have been queried. The blocking mutex is
+    /// held only to copy the value.
     pub(super) features: Mutex<Option<Features>>,
 }
 
-/// Counts since the start of the node.
+/// The request counters of one upstream since the node started.
 #[derive(Default)]
 pub struct Counts {
-    /// Lookups of refs and action results.
+    /// The number of ref and action result lookups that were hits.
     pub hits: Counter,
     pub misses: Counter,
-    /// Requests of any kind, including those that an open breaker rejected.
+    /// The number of failed requests of any kind, including those that an open breaker rejected.
     pub failures: Counter,
-    /// Calls that read blobs, and the bytes that they returned, compressed or not.
+    /// The number of calls that read blobs. `bytes` counts the bytes that they received, whether
+    /// compressed or not.
     pub blob_requests: Counter,
     pub bytes: Counter,
 }
@@ -71,7 +75,7 @@ impl Client {
         })
     }
 
-    /// The links to the servers that may have an action cache, in order.
+    /// Returns the links to the servers that may have an action cache, in order of preference.
     pub(super) fn action_caches(&self) -> impl Iterator<Item = &Link> {
         [&self.index].into_iter().chain(&self.storage_index)
     }
@@ -80,12 +84,13 @@ impl Client {
         self.action_caches().chain([&self.storage])
     }
 
-    /// The failure that opened a breaker, or the fault of the credentials, until a request succeeds.
+    /// Returns the failure that opened a circuit breaker, or the problem with the credentials. It
+    /// is cleared when a request succeeds.
     pub fn outage(&self) -> Option<String> {
         self.links().find_map(Link::fault)
     }
 
-    /// The reason why requests fail at once right now, if they do.
+    /// Returns the reason why requests currently fail without being sent, if they do.
     pub fn rejection(&self) -> Option<String> {
         self.links().find_map(Link::rejection)
     }

@@ -1,4 +1,4 @@
-//! The secrets with which a node identifies itself to an upstream.
+//! The secrets with which a node authenticates to an upstream.
 
 use std::{fs, path::Path};
 
@@ -11,10 +11,10 @@ use weir_core::text_file;
 use weir_net::{outbound::TlsClient, pem::parse_cas, token::clean_token};
 use weir_state::upstreams::Upstream;
 
-/// Longest token. Servers limit all headers together to about as much.
+/// Maximum length of a token in bytes. Servers limit all headers together to about this much.
 const TOKEN_BYTES: usize = 8 << 10;
 
-/// Beginnings of the names of headers that belong to the protocols.
+/// Prefixes of header names that the protocols use, and that therefore cannot carry a token.
 const RESERVED_HEADERS: [&str; 6] = [
     "grpc-",
     "content-",
@@ -24,22 +24,24 @@ const RESERVED_HEADERS: [&str; 6] = [
     "weir-",
 ];
 
-/// Contents of the files that an upstream's configuration names. It has no `Debug`, on purpose.
+/// The contents of the credential files in an upstream's configuration. It deliberately does not
+/// implement `Debug`.
 pub(super) struct Credentials {
     token: Option<Token>,
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-/// The header that a token file describes.
+/// The authentication header that a token file specifies.
 struct Token {
     name: HeaderName,
     value: HeaderValue,
-    /// The parts of the file and of the value that must not be shown.
+    /// The secret parts of the file and of the header value, which are redacted from error
+    /// messages.
     secrets: Vec<String>,
 }
 
 impl Credentials {
-    /// Blocks to read the files.
+    /// Reads the token and certificate files. Blocks.
     pub(super) fn read(config: &Upstream) -> anyhow::Result<Self> {
         let token = config.token_file.as_deref().map(|path| {
             let token = read_token(path);
@@ -70,12 +72,12 @@ impl Credentials {
         })
     }
 
-    /// The client certificate and its issuers.
+    /// Returns the client certificate and its issuers.
     pub(super) fn chain(&self) -> Option<&[CertificateDer<'static>]> {
         self.identity.as_ref().map(|(chain, _)| &chain[..])
     }
 
-    /// A TLS client for HTTP/2. Without a `ca`, it blocks to read those of the system.
+    /// Builds a TLS client for HTTP/2. If `ca` is `None`, it blocks to read the system's CAs.
     pub(super) fn tls_client(&self, ca: Option<&str>) -> anyhow::Result<TlsClient> {
         let identity = self.identity.as_ref();
         let identity = identity.map(|(chain, key)| (chain.clone(), key.clone_key()));
@@ -83,7 +85,7 @@ impl Credentials {
     }
 }
 
-/// Opening a pipe would block a thread forever.
+/// Fails unless `path` is a regular file, because opening a pipe would block a thread forever.
 fn check_regular(path: &str) -> anyhow::Result<()> {
     ensure!(fs::metadata(path)?.is_file(), "it is not a regular file");
     Ok(())
@@ -94,8 +96,8 @@ fn read_token(path: &str) -> anyhow::Result<Token> {
     parse_token(&text_file::read(Path::new(path))?)
 }
 
-/// Reads `TOKEN`, `Basic USER:PASSWORD`, `Basic BASE64` or `HEADER: VALUE`. It accepts little else,
-/// so that a wrong path cannot send a key or a configuration file away.
+/// Parses `TOKEN`, `Basic USER:PASSWORD`, `Basic BASE64` or `HEADER: VALUE`. The parser is strict,
+/// so that a wrong path cannot leak a key or a configuration file to the upstream.
 fn parse_token(text: &str) -> anyhow::Result<Token> {
     const EXPECTED: &str = "expected a token of one word, `Basic USER:PASSWORD` or `HEADER: VALUE`";
     let line = clean_token(text)?;

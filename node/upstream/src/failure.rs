@@ -1,4 +1,4 @@
-//! Failures of calls to an upstream, by what they say about its health.
+//! Failures of calls to an upstream, classified by what they indicate about its health.
 
 use std::fmt::Display;
 
@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 use weir_core::{Digest, types::printable::printable};
 use weir_service::sources::{ABSENT_KEY, Miss, SourceError, UNCONFIRMED_KEY};
 
-/// Most characters of an upstream's error message that are kept.
+/// Maximum number of characters retained from an upstream's error message.
 const MESSAGE_CHARS: usize = 300;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -14,7 +14,7 @@ const MESSAGE_CHARS: usize = 300;
 pub(super) struct Failure {
     pub(super) kind: Kind,
     pub(super) cause: String,
-    /// What a [`Kind::NotFound`] proves, if the response says so.
+    /// For [`Kind::NotFound`], whether the absence is confirmed, if the response states that.
     pub(super) miss: Option<Miss>,
 }
 
@@ -23,7 +23,7 @@ pub(super) enum Kind {
     NotFound,
     /// The upstream does not have this service, instance or digest function.
     Unsupported,
-    /// It does not let this cluster read in this instance.
+    /// The upstream does not allow this cluster to read in this instance.
     Denied,
     /// The connection failed, or the server is unavailable. Another attempt may succeed.
     Interrupted,
@@ -49,13 +49,13 @@ impl Failure {
         Self::new(Kind::Rejected, format!("malformed response: {fault}"))
     }
 
-    /// `true` if other requests would fail too. Clients choose what is asked, so no other response
-    /// may take the upstream away from everybody.
+    /// Returns `true` if other requests would fail too. Clients choose what is requested, so no
+    /// other kind of failure may make the upstream unavailable to everybody.
     pub(super) fn is_outage(&self) -> bool {
         matches!(self.kind, Kind::Interrupted | Kind::Timeout)
     }
 
-    /// `true` unless the server has responded.
+    /// Returns `true` if the server did not respond.
     pub(super) fn is_silence(&self) -> bool {
         self.is_outage() || self.kind == Kind::Unsent
     }

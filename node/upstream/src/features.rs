@@ -1,4 +1,4 @@
-//! What the storage of an upstream supports, by its capabilities.
+//! The features that an upstream's storage server supports, according to its capabilities.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use super::{
     link::{Link, within},
 };
 
-/// gRPC's default limit of a message, which servers and proxies may apply to responses too.
+/// gRPC's default message size limit, which servers and proxies may apply to responses too.
 const MESSAGE_BYTES: u64 = 4 << 20;
 
-/// Age at which the upstream is asked again, since it may have been upgraded.
+/// The age at which the capabilities are queried again, since the upstream may have been upgraded.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy)]
 pub(super) struct Features {
-    /// The size limit of a batch.
+    /// Maximum size of a batch read in bytes.
     pub(super) batch_bytes: u64,
     pub(super) has_zstd: bool,
     pub(super) has_split: bool,
-    /// Its id, if it is a Weir.
+    /// The upstream's cluster id, if it is a Weir cluster.
     pub(super) cluster: Option<ClusterId>,
     asked_at: Instant,
 }
@@ -70,7 +70,7 @@ impl RemoteInstance {
         Ok(features)
     }
 
-    /// Finds out whether a server is a Weir. Returns `None` if it does not respond.
+    /// Determines whether a server is a Weir cluster. Returns `None` if it does not respond.
     pub(super) async fn is_weir(&self, link: &Link) -> Option<bool> {
         let known = *link.is_weir.lock();
         if let Some((is_weir, _)) = known.filter(|(_, asked_at)| asked_at.elapsed() < MAX_AGE) {
@@ -87,14 +87,15 @@ impl RemoteInstance {
         Some(is_weir)
     }
 
-    /// For an upstream whose limit is lower than it announces.
+    /// Lowers the batch size limit, for an upstream whose real limit is lower than it announces.
     pub(super) fn limit_batches(&self, bytes: u64) {
         if let Some(known) = &mut *self.client.features.lock() {
             known.batch_bytes = known.batch_bytes.min(bytes);
         }
     }
 
-    /// For an upstream that rejects what it has announced: its configuration may have changed.
+    /// Discards the cached features. Call this when an upstream rejects a feature that it
+    /// announced, since its configuration may have changed.
     pub(super) fn forget_features(&self) {
         *self.client.features.lock() = None;
     }

@@ -1,4 +1,4 @@
-//! One instance of an upstream, as one caller's requests see it.
+//! A handle for making one caller's requests to one instance of an upstream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,25 +15,25 @@ use super::{Client, failure::Failure};
 #[derive(Clone)]
 pub(super) struct RemoteInstance {
     pub(super) client: Arc<Client>,
-    /// Its name at the upstream.
+    /// The name of the instance at the upstream.
     pub(super) instance: String,
-    /// The caller's keyspace, into which the digests of refs are taken.
+    /// The caller's keyspace, in which the digests of refs are interpreted.
     pub(super) space: Keyspace,
     pub(super) via: HeaderValue,
-    /// Longest wait for a response to begin; by default the stall timeout.
+    /// The timeout for the start of a response. If it is `None`, the stall timeout applies.
     pub(super) response_timeout: Option<Duration>,
-    /// For one transfer of a background copy.
+    /// Set if this handle is used for one transfer of a background copy.
     pub(super) background: Option<Arc<Background>>,
 }
 
 pub(super) struct Background {
-    /// Cancelled once a client waits for the transfer.
+    /// Cancelled once a client is waiting for the transfer, which then loses its low priority.
     pub(super) unwanted: CancellationToken,
     pub(super) _turn: OwnedSemaphorePermit,
 }
 
 impl RemoteInstance {
-    /// The counterpart of a local instance that the upstream covers.
+    /// Creates a handle for the upstream instance that corresponds to the local instance `local`.
     pub(super) fn new(client: Arc<Client>, local: &str, space: Keyspace, via: HeaderValue) -> Self {
         Self {
             instance: remote_name(&client.config, local),
@@ -64,7 +64,7 @@ fn remote_name(config: &Upstream, local: &str) -> String {
     joined.trim_matches('/').into()
 }
 
-/// Parses a digest of a response.
+/// Parses a digest in an upstream's response, and places it in the keyspace `space`.
 pub(super) fn parse_digest(
     wire: Option<&reapi::Digest>,
     space: Keyspace,

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Every response is checked against its request, and bounded in size and time. Hashes are not
-//! checked here, but by `weir_service::read_through`. Requests are built from scratch, so no header of a
-//! client reaches an upstream.
+//! checked here, but by `weir_service::read_through`. Requests are built from scratch, so no client
+//! header reaches an upstream.
 //!
 //! Internal to Weir.
 
@@ -48,7 +48,7 @@ pub use self::{
 /// This node's connections to the upstreams of the cluster.
 pub struct UpstreamClients {
     state: watch::Receiver<Arc<ClusterState>>,
-    // A blocking mutex: clients connect lazily, so creating one does not wait.
+    // A blocking mutex is enough: clients connect lazily, so creating one does not wait.
     clients: Mutex<Vec<Arc<Client>>>,
 }
 
@@ -60,8 +60,8 @@ impl UpstreamClients {
         })
     }
 
-    /// The clients of the upstreams that the cluster has now, by name. One whose configuration has
-    /// changed is replaced, and keeps only its counts.
+    /// Returns the clients of the cluster's current upstreams, ordered by name. A client whose
+    /// configuration has changed is replaced, and only its counters carry over.
     pub fn current(&self) -> Vec<Arc<Client>> {
         let mut clients = self.clients.lock();
         let state = self.state.borrow();
@@ -84,7 +84,8 @@ impl Upstreams for UpstreamClients {
     fn for_caller(&self, caller: &Caller) -> Vec<Arc<dyn UpstreamCache>> {
         let mut clients = self.current();
         clients.retain(|client| {
-            // It would only miss again, and the transfers of both would hold each other up.
+            // Skip an upstream that the request came through. It would miss again, and the
+            // transfers of the two clusters would block each other.
             let cluster = client.features.lock().and_then(|it| it.cluster);
             let has_asked = cluster.is_some_and(|cluster| caller.via().contains(cluster));
             client.config.covers(caller.instance()) && !has_asked

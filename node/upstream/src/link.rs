@@ -25,28 +25,31 @@ use super::{
     transport::{self, Transport},
 };
 
-/// Age at which the token and the certificate are read again.
+/// The age at which the token and the certificate are read from their files again.
 const CREDENTIALS_AGE: Duration = Duration::from_secs(1);
 
-/// Idle time after which a connection is replaced: a NAT gateway may have dropped it silently.
+/// The idle time after which a connection is replaced, because a NAT gateway may have dropped it
+/// silently.
 const IDLE_TIME: Duration = Duration::from_secs(120);
 
-/// The stall timeout, in lookup timeouts. A failed lookup is only a miss, whereas a failed read can
-/// fail a build.
+/// The stall timeout as a multiple of the lookup timeout. A failed lookup is only a miss, whereas a
+/// failed read can fail a build.
 const STALL_FACTOR: u32 = 5;
 
-/// Longest pause between two attempts.
+/// Maximum delay between two attempts of a request.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The time that a request has.
+/// The timeout and retry policy of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// The lookup timeout. Retries end after two thirds, so that the last attempt has time, and a
-    /// cluster that mirrors this one gets its miss before it gives up.
+    /// The request is limited by the lookup timeout. Retries stop after two thirds of it, so that
+    /// the last attempt has time, and a cluster that mirrors this one gets its miss before it gives
+    /// up.
     Lookup,
-    /// As long as it makes progress, with the retries of a lookup.
+    /// The request may run as long as it makes progress, and is retried like a lookup.
     Download,
-    /// As long as it makes progress, with retries for the stall timeout.
+    /// The request may run as long as it makes progress, and is retried for the length of the stall
+    /// timeout.
     Blob,
 }
 
@@ -54,15 +57,17 @@ pub(super) struct Link {
     upstream: String,
     pub(super) url: String,
     config: Arc<Upstream>,
-    // A blocking mutex: never held across an await.
+    // A blocking mutex, never held across an await.
     breaker: Mutex<Breaker>,
-    // Held while the credentials are read, so that one call reads them for all.
+    // An async mutex, held while the credentials are read, so that one call reads them for all.
     session: tokio::sync::Mutex<Option<Session>>,
     /// `true` after a timeout, since the connection may be dead without being closed.
     must_reconnect: AtomicBool,
-    /// Why the last call could not use the credentials. A blocking mutex: held to copy the value.
+    /// The reason why the last call could not use the credentials. The blocking mutex is held only
+    /// to copy the value.
     credential_fault: Mutex<Option<String>>,
-    /// Whether the server is a Weir, and when it was asked. A blocking mutex: held to copy the value.
+    /// Whether the server is a Weir cluster, and when that was queried. The blocking mutex is held
+    /// only to copy the value.
     pub(super) is_weir: Mutex<Option<(bool, Instant)>>,
 }
 
@@ -70,7 +75,7 @@ struct Session {
     channel: Channel,
     credentials: Arc<Credentials>,
     read_at: Instant,
-    /// `true` while the files are unusable, as in the middle of their replacement.
+    /// `true` while the credential files are unusable, for example while they are being replaced.
     is_outdated: bool,
 }
 
@@ -92,20 +97,21 @@ impl Link {
         Duration::from_millis(self.config.timeout_ms.into())
     }
 
-    /// What an operator has to fix: the cause of an open breaker, or the credentials.
+    /// Returns the problem that an operator has to fix: the cause of an open breaker, or unusable
+    /// credentials.
     pub(super) fn fault(&self) -> Option<String> {
         let outage = self.breaker.lock().cause().map(str::to_owned);
         outage.or_else(|| self.credential_fault.lock().clone())
     }
 
-    /// The cause of an open breaker; none if a probe is due.
+    /// Returns the cause of an open breaker, or `None` if the breaker is closed or a probe is due.
     pub(super) fn rejection(&self) -> Option<String> {
         let breaker = self.breaker.lock();
         breaker.rejection(Instant::now()).map(str::to_owned)
     }
 
-    /// Makes a request unless the breaker is open, and records its outcome there. Interrupted
-    /// attempts are repeated while the outage is short.
+    /// Makes a request unless the breaker is open, and records the outcome in the breaker.
+    /// Interrupted attempts are retried while the outage is short.
     pub(super) async fn guard<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         patience: Patience,
@@ -134,7 +140,8 @@ impl Link {
         result
     }
 
-    /// Requests share the time for retries, so a long outage delays only the first of them.
+    /// Retries interrupted attempts until `retry_for` after the outage began. All requests share
+    /// that period, so a long outage delays only the first ones.
     async fn retry<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         retry_for: Duration,
@@ -190,7 +197,7 @@ impl Link {
         result
     }
 
-    /// Tells the breaker how a request has ended.
+    /// Records the outcome of a request in the breaker.
     pub(super) fn record(&self, admission: Admission, result: Result<(), &Failure>) {
         let outcome = match result {
             Err(failure) if failure.is_outage() => {
@@ -213,7 +220,7 @@ impl Link {
         }
     }
 
-    /// Changes the breaker, and logs if that opens or closes it.
+    /// Applies `change` to the breaker, and logs if that opens or closes it.
     fn update(&self, change: impl FnOnce(&mut Breaker)) {
         let (upstream, url) = (&self.upstream, &self.url);
         let mut breaker = self.breaker.lock();
@@ -280,7 +287,7 @@ impl Link {
     }
 }
 
-/// Limits the time of a request that began at `start`.
+/// Runs `work`, and fails with a timeout if it has not finished within `limit` after `start`.
 pub(super) async fn within<T>(
     start: Instant,
     limit: Duration,
@@ -290,12 +297,13 @@ pub(super) async fn within<T>(
     timeout_at(start + limit, work).await.map_err(silence)?
 }
 
-/// An admitted request. It reports to the breaker when dropped, so a cancelled probe does too.
+/// A request that the breaker has admitted. It reports its outcome on drop, so that a cancelled
+/// probe is reported too.
 struct Admitted<'a> {
     link: &'a Link,
     admission: Admission,
-    /// The time from which a cancellation counts as a timeout. A cluster that mirrors this one
-    /// gives up just before this one would, and the breaker has to open all the same.
+    /// The time after which a cancellation counts as a timeout. A cluster that mirrors this one
+    /// gives up just before this one would, and the breaker must still open.
     overdue_at: Option<Instant>,
     result: Option<Result<(), Failure>>,
 }

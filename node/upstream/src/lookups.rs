@@ -24,11 +24,11 @@ use super::{
     link::{Link, Patience, within},
 };
 
-/// Time that an upstream has to download a file from its origin.
+/// The time that an upstream is given to download a file from its origin.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Size that is sent for an action whose size is unknown. Weir and bazel-remote ignore it, but
-/// reject zero.
+/// The size that is sent for an action whose size is unknown. Weir and bazel-remote ignore the
+/// size, but reject zero.
 const UNKNOWN_SIZE: u64 = 1;
 
 #[async_trait]
@@ -80,7 +80,7 @@ impl UpstreamCache for RemoteInstance {
 }
 
 impl RemoteInstance {
-    /// Runs a lookup, and counts it.
+    /// Runs a lookup, and counts it as a hit, a miss or a failure.
     async fn lookup<T>(
         &self,
         work: impl Future<Output = Result<Reply<T>, Failure>>,
@@ -102,8 +102,9 @@ impl RemoteInstance {
 
     /// Decides whether a miss confirms that the server does not have the entry.
     ///
-    /// Weir also responds NOT_FOUND during its outages, so that builds go on, and its earlier
-    /// releases do not always say so. It therefore has to confirm an absence explicitly.
+    /// Weir also responds with NOT_FOUND during its outages, so that builds continue, and earlier
+    /// releases do not always mark such responses. A Weir upstream therefore has to confirm an
+    /// absence explicitly.
     async fn classify(&self, link: &Link, failure: &Failure) -> Miss {
         match (failure.kind, failure.miss) {
             (Kind::NotFound, Some(miss)) => miss,
@@ -116,8 +117,8 @@ impl RemoteInstance {
         }
     }
 
-    /// Asks all action caches at once, and returns the hit of the first in order. Each server that
-    /// has an action cache has to confirm an absence.
+    /// Queries all action caches concurrently, and returns the first hit in order of preference. A
+    /// miss is confirmed only if every server that has an action cache confirms it.
     async fn first_result(
         &self,
         action: BlobHash,
@@ -153,7 +154,8 @@ impl RemoteInstance {
         }))
     }
 
-    /// A fetch that may take as long as a download, provided that the server responds to other calls.
+    /// Runs a fetch that may take as long as a download, as long as the server keeps responding to
+    /// other calls.
     async fn await_download(
         &self,
         kind: RefKind,
@@ -180,7 +182,7 @@ impl RemoteInstance {
         }
     }
 
-    /// One attempt, for which the caller waits for `limit` at most.
+    /// Makes one attempt to fetch a ref. `limit` is the longest that the caller will wait.
     pub(super) async fn fetch(
         &self,
         kind: RefKind,
@@ -188,7 +190,8 @@ impl RemoteInstance {
         limit: Duration,
     ) -> Result<UpstreamRef, Failure> {
         let request = &FetchBlobRequest {
-            // A server that downloads the asset from its origin has to respond before that.
+            // A server that downloads the asset from its origin has to respond before the caller
+            // gives up.
             timeout: (limit / 2).try_into().ok(),
             ..request.clone()
         };
@@ -199,13 +202,13 @@ impl RemoteInstance {
                 client.fetch(request, kind != RefKind::Blob).await
             });
         let fetched = call.await?;
-        // A server that does not name the function predates all but SHA-256.
+        // A server that does not report a digest function predates every function but SHA-256.
         let function = fetched.function.max(DigestFunction::Sha256 as i32);
         // A status within the response concerns the asset, and not the server.
         let status = fetched.status.unwrap_or_default();
         match Code::from(status.code) {
             Code::Ok if function == self.space.function as i32 => {}
-            // Unlike a miss, this is not remembered.
+            // Return a failure, which unlike a miss is not cached.
             code @ (Code::DeadlineExceeded | Code::Unavailable | Code::ResourceExhausted) => {
                 let failure = Failure::from(Status::new(code, status.message));
                 return Err(Failure::new(Kind::Rejected, failure));
@@ -219,7 +222,7 @@ impl RemoteInstance {
                 });
             }
         }
-        // bazel-remote names no URI if it finds the blob by its checksum, which all URIs share.
+        // bazel-remote returns no URI if it finds the blob by its checksum, which all URIs share.
         let has_checksum = request.qualifiers.iter().any(|it| it.name == CHECKSUM);
         let index = match fetched.uri.is_empty() && (has_checksum || request.uris.len() == 1) {
             true => Some(0),

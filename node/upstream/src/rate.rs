@@ -1,4 +1,4 @@
-//! Limit of the bytes per second that a node reads from an upstream.
+//! Limits the rate at which a node reads from an upstream.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -10,20 +10,21 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weir_core::throttle::ByteRate;
 
-/// Unused time that later reads may make up for. Without it, each late timer would lower the rate.
+/// The amount of unused time that later reads may catch up on. Without it, each late timer would
+/// lower the rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// Most refunded bytes that are kept: those of a few batches.
+/// Maximum number of refunded bytes that can accumulate, which is the size of a few batches.
 const MAX_REFUND_BYTES: u64 = 16 << 20;
 
 pub(super) struct RateLimit {
-    /// 0 for no limit.
+    /// The rate limit, or 0 for no limit.
     bytes_per_second: u64,
     started: Instant,
     rate: Mutex<ByteRate>,
-    /// Bytes that are deducted from the next calls.
+    /// Refunded bytes, which are deducted from the next calls.
     refunded: AtomicU64,
-    /// Held by the background transfer that is being admitted.
+    /// This lock is held by the background transfer that is being admitted.
     background: tokio::sync::Mutex<()>,
 }
 
@@ -38,7 +39,7 @@ impl RateLimit {
         }
     }
 
-    /// Waits for the turn of these bytes, in the order of calls.
+    /// Waits until the rate limit admits `bytes`. Calls are admitted in order of arrival.
     pub(super) async fn admit(&self, bytes: u64) {
         let spend = |refunded: u64| Some(refunded.saturating_sub(bytes));
         let (Ok(refunded) | Err(refunded)) = self.refunded.fetch_update(Relaxed, Relaxed, spend);
@@ -54,9 +55,9 @@ impl RateLimit {
         }
     }
 
-    /// Waits until these bytes fit into what the callers of [`Self::admit`] leave. They are paid in
-    /// small steps, each of which delays those callers by [`BURST`] at most. Once `unwanted` is
-    /// cancelled, the rest takes its turn among them.
+    /// Admits `bytes` at low priority, using only the bandwidth that the callers of [`Self::admit`]
+    /// leave unused. The bytes are charged in small steps, each of which delays those callers by at
+    /// most [`BURST`]. Once `unwanted` is cancelled, the rest is admitted at normal priority.
     pub(super) async fn admit_last(&self, bytes: u64, unwanted: &CancellationToken) {
         if self.bytes_per_second == 0 {
             return;
@@ -81,7 +82,7 @@ impl RateLimit {
         }
     }
 
-    /// Returns admitted bytes that were not read after all.
+    /// Refunds bytes that were admitted but not read.
     pub(super) fn refund(&self, bytes: u64) {
         let add = |refunded: u64| Some(refunded.saturating_add(bytes).min(MAX_REFUND_BYTES));
         let _ = self.refunded.fetch_update(Relaxed, Relaxed, add);

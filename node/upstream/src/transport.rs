@@ -1,7 +1,7 @@
 //! The HTTP/2 connection to a server of an upstream, with the headers and timeouts of each call.
 //!
-//! It does not use `weir_net::http2`, which pings idle connections: servers built on gRPC's
-//! own libraries close a connection for that.
+//! It does not use `weir_net::http2`, which pings idle connections, because servers built on gRPC's
+//! own libraries close a connection that does so.
 
 use std::{
     sync::Arc,
@@ -23,28 +23,32 @@ use weir_server::listen::via::VIA;
 
 use super::{Address, credentials::Credentials};
 
-/// Bytes that may be in flight or unread in a stream: 40 MB/s at a round-trip time of 100 ms.
+/// The flow control window of a stream, which allows 40 MB/s at a round-trip time of 100 ms.
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// Most concurrent ByteStream reads from an upstream. Only their readers can pause.
+/// Maximum number of concurrent ByteStream reads from an upstream. These are the only calls whose
+/// readers can pause.
 pub(super) const MAX_STREAMS: usize = 16;
 
-/// Paused streams cannot use it up, so they never stall the other calls.
+/// The flow control window of a connection. Paused streams cannot use it up, so they never stall
+/// the other calls.
 const CONNECTION_WINDOW: u32 = (MAX_STREAMS as u32 + 4) * STREAM_WINDOW;
 
-/// gRPC servers permit a ping every five minutes by default, and only during calls.
+/// The interval between keepalive pings. By default, gRPC servers permit one every five minutes,
+/// and only during calls.
 const PING_INTERVAL: Duration = Duration::from_secs(360);
 
 /// A response that stays below this rate counts as stalled.
 const MIN_BYTES_PER_SECOND: f64 = 16_384.0;
 
-/// A channel that connects at its first call, and again after its connection has ended.
+/// Creates a channel that connects on its first call, and reconnects after its connection has
+/// ended.
 pub(super) fn channel(
     address: Address,
     ca: Option<String>,
     credentials: Arc<Credentials>,
 ) -> anyhow::Result<Channel> {
-    // With https here, tonic would add TLS of its own.
+    // With https here, tonic would add its own TLS.
     let endpoint = Channel::from_shared(format!("http://{}", address.authority()))?
         .origin(address.to_string().parse()?)
         .user_agent(USER_AGENT)?
@@ -72,15 +76,15 @@ async fn connect(
     Ok(TokioIo::new(socket))
 }
 
-/// The service below a gRPC client.
+/// The service underneath a gRPC client, which adds Weir's headers and timeouts to each call.
 #[derive(Clone)]
 pub(super) struct Transport {
     pub(super) channel: Channel,
     pub(super) credentials: Arc<Credentials>,
     pub(super) via: HeaderValue,
-    /// Longest wait for the next bytes of a response.
+    /// The timeout for the next bytes of a response.
     pub(super) stall_timeout: Duration,
-    /// Longest wait for its beginning, if that differs.
+    /// The timeout for the start of a response, if it differs from `stall_timeout`.
     pub(super) response_timeout: Option<Duration>,
 }
 
@@ -120,7 +124,8 @@ impl Service<Request<Body>> for Transport {
     }
 }
 
-/// The meaning of a proxy's response. Its body is a web page, which is no gRPC message.
+/// Maps the HTTP status of a proxy's response to a gRPC code. The body of such a response is a web
+/// page, not a gRPC message.
 fn code_of(status: StatusCode) -> Code {
     match status.as_u16() {
         401 => Code::Unauthenticated,
@@ -131,14 +136,14 @@ fn code_of(status: StatusCode) -> Code {
     }
 }
 
-/// Fails a body that stops or trickles. Waiting for it uses up a credit of time, and its bytes earn
-/// credit back, up to `limit`. The pauses of the reader cost nothing.
+/// Wraps a body so that it fails if it stops or trickles. Waiting for data uses up a time credit,
+/// and received bytes earn it back, up to `limit`. Pauses of the reader cost nothing.
 fn with_stall_timeout(body: Body, limit: Duration) -> Body {
     let frames = stream::try_unfold((body, limit), move |(mut body, credit)| async move {
         let start = Instant::now();
         let frame = timeout(credit, body.frame()).await;
         let frame = frame.map_err(|_| stalled(limit))?.transpose();
-        // A server's own errors are in trailers.
+        // A server's own errors arrive in trailers, so an error here is a transport failure.
         let Some(frame) = frame.map_err(|error| Status::unavailable(error.message()))? else {
             return Ok::<_, Status>(None);
         };
