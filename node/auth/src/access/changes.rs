@@ -79,7 +79,7 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
     let places = places(old, new);
     let callers = rules().flat_map(|rule| &rule.who).chain([&Who::Anyone]);
     let callers: BTreeMap<_, _> = callers.map(|who| (who.to_string(), example(who))).collect();
-    let is_gone = |caller: &Identity| match caller {
+    let is_revoked = |caller: &Identity| match caller {
         Identity::Token(name) => !name.contains([':', '*']) && !new.has_token(name),
         _ => false,
     };
@@ -90,7 +90,7 @@ fn gains(old: &Access, new: &Access) -> Vec<String> {
         });
         gains.max()
     };
-    let callers = callers.iter().filter(|(_, caller)| !is_gone(caller));
+    let callers = callers.iter().filter(|(_, caller)| !is_revoked(caller));
     let gains = callers.filter_map(|(who, it)| Some(format!("{who} may {}", gain(it)?.name())));
     gains.collect()
 }

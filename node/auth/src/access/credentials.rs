@@ -47,7 +47,7 @@ impl Access {
             Some(Ok(name)) => Identity::Token(Arc::from(&*name)),
             _ if self.rules.is_empty() => connection.clone(),
             Some(Err(TokenError::Expired)) => Identity::Expired,
-            Some(Err(TokenError::Invalid(why))) => Identity::Rejected(why),
+            Some(Err(TokenError::Invalid(reason))) => Identity::Rejected(reason),
             None => Identity::Rejected(
                 "the credentials cannot be read: expected \"authorization: Bearer TOKEN\", or \
                  Basic with the token as the password",

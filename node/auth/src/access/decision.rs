@@ -69,14 +69,14 @@ impl Access {
                 limits: CallerLimits::default(),
             };
         }
-        let fits = |rule: &Rule| {
+        let applies = |rule: &Rule| {
             rule.is_for(identity, port)
                 && rule
                     .instance
                     .as_deref()
                     .is_none_or(|prefix| is_within(instance, prefix))
         };
-        let rule = self.rules.iter().position(fits);
+        let rule = self.rules.iter().position(applies);
         let decisive = rule.map(|index| &self.rules[index]);
         let may = decisive.and_then(|rule| rule.may);
         Verdict {
@@ -138,7 +138,8 @@ impl Access {
 impl Rule {
     /// Returns `true` if the rule matches this caller and port, regardless of the instance.
     fn is_for(&self, identity: &Identity, port: u16) -> bool {
-        self.who.iter().any(|who| who.fits(identity)) && self.port.is_none_or(|only| only == port)
+        self.who.iter().any(|who| who.matches(identity))
+            && self.port.is_none_or(|only| only == port)
     }
 }
 
@@ -147,17 +148,17 @@ impl Verdict {
     /// does not.
     pub fn check(
         self,
-        right: Permission,
+        permission: Permission,
         identity: &Identity,
         instance: &str,
     ) -> Result<Permit, Denied> {
-        if let Identity::Rejected(why) = identity {
-            return Err(Denied::Unauthenticated((*why).into()));
+        if let Identity::Rejected(reason) = identity {
+            return Err(Denied::Unauthenticated((*reason).into()));
         }
-        if self.may >= Some(right) {
+        if self.may >= Some(permission) {
             return Ok(Permit::Keep);
         }
-        if self.skips && matches!(right, Permission::Store | Permission::Push) {
+        if self.skips && matches!(permission, Permission::Store | Permission::Push) {
             return Ok(Permit::Skip);
         }
         let place = match instance {
@@ -168,7 +169,7 @@ impl Verdict {
             Some(number) => format!("access rule {number} says so"),
             None => "no access rule matches".into(),
         };
-        let needed = right.name();
+        let needed = permission.name();
         Err(match (identity, self.may) {
             (Identity::Expired, _) => Denied::Unauthenticated(format!(
                 "the token has expired, and this needs permission to {needed}{place}: renew it \

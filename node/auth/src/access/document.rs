@@ -16,10 +16,10 @@ use super::{
 
 /// Maximum length of a token name in bytes. The name is stored with every ref that the token
 /// pushes.
-const NAME_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
-const LABEL: &str = "expected a name of letters, digits, - _ . and @";
-const TWICE: &str = "there are two of this name";
+const INVALID_NAME: &str = "expected a name of letters, digits, - _ . and @";
+const DUPLICATE_NAME: &str = "there are two of this name";
 
 /// The access rules of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -145,8 +145,8 @@ impl Access {
         let mut tokens = HashMap::new();
         for TokenEntry { name, sha256 } in document.tokens {
             let fault = match hash_of(&sha256) {
-                _ if !is_label(&name) => LABEL,
-                _ if tokens.values().any(|known| *known == name) => TWICE,
+                _ if !is_label(&name) => INVALID_NAME,
+                _ if tokens.values().any(|known| *known == name) => DUPLICATE_NAME,
                 Some(hash) if !tokens.contains_key(&hash) => {
                     tokens.insert(hash, name);
                     continue;
@@ -160,8 +160,8 @@ impl Access {
         for entry in document.issuers {
             let name = entry.name.clone();
             let issuer = match () {
-                () if !is_label(&name) => Err(LABEL.into()),
-                () if issuers.iter().any(|known| known.name == name) => Err(TWICE.into()),
+                () if !is_label(&name) => Err(INVALID_NAME.into()),
+                () if issuers.iter().any(|known| known.name == name) => Err(DUPLICATE_NAME.into()),
                 () => entry.read(),
             };
             issuers.push(issuer.map_err(|fault| DocumentError::Issuer { name, fault })?);
@@ -265,12 +265,12 @@ impl Document {
 impl RuleEntry {
     /// Returns the permission that the rule grants. If the rule lists several, returns the highest.
     fn may(&self) -> Result<Option<Permission>, String> {
-        let rights = self.may.all().iter().map(|name| Permission::parse(name));
-        let rights: Vec<_> = rights
+        let permissions = self.may.all().iter().map(|name| Permission::parse(name));
+        let permissions: Vec<_> = permissions
             .collect::<Result<_, _>>()
             .map_err(|fault| format!("may = {fault}"))?;
-        match rights.iter().max() {
-            Some(Some(_)) if rights.contains(&None) => {
+        match permissions.iter().max() {
+            Some(Some(_)) if permissions.contains(&None) => {
                 Err("may lists \"nothing\" beside a permission".into())
             }
             Some(highest) => Ok(*highest),
@@ -338,7 +338,7 @@ impl RuleEntry {
 /// Returns `true` if `name` is a valid token name.
 pub(crate) fn is_label(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
-    (1..=NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
 /// Returns the hexadecimal SHA-256 of a token, as stored in the access rules.

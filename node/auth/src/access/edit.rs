@@ -167,7 +167,7 @@ impl Access {
     pub fn names_token(&self, name: &str) -> bool {
         let token = Identity::Token(name.into());
         let mut patterns = self.rules.iter().flat_map(|rule| &rule.who);
-        patterns.any(|who| *who != Who::Anyone && who.fits(&token))
+        patterns.any(|who| *who != Who::Anyone && who.matches(&token))
     }
 
     /// Returns `true` if the document has at least one rule.

@@ -95,7 +95,7 @@ impl Who {
         Ok(make(Glob::new(pattern.to_owned())))
     }
 
-    pub(super) fn fits(&self, identity: &Identity) -> bool {
+    pub(super) fn matches(&self, identity: &Identity) -> bool {
         match (self, identity) {
             (Self::Anyone, _) => true,
             (Self::Certificate(glob), Identity::Certificate(names)) => {
@@ -185,7 +185,7 @@ mod tests {
                 assert_eq!(displayed(&stored), identity.to_string());
                 assert_eq!(
                     IdentityPattern::new(pattern).matches(&stored),
-                    Who::parse(pattern).unwrap().fits(identity),
+                    Who::parse(pattern).unwrap().matches(identity),
                     "{pattern} and {identity}"
                 );
             }

@@ -174,9 +174,9 @@ impl Access {
     }
 
     fn nearest(&self, instance: &str) -> Option<&Instance> {
-        let fits = self.instances.iter();
-        let fits = fits.filter(|known| is_within(instance, &known.name));
-        fits.max_by_key(|known| known.name.len())
+        let enclosing = self.instances.iter();
+        let enclosing = enclosing.filter(|known| is_within(instance, &known.name));
+        enclosing.max_by_key(|known| known.name.len())
     }
 }
 

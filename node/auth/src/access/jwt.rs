@@ -20,13 +20,13 @@ use weir_net::pem::certificates_in;
 
 use self::{
     fetched::{FetchedKeys, KeySource},
-    keys::{Expected, Key},
+    keys::{ExpectedClaims, Key},
 };
 use super::{Access, https::SecureUrl};
 
 /// Maximum length of the `sub` claim in bytes. OpenID Connect allows 255 bytes, but providers put
 /// names of any length into it.
-const SUBJECT_BYTES: usize = 4_096;
+const MAX_SUBJECT_BYTES: usize = 4_096;
 
 /// The default for [`IssuerEntry::leeway_seconds`].
 const LEEWAY_SECONDS: u64 = 60;
@@ -103,7 +103,7 @@ impl IssuerEntry {
 
     /// Validates the entry and parses its keys or key URL. The error describes the problem.
     pub(super) fn read(self) -> Result<Issuer, String> {
-        let expected = Expected {
+        let expected = ExpectedClaims {
             issuer: self.issuer.clone(),
             audience: self.audience,
             leeway_seconds: self.leeway_seconds,
@@ -208,7 +208,10 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
     let mut reason = None;
     for issuer in issuers {
         let keys = issuer.keys();
-        for key in keys.iter().filter(|key| key.may_be(header.kid.as_deref())) {
+        for key in keys
+            .iter()
+            .filter(|key| key.matches_id(header.kid.as_deref()))
+        {
             // The signature is verified first, so any other error means that this key did sign the
             // token.
             reason = Some(match decode::<Claims>(token, &key.key, &key.validation) {
@@ -232,7 +235,7 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
         }
     }
     Err(
-        reason.unwrap_or_else(|| match claimed(issuers, token).next() {
+        reason.unwrap_or_else(|| match claimed_issuers(issuers, token).next() {
             Some(issuer) if issuer.keys().is_empty() => Invalid(
                 "this node could not fetch the keys of the token's issuer yet; its log says why",
             ),
@@ -246,16 +249,19 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
 /// a future that completes when the token should be verified again, or `None` if no key is missing.
 pub(super) fn missing_key(issuers: &[Issuer], token: &str) -> Option<BoxFuture<'static, ()>> {
     let id = decode_header(token).ok()?.kid;
-    let fetched = claimed(issuers, token).filter_map(Issuer::fetched);
-    let lacking = fetched.filter(|fetched| !fetched.has(id.as_deref()));
-    let waits: Vec<_> = lacking
-        .map(|fetched| Arc::clone(fetched).look_for(id.clone()))
+    let fetched = claimed_issuers(issuers, token).filter_map(Issuer::fetched);
+    let without_key = fetched.filter(|fetched| !fetched.has(id.as_deref()));
+    let waits: Vec<_> = without_key
+        .map(|fetched| Arc::clone(fetched).fetch_if_missing(id.clone()))
         .collect();
     (!waits.is_empty()).then(|| join_all(waits).map(drop).boxed())
 }
 
 /// Returns the issuers that match the token's `iss` claim. The claim is not verified.
-fn claimed<'a>(issuers: &'a [Issuer], token: &str) -> impl Iterator<Item = &'a Issuer> + use<'a> {
+fn claimed_issuers<'a>(
+    issuers: &'a [Issuer],
+    token: &str,
+) -> impl Iterator<Item = &'a Issuer> + use<'a> {
     #[derive(Deserialize)]
     struct Origin {
         iss: String,
@@ -269,5 +275,5 @@ fn claimed<'a>(issuers: &'a [Issuer], token: &str) -> impl Iterator<Item = &'a I
 }
 
 fn is_valid(subject: &str) -> bool {
-    (1..=SUBJECT_BYTES).contains(&subject.len()) && !subject.contains(char::is_control)
+    (1..=MAX_SUBJECT_BYTES).contains(&subject.len()) && !subject.contains(char::is_control)
 }

@@ -58,10 +58,10 @@ impl Access {
         if after.may.is_some() && is_any_raised(before.limits, after.limits) {
             return Some("anonymous callers get higher limits".into());
         }
-        self.strangers().find_map(|(url, _, stranger)| {
-            let known = old.strangers().filter(|(known, ..)| *known == url);
-            let had = known.map(|(.., stranger)| old.decide(&stranger, port, instance).may);
-            let may = self.decide(&stranger, port, instance).may?;
+        self.public_issuers().find_map(|(url, _, outsider)| {
+            let known = old.public_issuers().filter(|(known, ..)| *known == url);
+            let had = known.map(|(.., outsider)| old.decide(&outsider, port, instance).may);
+            let may = self.decide(&outsider, port, instance).may?;
             (Some(may) > had.fold(before.may, Ord::max))
                 .then(|| format!("every project of {url} may {}", may.name()))
         })

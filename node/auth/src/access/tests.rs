@@ -83,15 +83,15 @@ fn a_refusal_says_who_may_do_what_and_why() {
         ]
     "#;
     let access = Access::parse(rules).unwrap();
-    let check = |identity: &Identity, right| {
+    let check = |identity: &Identity, permission| {
         let verdict = access.decide(identity, PORT, "main");
-        verdict.check(right, identity, "main")
+        verdict.check(permission, identity, "main")
     };
-    let Err(Denied::Forbidden(why)) = check(&certificate("ci"), Permission::Push) else {
+    let Err(Denied::Forbidden(reason)) = check(&certificate("ci"), Permission::Push) else {
         panic!("it may push");
     };
     assert_eq!(
-        why,
+        reason,
         "certificate:ci may not push in instance \"main\", only pull: access rule 1 says so"
     );
     assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
@@ -158,9 +158,11 @@ fn an_expired_token_reads_what_anybody_may_and_writes_nothing() {
     ] {
         let access = Access::parse(&format!("rule = [{{ {rule} }}]")).unwrap();
         let verdict = access.decide(&Identity::Expired, PORT, "");
-        for (right, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
-            match (verdict.check(right, &Identity::Expired, ""), expected) {
-                (Err(Denied::Unauthenticated(why)), None) => assert!(why.contains("has expired")),
+        for (permission, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
+            match (verdict.check(permission, &Identity::Expired, ""), expected) {
+                (Err(Denied::Unauthenticated(reason)), None) => {
+                    assert!(reason.contains("has expired"))
+                }
                 (found, _) => assert_eq!(found, Ok(expected.unwrap()), "{rule}"),
             }
         }
@@ -234,7 +236,7 @@ fn without_rules_credentials_of_others_are_no_obstacle() {
 
 #[test]
 fn a_document_that_makes_no_sense_is_refused() {
-    for (text, why) in [
+    for (text, reason) in [
         ("rul = []", "unknown field"),
         (r#"rule = [{ who = "anyone", may = "all" }]"#, "may"),
         (
@@ -264,7 +266,7 @@ fn a_document_that_makes_no_sense_is_refused() {
         ),
     ] {
         let error = Access::parse(text).unwrap_err().to_string();
-        assert!(error.contains(why), "{text}: {error}");
+        assert!(error.contains(reason), "{text}: {error}");
     }
     let twice = format!(r#"{{ name = "a", sha256 = "{}" }}"#, token_hash("t"));
     let error = Access::parse(&format!("token = [{twice}, {twice}]")).unwrap_err();

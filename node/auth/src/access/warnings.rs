@@ -36,7 +36,7 @@ impl Access {
             let found = self
                 .shadowed(index)
                 .into_iter()
-                .chain(self.open_to_strangers(rule))
+                .chain(self.public_issuer_warning(rule))
                 .chain(rule.instance.as_deref().and_then(unlikely_instance));
             warnings.extend(found.map(|text| format!("rule {} {text}", index + 1)));
         }
@@ -70,20 +70,20 @@ impl Access {
 
     /// For each issuer that signs tokens for anybody, returns its URL, the prefix of its
     /// identities, and a sample identity of an unrelated project's job.
-    pub(super) fn strangers(&self) -> impl Iterator<Item = (&'static str, String, Identity)> {
+    pub(super) fn public_issuers(&self) -> impl Iterator<Item = (&'static str, String, Identity)> {
         self.issuers.iter().filter_map(|issuer| {
             let (url, kind, rest) = PUBLIC_ISSUERS.iter().find(|(url, ..)| *url == issuer.url)?;
             let prefix = format!("{}:{kind}", issuer.name);
-            let stranger = Identity::Token(format!("{prefix}{rest}").into());
-            Some((*url, prefix, stranger))
+            let outsider = Identity::Token(format!("{prefix}{rest}").into());
+            Some((*url, prefix, outsider))
         })
     }
 
-    fn open_to_strangers(&self, rule: &Rule) -> Option<String> {
+    fn public_issuer_warning(&self, rule: &Rule) -> Option<String> {
         let may = rule.may.filter(|may| *may > Permission::Pull)?;
-        self.strangers().find_map(|(url, prefix, stranger)| {
+        self.public_issuers().find_map(|(url, prefix, outsider)| {
             let mut patterns = rule.who.iter().filter(|who| **who != Who::Anyone);
-            let who = patterns.find(|who| who.fits(&stranger))?;
+            let who = patterns.find(|who| who.matches(&outsider))?;
             Some(format!(
                 "lets every project of {url} {}, since {who} matches strangers too. Name the \
                  owner: token:{prefix}OWNER/*",

@@ -28,7 +28,7 @@ pub(super) struct FixedTime;
 
 /// A certificate verifier that accepts only one specific node as the server.
 #[derive(Debug)]
-pub(super) struct OneNode {
+pub(super) struct SingleNodeVerifier {
     pub(super) verifier: Arc<WebPkiServerVerifier>,
     /// The URI that the server's certificate must contain.
     pub(super) uri: String,
@@ -40,7 +40,7 @@ impl TimeProvider for FixedTime {
     }
 }
 
-impl ServerCertVerifier for OneNode {
+impl ServerCertVerifier for SingleNodeVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

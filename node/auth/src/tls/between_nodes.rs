@@ -33,7 +33,7 @@ use weir_state::ClusterState;
 
 use super::{
     CertificateNames, ClusterCa, Revocation,
-    any_time::{FixedTime, OneNode, VALID_AT},
+    any_time::{FixedTime, SingleNodeVerifier, VALID_AT},
     authority::Issued,
     claims::{Claims, RecordingResolver},
     provider,
@@ -48,7 +48,7 @@ const RECORD_BYTES: usize = (16 << 10) - 192;
 
 /// How long the connections of a removed node stay open. If it is the leader, the other nodes need
 /// its messages until they have replaced it as a voter.
-const LEAVE_TIME: Duration = Duration::from_secs(5);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The server name of a node is its cluster's id with this suffix.
 pub(super) const SERVER_NAME_SUFFIX: &str = ".weir";
@@ -221,7 +221,7 @@ impl NodeTls {
         let removed = async move {
             let removed = state.wait_for(|state| state.removed.contains(&node));
             removed.await.map(drop)?;
-            tokio::time::sleep(LEAVE_TIME).await;
+            tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
             Ok::<_, watch::error::RecvError>(())
         };
         // `wait_for` also checks the current value, since the configuration may have changed during
@@ -328,7 +328,7 @@ impl Configuration {
         let mut client = Arc::clone(&self.client);
         if let Some(uri) = uri {
             let verifier = Arc::clone(&self.server_verifier);
-            let verifier = Arc::new(OneNode { verifier, uri });
+            let verifier = Arc::new(SingleNodeVerifier { verifier, uri });
             Arc::make_mut(&mut client)
                 .dangerous()
                 .set_certificate_verifier(verifier);

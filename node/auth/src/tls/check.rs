@@ -11,7 +11,7 @@ use x509_parser::{
 use crate::tls::{ClusterCa, Tls, TlsConfig, TlsError, read_certificates, read_identity};
 
 /// A certificate gets a warning if it expires within this many seconds.
-const EXPIRY_NOTICE: i64 = 30 * 86_400;
+const EXPIRY_WARNING_SECONDS: i64 = 30 * 86_400;
 
 /// The result of [`check`]. Each message begins with the key that it is about.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ fn validity_fault(certificate: &X509Certificate<'_>) -> Option<String> {
             text(start)
         ))
     } else {
-        (end - now < EXPIRY_NOTICE).then(|| format!("expires at {}; renew it", text(end)))
+        (end - now < EXPIRY_WARNING_SECONDS).then(|| format!("expires at {}; renew it", text(end)))
     }
 }
 

@@ -20,7 +20,7 @@ use super::{Tls, TlsError, pem_files::PemFiles};
 /// The interval at which the files are polled. A change is loaded only after two consecutive polls
 /// have read the same content, because the certificate and the key are often replaced one after the
 /// other.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 type Read = Result<Option<PemFiles>, TlsError>;
 
@@ -45,14 +45,14 @@ impl Tls {
             decided: loaded.clone(),
             last: loaded,
         };
-        let mut looked = 0;
+        let mut polled_at = 0;
         loop {
             let is_forced = tokio::select! {
-                () = tokio::time::sleep(LOOK_INTERVAL) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
                 _ = hangup.recv() => true,
             };
             let now = unix_now();
-            self.close_expired(std::mem::replace(&mut looked, now)..now);
+            self.close_expired(std::mem::replace(&mut polled_at, now)..now);
             let read = self.read().await;
             if watch.is_due(&read) || is_forced {
                 task.begin().end(self.take(&read).err());

@@ -6,7 +6,7 @@
 //! - only a valid key set replaces the current one, and the latest set is saved on disk for the
 //!   next start;
 //! - a request with a known key never waits for the issuer;
-//! - whatever callers send, they cause at most one fetch per [`DEMAND_INTERVAL`].
+//! - whatever callers send, they cause at most one fetch per [`MIN_ON_DEMAND_INTERVAL`].
 
 use std::{
     fs,
@@ -28,7 +28,7 @@ use weir_core::{
     text_file,
 };
 
-use super::keys::{Expected, Key};
+use super::keys::{ExpectedClaims, Key};
 use crate::{
     access::{
         ISSUER_KEYS_TASK,
@@ -45,7 +45,7 @@ pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between fetches triggered by unknown key ids, which any caller can send.
-pub(super) const DEMAND_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const MIN_ON_DEMAND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of keys in a key set. A token without a key id is verified against each of them.
 const MAX_KEYS: usize = 100;
@@ -56,7 +56,7 @@ const MAX_KEYS: usize = 100;
 pub(super) struct KeySource {
     pub(super) url: SecureUrl,
     pub(super) cas: Vec<CertificateDer<'static>>,
-    pub(super) expected: Expected,
+    pub(super) expected: ExpectedClaims,
 }
 
 /// The current public keys of one issuer, refreshed from its URL. See the [module](self).
@@ -75,7 +75,7 @@ struct State {
     file: Option<PathBuf>,
     saved: String,
     /// The time at which the last fetch triggered by an unknown key finished.
-    demanded: Option<Instant>,
+    last_on_demand_fetch: Option<Instant>,
 }
 
 impl KeySource {
@@ -112,7 +112,7 @@ impl FetchedKeys {
     }
 
     pub(super) fn has(&self, id: Option<&str>) -> bool {
-        self.keys.load().iter().any(|key| key.may_be(id))
+        self.keys.load().iter().any(|key| key.matches_id(id))
     }
 
     /// Loads the saved keys from the directory `cache`, then refreshes them in the background until
@@ -136,19 +136,19 @@ impl FetchedKeys {
 
     /// Fetches the key set if the key `id` is missing and the rate limit allows it, or waits for a
     /// fetch that is in progress.
-    pub(super) async fn look_for(self: Arc<Self>, id: Option<String>) {
+    pub(super) async fn fetch_if_missing(self: Arc<Self>, id: Option<String>) {
         let look = async {
             let mut state = Arc::clone(&self.state).lock_owned().await;
             let is_due = state
-                .demanded
-                .is_none_or(|at| at.elapsed() >= DEMAND_INTERVAL);
+                .last_on_demand_fetch
+                .is_none_or(|at| at.elapsed() >= MIN_ON_DEMAND_INTERVAL);
             if is_due && !self.has(id.as_deref()) {
                 // Fetch in a separate task, so that a caller cannot cancel the fetch or evade the
                 // rate limit by disconnecting.
                 let fetch = spawn(async move {
                     // `refresh` logs the error, and the periodic fetch reports persistent failures.
                     let _ = self.refresh(&mut state).await;
-                    state.demanded = Some(Instant::now());
+                    state.last_on_demand_fetch = Some(Instant::now());
                 });
                 drop(fetch.await);
             }

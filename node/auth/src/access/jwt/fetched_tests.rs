@@ -16,7 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use weir_net::outbound::{Outbound, OutboundConfig};
 
 use super::{
-    fetched::{DEMAND_INTERVAL, REFRESH_INTERVAL},
+    fetched::{MIN_ON_DEMAND_INTERVAL, REFRESH_INTERVAL},
     missing_key,
     tests::{ISSUER, claims, ecdsa_key, token},
 };
@@ -149,7 +149,7 @@ async fn an_unknown_key_is_fetched_at_once_but_not_again_and_again() {
         assert!(!accepts(&access, &second).await);
     }
     assert_eq!(issuer.requests(), 1);
-    skip(DEMAND_INTERVAL).await;
+    skip(MIN_ON_DEMAND_INTERVAL).await;
     assert!(accepts(&access, &second).await);
     assert!(!accepts(&access, &first).await);
 
@@ -213,7 +213,7 @@ async fn the_last_good_set_outlives_every_failure_and_a_restart() {
         let failures = access.try_new_key_urls(&Access::default()).await;
         assert!(failures.concat().contains(cause), "{failures:?}");
         let before = issuer.requests();
-        skip(DEMAND_INTERVAL).await;
+        skip(MIN_ON_DEMAND_INTERVAL).await;
         assert!(!accepts(&access, &unknown).await && issuer.requests() > before);
         assert!(accepts(&access, &good).await, "{cause}");
     }

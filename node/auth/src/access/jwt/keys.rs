@@ -7,7 +7,7 @@ use jsonwebtoken::{
 
 /// The claims that the tokens of an issuer must have.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Expected {
+pub(super) struct ExpectedClaims {
     pub(super) issuer: String,
     pub(super) audience: String,
     pub(super) leeway_seconds: u64,
@@ -21,7 +21,7 @@ pub(super) struct Key {
     pub(super) validation: Validation,
 }
 
-impl Expected {
+impl ExpectedClaims {
     /// Parses a key set and returns its usable keys. Fails if there are none. The error is a
     /// predicate such as "has no public key", to which the caller prepends a subject.
     pub(super) fn keys(&self, json: &str) -> Result<Vec<Key>, String> {
@@ -64,7 +64,7 @@ impl Expected {
 impl Key {
     /// Returns `true` unless the key and the token have different key ids. A missing id matches any
     /// id.
-    pub(super) fn may_be(&self, id: Option<&str>) -> bool {
+    pub(super) fn matches_id(&self, id: Option<&str>) -> bool {
         self.id
             .as_deref()
             .zip(id)

@@ -289,7 +289,7 @@ fn with_odd_claims(scene: &Scene) -> Vec<String> {
 #[test]
 fn a_refusal_says_what_is_wrong_with_a_token() {
     let scene = Scene::new(ecdsa_key());
-    for (changes, why) in [
+    for (changes, reason) in [
         (json!({"exp": 1}), "Expired"),
         (json!({"nbf": unix_now() + 600}), "not valid yet"),
         (json!({"aud": "other"}), "another audience"),
@@ -298,7 +298,7 @@ fn a_refusal_says_what_is_wrong_with_a_token() {
     ] {
         let token = token(HEADER, &claims(changes), &scene.key, Algorithm::ES256);
         let rejection = format!("{:?}", scene.identify(&token).unwrap_err());
-        assert!(rejection.contains(why), "{rejection}");
+        assert!(rejection.contains(reason), "{rejection}");
     }
 }
 

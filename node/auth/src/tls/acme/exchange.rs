@@ -25,8 +25,8 @@ pub(super) struct Survey {
     /// The members that need the same certificate as this node.
     pub(super) partners: Vec<NodeId>,
     /// `true` if one of the partners is currently ordering the certificate.
-    pub(super) is_taken: bool,
-    pub(super) has_silent_members: bool,
+    pub(super) is_partner_ordering: bool,
+    pub(super) has_unreachable_members: bool,
     /// `true` if a member has responded without its record, as release 1.2.0 does in another scope.
     has_unknown_records: bool,
     /// The PEM text of the certificates that the members serve.
@@ -37,7 +37,7 @@ impl Survey {
     /// Returns `false` only if every other member has confirmed that it does not serve this
     /// certificate.
     pub(super) fn may_serve(&self, certificate: &Certificate) -> bool {
-        self.has_silent_members
+        self.has_unreachable_members
             || self.has_unknown_records
             || self.served.contains(&certificate.pem)
     }
@@ -76,12 +76,12 @@ impl Acme {
                         .extend(record.certificates().map(|it| it.pem.clone()));
                     if self.merge(record) {
                         survey.partners.push(id);
-                        survey.is_taken |= other.is_ordering;
+                        survey.is_partner_ordering |= other.is_ordering;
                     }
                 }
                 Err(error) => {
                     tracing::debug!(node = %id, "cannot exchange the ACME state: {error:#}");
-                    survey.has_silent_members = true;
+                    survey.has_unreachable_members = true;
                 }
             }
         }

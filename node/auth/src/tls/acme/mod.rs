@@ -59,18 +59,18 @@ const DAY: u64 = 24 * HOUR;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The base pause between two rounds of the renewal loop. Each cluster member adds
-/// `ROUND_PER_MEMBER` to it. Most rounds make no calls.
-const ROUND: Duration = Duration::from_millis(500);
-const ROUND_PER_MEMBER: Duration = Duration::from_millis(50);
+/// `ROUND_PAUSE_PER_MEMBER` to it. Most rounds make no calls.
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
+const ROUND_PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
 
 /// The interval between exchanges with other members while a certificate is due but may not be
 /// ordered yet.
-const IDLE_SURVEYS: Duration = Duration::from_secs(60);
+const IDLE_SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time that a node waits before ordering, for each node that is ahead of it in line. It waits
 /// this long once more if any member is unreachable, because that member may be starting and
 /// already have a certificate.
-const TURN: Duration = Duration::from_secs(5);
+const ORDER_DELAY: Duration = Duration::from_secs(5);
 
 pub struct AcmeParts {
     pub config: AcmeConfig,
@@ -170,7 +170,7 @@ impl Acme {
         loop {
             self.round(&mut schedule, &task).await;
             let members = self.parts.consensus.state().borrow().members.len();
-            sleep(ROUND + ROUND_PER_MEMBER * members as u32).await;
+            sleep(ROUND_PAUSE + ROUND_PAUSE_PER_MEMBER * members as u32).await;
         }
     }
 
@@ -183,19 +183,19 @@ impl Acme {
         if !state.members.contains_key(&self.parts.me) {
             return;
         }
-        let has_turn = self.has_turn(schedule).await;
+        let should_order = self.should_order(schedule).await;
         self.retire_keys(&mut schedule.retirement, task).await;
         self.query_renewal_info(&mut schedule.queries).await;
-        if has_turn {
-            self.take_turn(task).await;
+        if should_order {
+            self.try_order(task).await;
         }
     }
 
     /// Calls the other members if necessary, and returns `true` if this node should order now.
-    async fn has_turn(&self, schedule: &mut Schedule) -> bool {
+    async fn should_order(&self, schedule: &mut Schedule) -> bool {
         let needs_survey = schedule.surveyed_at.is_none_or(|at| {
             let is_due = self.record.lock().is_due(self.now());
-            self.may_order() || (is_due && at.elapsed() > IDLE_SURVEYS)
+            self.may_order() || (is_due && at.elapsed() > IDLE_SURVEY_INTERVAL)
         });
         let waiting_since = schedule.waiting_since.take();
         if !needs_survey {
@@ -203,13 +203,13 @@ impl Acme {
         }
         let survey = self.exchange(Vec::new()).await;
         schedule.surveyed_at = Some(Instant::now());
-        if !self.may_order() || survey.is_taken {
+        if !self.may_order() || survey.is_partner_ordering {
             return false;
         }
         let since = waiting_since.unwrap_or_else(Instant::now);
-        let has_turn = since.elapsed() >= self.delay(&survey);
-        schedule.waiting_since = (!has_turn).then_some(since);
-        has_turn
+        let should_order = since.elapsed() >= self.delay(&survey);
+        schedule.waiting_since = (!should_order).then_some(since);
+        should_order
     }
 
     /// Returns how long this node waits for other nodes to order first. The order of the nodes
@@ -219,14 +219,14 @@ impl Acme {
         let position = survey.partners.iter().filter(|id| **id < self.parts.me);
         let first = self.record.lock().attempts.failures as usize % nodes;
         let ahead = (position.count() + nodes - first) % nodes;
-        TURN * (ahead as u32 + u32::from(survey.has_silent_members))
+        ORDER_DELAY * (ahead as u32 + u32::from(survey.has_unreachable_members))
     }
 
     /// Orders a certificate unless another node is doing so. Each node sets its flag before it
     /// reads the others' flags, so at most one of two competing nodes orders.
-    async fn take_turn(&self, task: &Task) {
+    async fn try_order(&self, task: &Task) {
         self.is_ordering.store(true, SeqCst);
-        if !self.exchange(Vec::new()).await.is_taken && self.may_order() {
+        if !self.exchange(Vec::new()).await.is_partner_ordering && self.may_order() {
             self.update(|record| record.begin(self.now()));
             self.save().await;
             if let Err(error) = task.run(Attempt::new(self).run()).await {

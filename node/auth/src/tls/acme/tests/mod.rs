@@ -81,7 +81,7 @@ impl Scene {
         acme
     }
 
-    async fn trouble_after(&self, seconds: u64) -> String {
+    async fn problem_after(&self, seconds: u64) -> String {
         self.run_after(seconds).await.trouble().unwrap()
     }
 
@@ -133,13 +133,13 @@ async fn every_error_type_leads_to_recovery_or_advice() {
         for kind in kinds.split(' ') {
             let scene = Scene::new(&[A]).await;
             scene.fail("finalize", 400, problem(kind, "no"));
-            let trouble = scene.trouble_after(0).await;
+            let trouble = scene.problem_after(0).await;
             assert!(
                 trouble.contains(kind) && trouble.contains(advice),
                 "{trouble}"
             );
             scene.heal();
-            assert_eq!(scene.trouble_after(MINUTE).await, "", "{kind}");
+            assert_eq!(scene.problem_after(MINUTE).await, "", "{kind}");
             assert_eq!(
                 scene.counts(["newAccount", "newOrder"]),
                 accounts_and_orders,
@@ -161,10 +161,10 @@ async fn an_issued_certificate_survives_errors_and_restarts() {
         ("", 503, problem("serverInternal", "maintenance"), 3 * DAY),
     ] {
         scene.fail(resource, status, body);
-        assert_ne!(scene.trouble_after(pause).await, "", "{resource}");
+        assert_ne!(scene.problem_after(pause).await, "", "{resource}");
     }
     scene.heal();
-    assert_eq!(scene.trouble_after(HOUR).await, "");
+    assert_eq!(scene.problem_after(HOUR).await, "");
     assert_eq!(scene.counts(["newOrder", "finalize"]), [1, 1]);
 }
 
@@ -180,7 +180,7 @@ async fn a_crash_during_issuance_loses_no_certificate() {
         () = issuance => {}
         _ = scene.run_after(0) => panic!("the round ended before the crash"),
     }
-    assert_eq!(scene.trouble_after(MINUTE).await, "");
+    assert_eq!(scene.problem_after(MINUTE).await, "");
     assert_eq!(scene.counts(["newOrder", "order"]), [1, 1]);
 }
 
@@ -192,9 +192,9 @@ async fn an_order_that_the_ca_has_lost_is_replaced() {
         scene.run_after(0).await;
         scene.fail("order", status, json!(""));
         for _ in 0..3 {
-            assert_ne!(scene.trouble_after(pause).await, "");
+            assert_ne!(scene.problem_after(pause).await, "");
         }
-        assert_eq!(scene.trouble_after(pause).await, "");
+        assert_eq!(scene.problem_after(pause).await, "");
     }
 }
 
@@ -222,7 +222,7 @@ async fn the_cause_of_a_failure_is_reported_with_the_requested_pause() {
         let scene = Scene::new(&[A]).await;
         scene.ca.lock().retry_after = 2 * HOUR;
         scene.fail(resource, status, body);
-        let trouble = scene.trouble_after(0).await;
+        let trouble = scene.problem_after(0).await;
         assert!(trouble.contains(expected), "{trouble}");
     }
 }
@@ -237,7 +237,7 @@ async fn a_failing_name_expires_alone_and_returns_by_itself() {
         };
         scene.run_after(0).await;
         set(fault);
-        let trouble = scene.trouble_after(60 * DAY).await;
+        let trouble = scene.problem_after(60 * DAY).await;
         assert!(
             trouble.starts_with("the certificate for b.example is not renewed"),
             "{trouble}"
