@@ -109,9 +109,9 @@ async fn fill(dir: &TempDir, blobs: u64) -> Arc<LocalStore> {
     drop(store);
     // Eviction begins at 15/16 of the capacity that remains after reserving two segments and two
     // checkpoints.
-    let kept_free = 2 * StoreConfig::default().segment_bytes + 2 * 60 * blobs;
+    let reserved = 2 * StoreConfig::default().segment_bytes + 2 * 60 * blobs;
     let begun = Instant::now();
-    let store = open(dir, used / 15 * 16 + kept_free, Durability::Fsync);
+    let store = open(dir, used / 15 * 16 + reserved, Durability::Fsync);
     let (took, mib) = (begun.elapsed(), resident_bytes() >> 20);
     println!("a store of {blobs} blobs opens in {took:.2?}; the process has {mib} MiB");
     store

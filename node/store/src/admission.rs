@@ -34,7 +34,7 @@ use crate::{
 
 /// Maximum number of times that a write frees space. It must try again whenever another write takes
 /// that space first.
-const ADMISSION_TRIES: u32 = 16;
+const MAX_ADMISSION_ATTEMPTS: u32 = 16;
 
 /// Maximum time that a write waits for the compressor to free space before it is rejected.
 const COMPRESSION_WAIT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub(crate) struct Admission {
     pub(crate) compressor: Arc<CompressorControl>,
     /// A summary of what retention rules and pins retain, for error messages. The blocking mutex is
     /// held only to copy it.
-    pub(crate) kept: Mutex<String>,
+    pub(crate) retention_summary: Mutex<String>,
 }
 
 impl Admission {
@@ -71,7 +71,7 @@ impl Admission {
         };
         self.compressor.note_upload(bytes);
         let mut deadline = None;
-        for _ in 0..ADMISSION_TRIES {
+        for _ in 0..MAX_ADMISSION_ATTEMPTS {
             self.volume.check_writable()?;
             let limit = match scope {
                 EvictionScope::UsedBefore(_) => self.volume.high_water(),
@@ -111,8 +111,8 @@ impl Admission {
             {
                 self.horizon.raise(replica.last_use());
                 self.maintenance.wake();
-                let why = "no room for a copy without evicting more recently used blobs";
-                return Err(Error::Exhausted(why.into()));
+                let reason = "no room for a copy without evicting more recently used blobs";
+                return Err(Error::Exhausted(reason.into()));
             }
             if !self.headroom.fits(resource, blobs) {
                 let permitted = self.permit.wait().await;
@@ -160,8 +160,8 @@ impl Admission {
             return true;
         }
         let now = self.clock.now();
-        let is_kept = self.index.moment(now).keeps(blob.pass);
-        if blob.lease_seconds > 0 || is_kept || blob.digest.is_empty_blob() {
+        let is_retained = self.index.moment(now).is_valid_mark(blob.pass);
+        if blob.lease_seconds > 0 || is_retained || blob.digest.is_empty_blob() {
             return false;
         }
         let high_water = self.volume.high_water();
@@ -186,7 +186,7 @@ impl Admission {
     pub(crate) fn no_space(&self, bytes: u64) -> Error {
         let limit = self.volume.limit();
         let size = bytes_text(bytes);
-        let why = match self.volume.short_disk() {
+        let reason = match self.volume.short_disk() {
             Some(disk) => self.disk_is_full(&size, disk),
             None if bytes > limit => format!(
                 "{size} are more than this node may keep in all ({}); raise store.capacity",
@@ -196,28 +196,28 @@ impl Admission {
                 "no space for {size}: this node is full ({} of {}), and {}",
                 bytes_text(self.volume.used()),
                 bytes_text(limit),
-                self.why_nothing_is_evicted("raise store.capacity")
+                self.explain_no_eviction("raise store.capacity")
             ),
         };
-        self.volume.refuse(Some(bytes), why)
+        self.volume.reject_write(Some(bytes), reason)
     }
 
     /// Returns the error for a write that is rejected because index memory or inodes are exhausted,
     /// and records the rejection.
     pub(crate) fn exhausted(&self, resource: Resource) -> Error {
-        let why = match resource {
+        let reason = match resource {
             Resource::Index => format!(
                 "no memory for more blobs: the index of this node has its limit of {}, and {}",
                 self.headroom.blob_limit(),
-                self.why_nothing_is_evicted("raise its memory limit (node.memory_limit)")
+                self.explain_no_eviction("raise its memory limit (node.memory_limit)")
             ),
             Resource::Inodes => format!(
                 "no inodes for more files: the volume has {} left, and {}",
                 self.volume.free_inodes(),
-                self.why_nothing_is_evicted("remove other files, use a volume with more inodes")
+                self.explain_no_eviction("remove other files, use a volume with more inodes")
             ),
         };
-        self.volume.refuse(Some(u64::MAX), why)
+        self.volume.reject_write(Some(u64::MAX), reason)
     }
 
     /// Returns the message for a rejection caused by a full disk, which a larger `store.capacity`
@@ -227,10 +227,7 @@ impl Admission {
         let others = total.saturating_sub(free).saturating_sub(own);
         let advice = match others >= own {
             true => "; remove other files or enlarge the volume".to_owned(),
-            false => format!(
-                ", and {}",
-                self.why_nothing_is_evicted("enlarge the volume")
-            ),
+            false => format!(", and {}", self.explain_no_eviction("enlarge the volume")),
         };
         format!(
             "no space on the disk: {size} do not fit; of its {}, other files take {} and this \
@@ -243,22 +240,22 @@ impl Admission {
 
     /// Explains why nothing can be evicted, and lists the remedies. `grow` is the first remedy to
     /// suggest.
-    fn why_nothing_is_evicted(&self, grow: &str) -> String {
+    fn explain_no_eviction(&self, grow: &str) -> String {
         if !self.permit.holds() {
             return "it may have missed a pin, so it evicts nothing until it has reached a leader \
                     and caught up; see `weir status`"
                 .into();
         }
-        if self.index.lacks_marks() {
+        if self.index.has_lost_marks() {
             return "it lost its record of kept blobs in a crash, so it evicts nothing until the \
                     next retention pass has ended"
                 .into();
         }
-        let kept = self.kept.lock().clone();
-        let (kept, less) = match &*kept {
+        let retention_summary = self.retention_summary.lock().clone();
+        let (retained, less) = match &*retention_summary {
             "" => (String::new(), ""),
-            kept => (
-                format!(", or is kept (in the cluster: {kept})"),
+            summary => (
+                format!(", or is kept (in the cluster: {summary})"),
                 "keep less (`weir retention plan`), ",
             ),
         };
@@ -274,7 +271,7 @@ impl Admission {
             seconds => format!("; the next ends in {}", duration_text(seconds.into())),
         };
         format!(
-            "all that it has was uploaded, looked up or read within the setting `lease`{kept}; \
+            "all that it has was uploaded, looked up or read within the setting `lease`{retained}; \
              {grow}, add a node, {less}or shorten the lease (leases already granted keep their \
              length{next})"
         )

@@ -33,12 +33,12 @@ impl Capacity {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let refuse = || format!("{text:?}: expected {EXPECTED}");
+        let invalid = || format!("{text:?}: expected {EXPECTED}");
         match text.trim().strip_suffix('%') {
             Some(percent) => match percent.trim().parse() {
                 Ok(percent @ 1..=PERCENT_MAX) => Ok(Self::Percent(percent)),
                 Ok(_) => Err(format!("{text:?}: expected 1% to {PERCENT_MAX}%")),
-                Err(_) => Err(refuse()),
+                Err(_) => Err(invalid()),
             },
             None => parse_bytes(text)
                 .map(Self::Bytes)

@@ -163,11 +163,11 @@ impl CompressorControl {
 
     /// Sleeps for `time` between two slices of work, unless a write needs space. Returns `false` if
     /// the work must be abandoned.
-    pub(crate) fn rest(&self, time: Duration) -> bool {
+    pub(crate) fn sleep(&self, time: Duration) -> bool {
         let may_work = |it: &Requests| !it.stopped && it.pauses == 0;
-        let may_rest = |it: &mut Requests| may_work(it) && it.waiting.is_empty();
+        let may_sleep = |it: &mut Requests| may_work(it) && it.waiting.is_empty();
         let mut requests = self.requests.lock();
-        self.changed.wait_while_for(&mut requests, may_rest, time);
+        self.changed.wait_while_for(&mut requests, may_sleep, time);
         may_work(&requests)
     }
 }

@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn values_that_cannot_work_are_refused_by_name() {
         assert!(StoreConfig::default().check().is_ok());
-        for (text, why) in [
+        for (text, reason) in [
             ("segment_bytes = 100", "store.segment_bytes is 100"),
             ("capacity = 1000", "store.capacity is 1000"),
             ("capacity = 0", "store.capacity is 0"),
@@ -172,7 +172,7 @@ mod tests {
         ] {
             let config: StoreConfig = toml::from_str(text).unwrap();
             let error = config.check().unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
         assert!(toml::from_str::<StoreConfig>("segment_size = 1").is_err());
         assert!(toml::from_str::<StoreConfig>("durability = \"no\"").is_err());

@@ -93,8 +93,8 @@ impl OpenFileLimit {
     pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.0.clone().try_acquire_owned().map_err(|_| {
             shortage::note(Resource::OpenFiles);
-            let why = io::Error::other("raise this node's limit of open files");
-            Error::io("too many concurrent transfers of large blobs", why)
+            let cause = io::Error::other("raise this node's limit of open files");
+            Error::io("too many concurrent transfers of large blobs", cause)
         })
     }
 }

@@ -23,7 +23,7 @@ const TOUCHED: u32 = 1 << 31;
 const UNSAVED: u32 = 1 << 31;
 
 /// The lease expiry that stands for a blob protected by a retention mark.
-pub(crate) const KEPT: u32 = u32::MAX;
+pub(crate) const RETAINED: u32 = u32::MAX;
 
 /// The last use, lease and retention mark of a blob in the index. It can be updated without an
 /// exclusive lock.
@@ -67,7 +67,7 @@ pub(crate) struct Unsaved {
 pub(crate) struct LeaseGrant {
     /// The guaranteed expiry time. An existing lease that lasts at least this long is left
     /// unchanged.
-    pub(crate) least: u32,
+    pub(crate) min_end: u32,
     /// The new expiry time for a lease that would end before the guaranteed one. It is somewhat
     /// later, so that the lease of a frequently used blob is written to disk only occasionally.
     pub(crate) full: u32,
@@ -94,7 +94,7 @@ pub(crate) enum EvictionClass {
     /// The blob is not evicted until its lease expires.
     Leased,
     /// The blob has a retention mark, and is not evicted until another retention pass has ended.
-    Kept,
+    Retained,
     /// The blob has a second chance, because it was used since it was written or since eviction
     /// last spared it.
     Touched,
@@ -113,13 +113,13 @@ pub(crate) enum Source {
 
 impl Moment {
     /// Returns `true` if a mark from `pass` is still valid.
-    pub(crate) fn keeps(self, pass: u32) -> bool {
+    pub(crate) fn is_valid_mark(self, pass: u32) -> bool {
         pass > 0 && pass >= self.pass
     }
 
     /// Returns `lease_state` with its retention mark cleared if the mark has expired.
     pub(crate) fn without_expired_mark(self, lease_state: LeaseState) -> LeaseState {
-        let pass = if self.keeps(lease_state.pass) {
+        let pass = if self.is_valid_mark(lease_state.pass) {
             lease_state.pass
         } else {
             0
@@ -147,18 +147,18 @@ impl LeaseState {
         }
     }
 
-    /// Returns the store time until which the blob cannot be evicted, or [`KEPT`] if it has a
+    /// Returns the store time until which the blob cannot be evicted, or [`RETAINED`] if it has a
     /// retention mark.
     pub(crate) fn protected_until(self) -> u32 {
         match self.pass {
             0 => self.lease_end,
-            _ => KEPT,
+            _ => RETAINED,
         }
     }
 
     /// Returns `true` if a lease or a valid retention mark protects the blob.
     pub(crate) fn is_protected(self, moment: Moment) -> bool {
-        self.lease_end > moment.now || moment.keeps(self.pass)
+        self.lease_end > moment.now || moment.is_valid_mark(self.pass)
     }
 
     /// Returns the store time of the last use.
@@ -177,17 +177,17 @@ impl LeaseGrant {
         if lease_seconds == 0 {
             return Self::until(0);
         }
-        let least = lease_end(now, lease_seconds);
-        let full = least.saturating_add(lease_seconds / SPARE_PART);
+        let min_end = lease_end(now, lease_seconds);
+        let full = min_end.saturating_add(lease_seconds / SPARE_PART);
         Self {
-            least,
+            min_end,
             full: full.min(TIME_MAX),
         }
     }
 
     /// Returns the shorter of this grant and a grant of `seconds` that starts at `now`.
     pub(crate) fn at_most(self, now: u32, seconds: u32) -> Self {
-        match seconds < self.least.saturating_sub(now) {
+        match seconds < self.min_end.saturating_sub(now) {
             true => Self::of(now, seconds),
             false => self,
         }
@@ -196,7 +196,7 @@ impl LeaseGrant {
     /// Returns a grant that expires exactly at `lease_end`.
     pub(crate) fn until(lease_end: u32) -> Self {
         Self {
-            least: lease_end,
+            min_end: lease_end,
             full: lease_end,
         }
     }
@@ -243,12 +243,12 @@ impl AtomicLeaseState {
     /// Extends the lease without counting as a use. Returns the lease's expiry if that is not on
     /// disk yet, and otherwise 0.
     pub(crate) fn extend_lease(&self, grant: LeaseGrant) -> u32 {
-        raise(&self.lease_end, grant.least, grant.full)
+        raise(&self.lease_end, grant.min_end, grant.full)
     }
 
     /// Marks the blob as retained by `pass`, without counting as a use. Returns the pass if the
     /// mark is not on disk yet, and otherwise 0.
-    pub(crate) fn keep(&self, pass: u32) -> u32 {
+    pub(crate) fn mark_retained(&self, pass: u32) -> u32 {
         raise(&self.pass, pass, pass)
     }
 
@@ -281,8 +281,8 @@ impl AtomicLeaseState {
     }
 
     pub(crate) fn eviction_class(&self, moment: Moment) -> EvictionClass {
-        if moment.keeps(self.pass()) {
-            EvictionClass::Kept
+        if moment.is_valid_mark(self.pass()) {
+            EvictionClass::Retained
         } else if self.lease_end() > moment.now {
             EvictionClass::Leased
         } else if self.access.load(Relaxed) & TOUCHED != 0 {
@@ -301,7 +301,7 @@ impl AtomicLeaseState {
             digest,
             idle_seconds: now.saturating_sub(self.access()),
             lease_seconds: self.lease_end().max(lease_floor).saturating_sub(now),
-            pass: if moment.keeps(pass) { pass } else { 0 },
+            pass: if moment.is_valid_mark(pass) { pass } else { 0 },
         }
     }
 
@@ -318,7 +318,7 @@ impl AtomicLeaseState {
         // Allow one second of slack, because both times are rounded down to whole seconds.
         idle.saturating_add(1) >= held.idle_seconds
             && leased <= held.lease_seconds.saturating_add(1)
-            && (pass <= held.pass || !moment.keeps(pass))
+            && (pass <= held.pass || !moment.is_valid_mark(pass))
     }
 }
 
@@ -355,13 +355,13 @@ impl Source {
     }
 }
 
-/// Raises `number` to `full` if it is less than `least`. Returns the resulting value if that is not
+/// Raises `number` to `full` if it is less than `min_end`. Returns the resulting value if that is not
 /// on disk yet, and otherwise 0.
-fn raise(number: &AtomicU32, least: u32, full: u32) -> u32 {
+fn raise(number: &AtomicU32, min_end: u32, full: u32) -> u32 {
     let mut held = number.load(Relaxed);
     loop {
         let current = held & !UNSAVED;
-        if current >= least {
+        if current >= min_end {
             return if held == current { 0 } else { current };
         }
         match number.compare_exchange_weak(held, full | UNSAVED, Relaxed, Relaxed) {
@@ -456,7 +456,7 @@ mod tests {
         assert_eq!(
             grant(100),
             LeaseGrant {
-                least: 501,
+                min_end: 501,
                 full: 601
             }
         );
@@ -479,8 +479,8 @@ mod tests {
         let blob = lease_state(100, 0);
         let class = |pass| blob.eviction_class(Moment { now: 500, pass });
         assert_eq!(class(0), EvictionClass::Cold);
-        assert_eq!(blob.keep(3), 3);
-        assert_eq!([0, 2, 3].map(class), [EvictionClass::Kept; 3]);
+        assert_eq!(blob.mark_retained(3), 3);
+        assert_eq!([0, 2, 3].map(class), [EvictionClass::Retained; 3]);
         assert_eq!(class(4), EvictionClass::Cold);
         // Another node adopts the mark, unless it has expired.
         let digest = Digest::of(b"weir");
@@ -488,13 +488,13 @@ mod tests {
         assert_eq!((held(3).pass, held(4).pass), (3, 0));
         let listed = held(3);
         assert!(blob.is_unchanged_since(&listed, at(500)));
-        assert_eq!(blob.keep(2), 3, "not on disk yet");
+        assert_eq!(blob.mark_retained(2), 3, "not on disk yet");
         blob.saved(Unsaved {
             lease_end: 0,
             pass: 3,
         });
-        assert_eq!(blob.keep(3), 0);
-        assert_eq!(blob.keep(4), 4);
+        assert_eq!(blob.mark_retained(3), 0);
+        assert_eq!(blob.mark_retained(4), 4);
         assert!(!blob.is_unchanged_since(&listed, at(500)));
         // A blob that a later pass no longer retains may be dropped.
         assert!(blob.is_unchanged_since(&listed, Moment { now: 500, pass: 5 }));

@@ -10,7 +10,7 @@ use crate::{error::closed, headroom::Resource};
 
 /// The interval between maintenance rounds in an idle store. It bounds the time to notice that the
 /// volume has vanished or has free space again.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The queue of requests to the maintenance thread.
 #[derive(Default)]
@@ -56,14 +56,14 @@ pub(crate) enum EvictionScope {
 pub(crate) struct SpaceRequest {
     pub(crate) bytes: u64,
     pub(crate) scope: EvictionScope,
-    pub(crate) answer: oneshot::Sender<Result<(), Error>>,
+    pub(crate) response: oneshot::Sender<Result<(), Error>>,
 }
 
 impl MaintenanceQueue {
     /// Requests an eviction that frees `bytes`, and waits for the result. Another write may take
     /// the freed space first.
     pub(crate) async fn free_space(&self, bytes: u64, scope: EvictionScope) -> Result<(), Error> {
-        let (answer, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
             if requests.stopped {
@@ -72,17 +72,17 @@ impl MaintenanceQueue {
             requests.waiting.push(SpaceRequest {
                 bytes,
                 scope,
-                answer,
+                response,
             });
             self.changed.notify_one();
         }
-        answered.await.map_err(|_| closed())?
+        receiver.await.map_err(|_| closed())?
     }
 
     /// Rewrites a sealed segment on the maintenance thread, where it cannot race with an eviction
     /// or a checkpoint. Blocks until the old segment is deleted.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
-        let (response, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
             if requests.stopped {
@@ -92,7 +92,7 @@ impl MaintenanceQueue {
             requests.due = true;
             self.changed.notify_one();
         }
-        answered.blocking_recv().map_err(|_| closed())?
+        receiver.blocking_recv().map_err(|_| closed())?
     }
 
     /// Notifies the maintenance thread that a new segment was created.
@@ -128,7 +128,7 @@ impl MaintenanceQueue {
         self.changed.notify_one();
     }
 
-    /// Waits up to [`CHECK_EVERY`] for work, and returns the waiting space requests. Returns `None`
+    /// Waits up to [`CHECK_INTERVAL`] for work, and returns the waiting space requests. Returns `None`
     /// once the queue is stopped.
     pub(crate) fn take(&self) -> Option<Vec<SpaceRequest>> {
         let mut requests = self.requests.lock();
@@ -140,7 +140,7 @@ impl MaintenanceQueue {
                 requests.due = false;
                 return Some(std::mem::take(&mut requests.waiting));
             }
-            let waited = self.changed.wait_for(&mut requests, CHECK_EVERY);
+            let waited = self.changed.wait_for(&mut requests, CHECK_INTERVAL);
             requests.due |= waited.timed_out();
         }
     }
@@ -159,11 +159,11 @@ impl MaintenanceQueue {
         self.requests.lock().dropped.extend(segments);
     }
 
-    /// Returns `true` and resets the count if at least `least` segments were created since the last
+    /// Returns `true` and resets the count if at least `min_count` segments were created since the last
     /// reset.
-    pub(crate) fn take_segments_begun(&self, least: u64) -> bool {
+    pub(crate) fn take_segments_begun(&self, min_count: u64) -> bool {
         let mut requests = self.requests.lock();
-        let is_reached = requests.segments_begun >= least;
+        let is_reached = requests.segments_begun >= min_count;
         if is_reached {
             requests.segments_begun = 0;
         }

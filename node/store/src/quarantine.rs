@@ -179,8 +179,8 @@ impl Quarantine {
 
     /// Moves a damaged file into the quarantine directory. This is best effort: if the volume is
     /// not writable, the file stays and is found damaged again.
-    pub(crate) fn move_file(&self, digest: &Digest, why: &str) {
-        self.note(Some(*digest), &format!("file: {why}"));
+    pub(crate) fn move_file(&self, digest: &Digest, reason: &str) {
+        self.note(Some(*digest), &format!("file: {reason}"));
         if self.volume.fenced().is_some() {
             return;
         }

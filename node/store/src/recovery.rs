@@ -53,7 +53,7 @@ struct Findings {
     displaced: Vec<(SmallKey, LeaseState)>,
     /// Records whose timestamps a client may have forged, each with its claimed write time and
     /// lease state.
-    doubtful: Vec<(Digest, u32, LeaseState)>,
+    untrusted: Vec<(Digest, u32, LeaseState)>,
 }
 
 /// The parts of a store that recovery restores from the disk.
@@ -156,10 +156,10 @@ impl Recovery<'_> {
         let number = head.as_ref().map(|head| head.number);
         let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
         findings.time = findings.time.max(restored.time);
-        if self.index.counts().totals().0 == 0 || !findings.doubtful.is_empty() {
+        if self.index.counts().totals().0 == 0 || !findings.untrusted.is_empty() {
             findings.time = findings.time.max(INITIAL_TIME);
         }
-        self.restore_doubtful(&findings);
+        self.restore_untrusted(&findings);
         match head {
             _ if !restored.complete => self.index.set_crashed(findings.time),
             Some(head) => self.index.restore_lease_floor(head.lease_floor, head.time),
@@ -173,9 +173,9 @@ impl Recovery<'_> {
 
     /// Restores the last use and lease of records with untrusted timestamps. They do not advance
     /// the store time: a record that claims a later time counts as written now.
-    fn restore_doubtful(&self, findings: &Findings) {
+    fn restore_untrusted(&self, findings: &Findings) {
         let now = findings.time;
-        for (digest, time, claimed) in &findings.doubtful {
+        for (digest, time, claimed) in &findings.untrusted {
             let ahead = time.saturating_sub(now);
             let lease_state = LeaseState {
                 access: claimed.last_use().min(now),
@@ -324,10 +324,10 @@ impl Recovery<'_> {
                 digest,
                 time,
                 lease_state,
-                is_doubtful,
+                is_untrusted,
             } => {
-                if is_doubtful {
-                    findings.doubtful.push((digest, time, lease_state));
+                if is_untrusted {
+                    findings.untrusted.push((digest, time, lease_state));
                     found.push((digest, extent, LeaseState::default()));
                 } else {
                     findings.time = findings.time.max(time);
@@ -339,7 +339,7 @@ impl Recovery<'_> {
         .map_err(OpenError::io("cannot read a segment"))?;
         if newest {
             damage.retain(|item| match item {
-                ScanItem::Damaged { offset, .. } => !scanned.may_be_cut(*offset),
+                ScanItem::Damaged { offset, .. } => !scanned.may_be_torn(*offset),
                 ScanItem::Record { .. } => false,
             });
         }

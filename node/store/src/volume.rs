@@ -63,7 +63,7 @@ pub(crate) struct Volume {
     free_inodes: AtomicU64,
     /// The last write that was rejected for lack of space. The blocking mutex is held only to read
     /// or replace it.
-    refused: Mutex<Option<Rejection>>,
+    last_rejection: Mutex<Option<Rejection>>,
     fenced: OnceLock<String>,
     closed: AtomicBool,
 }
@@ -81,7 +81,7 @@ struct Rejection {
     /// The space that the write requested. It is `None` if the disk itself reported that it is
     /// full, whatever free space it claims to have.
     bytes: Option<u64>,
-    why: String,
+    reason: String,
 }
 
 /// Space reserved for a write. On drop, it releases the part that was not turned into stored bytes.
@@ -106,7 +106,7 @@ impl Volume {
             short_disk: Mutex::new(None),
             used: AtomicU64::new(0),
             free_inodes: AtomicU64::new(u64::MAX),
-            refused: Mutex::new(None),
+            last_rejection: Mutex::new(None),
             fenced: OnceLock::new(),
             closed: AtomicBool::new(false),
         }
@@ -114,13 +114,14 @@ impl Volume {
 
     /// Fails if the volume is fenced or stalled, or if the store is closed.
     pub(crate) fn check_writable(&self) -> Result<(), Error> {
-        if let Some(why) = self.fenced.get() {
-            return Err(Error::Fenced(why.clone()));
+        if let Some(reason) = self.fenced.get() {
+            return Err(Error::Fenced(reason.clone()));
         }
         if self.is_closed() {
             return Err(closed());
         }
-        self.stalled().map_or(Ok(()), |why| Err(Error::Fenced(why)))
+        self.stalled()
+            .map_or(Ok(()), |reason| Err(Error::Fenced(reason)))
     }
 
     /// Returns the reason why the volume is stalled, or `None` if it is not.
@@ -172,56 +173,59 @@ impl Volume {
             ));
         }
         if is_full(error) {
-            return self.refuse(None, format!("no space on the disk: {doing}: {error}"));
+            return self.reject_write(None, format!("no space on the disk: {doing}: {error}"));
         }
         self.fence(doing, error)
     }
 
     /// Returns the error for a write that is rejected for lack of space, and remembers it for the
     /// status report. `bytes` is the space that the write requested, if known.
-    pub(crate) fn refuse(&self, bytes: Option<u64>, why: String) -> Error {
-        let refusal = Rejection {
+    pub(crate) fn reject_write(&self, bytes: Option<u64>, reason: String) -> Error {
+        let rejection = Rejection {
             at: Instant::now(),
             bytes,
-            why: why.clone(),
+            reason: reason.clone(),
         };
-        *self.refused.lock() = Some(refusal);
-        Error::Exhausted(why)
+        *self.last_rejection.lock() = Some(rejection);
+        Error::Exhausted(reason)
     }
 
     /// Keeps the current rejection in the status report for its full duration, even if space
     /// becomes free in the meantime.
     pub(crate) fn keep_rejecting(&self) {
-        let mut refused = self.refused.lock();
-        if let Some(bytes) = refused.as_mut().and_then(|refusal| refusal.bytes.as_mut()) {
+        let mut last_rejection = self.last_rejection.lock();
+        if let Some(bytes) = last_rejection
+            .as_mut()
+            .and_then(|rejection| rejection.bytes.as_mut())
+        {
             *bytes = u64::MAX;
         }
     }
 
     /// Returns the reason why writes are currently being rejected, if a write was rejected recently
     /// and there is still no space for it.
-    pub(crate) fn refuses(&self) -> Option<String> {
-        let refused = self.refused.lock();
-        let refusal = refused.as_ref()?;
+    pub(crate) fn rejection_reason(&self) -> Option<String> {
+        let last_rejection = self.last_rejection.lock();
+        let rejection = last_rejection.as_ref()?;
         let has_space = |bytes| self.used().saturating_add(bytes) <= self.limit();
-        let refuses = !refusal.bytes.is_some_and(has_space);
-        (refusal.at.elapsed() < REJECTION_AGE && refuses).then(|| refusal.why.clone())
+        let is_rejecting = !rejection.bytes.is_some_and(has_space);
+        (rejection.at.elapsed() < REJECTION_AGE && is_rejecting).then(|| rejection.reason.clone())
     }
 
     /// Clears a rejection caused by a full disk, because the disk has just allocated a new file in
     /// full.
     pub(crate) fn file_created(&self) {
-        let mut refused = self.refused.lock();
-        refused.take_if(|refusal| refusal.bytes.is_none());
+        let mut last_rejection = self.last_rejection.lock();
+        last_rejection.take_if(|rejection| rejection.bytes.is_none());
     }
 
     /// Fences the volume permanently, because written data may have been lost.
     pub(crate) fn fence(&self, doing: &str, error: &io::Error) -> Error {
-        let why = self.fenced.get_or_init(|| {
+        let reason = self.fenced.get_or_init(|| {
             tracing::error!(doing, %error, "volume fenced; the node goes on without it");
             format!("{doing}: {error}")
         });
-        Error::Fenced(why.clone())
+        Error::Fenced(reason.clone())
     }
 
     /// Fences the volume if the store's directory is no longer at its path. Later writes would
@@ -351,11 +355,12 @@ impl Volume {
             Ok((total, free)) => {
                 let capacity = self.configured.on(total).min(self.capacity_max);
                 self.capacity.store(capacity, Relaxed);
-                let there = self.used().saturating_add(free);
-                let most = there.min(capacity.saturating_sub(checkpoint));
-                *self.short_disk.lock() = (most == there).then_some(DiskSpace { total, free });
-                let kept_free = self.reserve.saturating_add(checkpoint);
-                self.limit.store(most.saturating_sub(kept_free), Relaxed);
+                let available = self.used().saturating_add(free);
+                let usable = available.min(capacity.saturating_sub(checkpoint));
+                *self.short_disk.lock() =
+                    (usable == available).then_some(DiskSpace { total, free });
+                let reserved = self.reserve.saturating_add(checkpoint);
+                self.limit.store(usable.saturating_sub(reserved), Relaxed);
             }
             Err(error) => tracing::warn!(%error, "cannot read the space of the volume"),
         }
@@ -369,7 +374,7 @@ impl Reservation {
     }
 
     /// Turns part of the reservation into stored bytes, which are not released.
-    pub(crate) fn keep(&mut self, bytes: u64) {
+    pub(crate) fn commit(&mut self, bytes: u64) {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 }

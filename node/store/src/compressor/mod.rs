@@ -47,14 +47,14 @@ const LEVEL: i32 = 3;
 const MIN_SAVING: u64 = 64;
 
 /// Interval between two checks for a backlog.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a backlog accumulates before a round starts, unless the store is nearly full. This is
 /// also the minimum interval at which the active segment is sealed for compression.
-const COLLECT: Duration = Duration::from_secs(15);
+const COLLECT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The delay before the next round after a failure, such as a full disk.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Maximum number of segments and files in one round. The next round starts again with the newest
 /// uploads.
@@ -105,10 +105,10 @@ impl Compressor {
     pub(crate) fn run(&self) {
         let (task, mut throttle) = (Task::new("compression"), Throttle::background(self));
         let (mut collecting_since, mut not_before) = (Instant::now(), Instant::now());
-        while self.control.idle(CHECK_EVERY) {
+        while self.control.idle(CHECK_INTERVAL) {
             let is_busy = throttle.load() == Load::Uploads;
             let is_needed = self.control.release_writes(self.free_bytes());
-            let is_collected = collecting_since.elapsed() >= COLLECT;
+            let is_collected = collecting_since.elapsed() >= COLLECT_INTERVAL;
             if !self.control.is_enabled() || self.index.counts().footprint().backlog == 0 {
                 collecting_since = Instant::now();
             } else if (is_needed || is_collected || self.is_nearly_full())
@@ -126,7 +126,7 @@ impl Compressor {
                     if !self.volume.is_closed() {
                         tracing::warn!(%error, "compression is suspended for a while");
                     }
-                    not_before = Instant::now() + RETRY;
+                    not_before = Instant::now() + RETRY_DELAY;
                 }
                 if is_collected {
                     collecting_since = Instant::now();

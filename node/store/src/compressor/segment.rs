@@ -148,14 +148,14 @@ impl Compressor {
     /// Returns a neighbouring segment that is small enough to be merged into a new segment of `len`
     /// bytes.
     fn next_to_absorb(&self, neighbours: &Neighbours, len: u64) -> Option<Arc<Segment>> {
-        let most = (2 * len)
+        let max_len = (2 * len)
             .min(self.segment_bytes / SHORT)
             .min(self.segment_bytes.saturating_sub(len));
         let nearest = [&neighbours.older, &neighbours.newer].map(|side| side.last());
         let nearest = nearest.into_iter().flatten();
         nearest
             .filter_map(|it| self.segments.get(it.number))
-            .find(|it| !it.is_active() && it.end() <= most)
+            .find(|it| !it.is_active() && it.end() <= max_len)
     }
 
     /// Copies the blobs of a sealed segment into the new segment, compressing those in the backlog.

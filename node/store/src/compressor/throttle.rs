@@ -68,8 +68,8 @@ impl<'a> Throttle<'a> {
         compressor.volume.check_writable()?;
         if self.is_background {
             compressor.control.release_writes(compressor.free_bytes());
-            let rest = rest(worked, self.load(), compressor.is_nearly_full());
-            if !compressor.control.rest(rest) {
+            let pause = pause(worked, self.load(), compressor.is_nearly_full());
+            if !compressor.control.sleep(pause) {
                 return Err(Abort::Interrupted);
             }
         }
@@ -107,7 +107,7 @@ pub(super) enum Load {
 }
 
 /// Returns how long to pause after working for `worked`.
-fn rest(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
+fn pause(worked: Duration, load: Load, is_nearly_full: bool) -> Duration {
     let factor = match (load, is_nearly_full) {
         (Load::Uploads, false) => 31.0,
         (Load::Uploads, true) => 4.0,
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn the_compressor_yields_to_requests_but_never_stops() {
         let percent_of_a_core = |load, is_nearly_full| {
-            100 * SLICE.as_micros() / (SLICE + rest(SLICE, load, is_nearly_full)).as_micros()
+            100 * SLICE.as_micros() / (SLICE + pause(SLICE, load, is_nearly_full)).as_micros()
         };
         assert_eq!(percent_of_a_core(Load::Uploads, false), 3);
         assert_eq!(percent_of_a_core(Load::Uploads, true), 20);
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(percent_of_a_core(Load::Light, false), 66);
         assert_eq!(percent_of_a_core(Load::Light, true), 100);
         assert_eq!(
-            rest(Duration::from_secs(9), Load::Uploads, false),
+            pause(Duration::from_secs(9), Load::Uploads, false),
             MAX_PAUSE
         );
     }

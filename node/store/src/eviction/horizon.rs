@@ -179,11 +179,11 @@ mod tests {
                 .collect();
             let mut model = Model::default();
             // Each round permanently settles at least one blob.
-            let at_rest = (0..=blobs.len()).any(|_| {
+            let is_settled = (0..=blobs.len()).any(|_| {
                 let came_of = blobs.iter().filter(|blob| model.offer(blob)).count();
                 came_of == 0
             });
-            prop_assert!(at_rest);
+            prop_assert!(is_settled);
             prop_assert!(model.used() <= HIGH_WATER);
         }
     }

@@ -94,21 +94,21 @@ impl Eviction {
         };
         // On a full disk, surviving blobs cannot be moved. Evicting candidates without survivors
         // frees the space for that.
-        let (mut refused, mut is_any_gone) = (None, false);
+        let (mut disk_full_error, mut is_any_removed) = (None, false);
         for rank in victims {
-            let gone = match rank.1 {
+            let is_removed = match rank.1 {
                 CandidateId::Segment(number)
-                    if refused.is_some() && self.has_survivors(number, now) =>
+                    if disk_full_error.is_some() && self.has_survivors(number, now) =>
                 {
                     false
                 }
                 CandidateId::Segment(number) => {
                     match self.remover.evict_segment(number, now, &is_cold) {
                         Err(error @ Error::Exhausted(_)) => {
-                            refused = Some(error);
+                            disk_full_error = Some(error);
                             false
                         }
-                        gone => gone?,
+                        is_removed => is_removed?,
                     }
                 }
                 CandidateId::File(prefix, namespace) => match self.index.file(&prefix, namespace) {
@@ -116,12 +116,12 @@ impl Eviction {
                     None => true,
                 },
             };
-            if gone {
+            if is_removed {
                 order.remove(&rank);
-                is_any_gone = true;
+                is_any_removed = true;
             }
         }
-        if let Some(error) = refused.filter(|_| !is_any_gone) {
+        if let Some(error) = disk_full_error.filter(|_| !is_any_removed) {
             return Err(error);
         }
         Ok(Evicted {

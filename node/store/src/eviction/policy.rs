@@ -24,7 +24,7 @@ use std::{
 use crate::{
     clock::TIME_MAX,
     layout::Prefix,
-    lease_state::{AtomicLeaseState, EvictionClass, KEPT, Moment},
+    lease_state::{AtomicLeaseState, EvictionClass, Moment, RETAINED},
 };
 
 /// A candidate is worth evicting if that frees at least 1/`GOOD_YIELD` of it, which pays for
@@ -133,7 +133,7 @@ impl Candidate {
     /// Adds one of the candidate's blobs to its totals.
     pub(crate) fn count(&mut self, bytes: u64, lease_state: &AtomicLeaseState, moment: Moment) {
         match lease_state.eviction_class(moment) {
-            EvictionClass::Kept => self.leases.push((KEPT, bytes)),
+            EvictionClass::Retained => self.leases.push((RETAINED, bytes)),
             EvictionClass::Leased => self.leases.push((lease_state.lease_end(), bytes)),
             EvictionClass::Touched => {
                 self.touched += bytes;
@@ -149,13 +149,13 @@ impl Candidate {
         self.bytes.saturating_sub(leased)
     }
 
-    fn is_worthwhile(&self, gain: u64, least: u64) -> bool {
-        gain > 0 && gain >= self.bytes / least
+    fn is_worthwhile(&self, gain: u64, min_yield: u64) -> bool {
+        gain > 0 && gain >= self.bytes / min_yield
     }
 
     /// Returns the store time at which enough leases have expired to make evicting this candidate
     /// worthwhile.
-    fn worthwhile_from(&mut self) -> u32 {
+    fn evictable_at(&mut self) -> u32 {
         self.leases.sort_unstable();
         let mut idle = self.idle();
         for (end, bytes) in &self.leases {
@@ -181,7 +181,7 @@ impl EvictionOrder {
     /// there is none or all are retained.
     pub(crate) fn next_lease_end(&self) -> Option<u32> {
         let (until, _) = self.leased.first()?;
-        (*until != KEPT).then_some(*until)
+        (*until != RETAINED).then_some(*until)
     }
 
     /// Removes an evicted candidate from the order.
@@ -205,8 +205,11 @@ impl EvictionOrder {
 
     /// Schedules all retained candidates to be examined again, because a retention pass has ended.
     pub(crate) fn release(&mut self) {
-        let kept = self.leased.split_off(&(KEPT, (0, CandidateId::Segment(0))));
-        self.released.extend(kept.into_iter().map(|(_, rank)| rank));
+        let retained = self
+            .leased
+            .split_off(&(RETAINED, (0, CandidateId::Segment(0))));
+        self.released
+            .extend(retained.into_iter().map(|(_, rank)| rank));
     }
 
     /// Schedules a candidate to be examined before its leases expire, because blobs were dropped
@@ -216,9 +219,9 @@ impl EvictionOrder {
     }
 
     /// Moves the next batch of released candidates into the evictable set.
-    fn take_released(&mut self, most: usize) {
+    fn take_released(&mut self, max_count: usize) {
         let released = std::iter::from_fn(|| self.released.pop_first());
-        self.idle.extend(released.take(most));
+        self.idle.extend(released.take(max_count));
     }
 
     /// Plans an eviction that satisfies `demand`, or frees as much as possible if that cannot be
@@ -258,7 +261,7 @@ impl EvictionOrder {
     /// Returns the bytes that evicting the candidate would free, if it should be evicted now.
     /// Otherwise gives it a new rank and returns `None`.
     fn evaluate(&mut self, rank: Rank, source: &mut impl CandidateSource) -> Option<u64> {
-        let (turn, id) = rank;
+        let (ranked_use, id) = rank;
         self.low_yield.remove(&rank);
         let Some(mut candidate) = source.load(id) else {
             self.idle.remove(&rank);
@@ -271,7 +274,7 @@ impl EvictionOrder {
             last_use = last_use.max(candidate.last_touch);
             if !candidate.is_worthwhile(gain, GOOD_YIELD) {
                 self.idle.remove(&rank);
-                self.leased.insert((candidate.worthwhile_from(), rank));
+                self.leased.insert((candidate.evictable_at(), rank));
                 if candidate.is_worthwhile(gain, MIN_YIELD) {
                     self.low_yield.insert(rank);
                 }
@@ -279,7 +282,7 @@ impl EvictionOrder {
             }
             source.clear_second_chance();
         }
-        if last_use > turn {
+        if last_use > ranked_use {
             self.idle.remove(&rank);
             self.idle.insert((last_use, id));
             return None;

@@ -54,7 +54,7 @@ fn leased(bytes: u64, access: u32, lease_end: u32) -> (u64, LeaseState) {
     (bytes, lease_state)
 }
 
-fn kept(bytes: u64, access: u32, pass: u32) -> (u64, LeaseState) {
+fn retained(bytes: u64, access: u32, pass: u32) -> (u64, LeaseState) {
     let (bytes, lease_state) = cold(bytes, access);
     (
         bytes,
@@ -216,10 +216,10 @@ fn segments_that_yield_little_wait_until_there_is_nothing_better() {
 /// at a time.
 #[test]
 fn what_a_retention_pass_lets_go_is_found_whatever_else_it_keeps() {
-    const KEPT_ONES: u32 = 1_000;
-    let candidates = (0..KEPT_ONES).map(|number| {
+    const RETAINED_COUNT: u32 = 1_000;
+    let candidates = (0..RETAINED_COUNT).map(|number| {
         let pass = if number == 900 { 1 } else { 2 };
-        let blobs = vec![kept(BYTES, number, pass)];
+        let blobs = vec![retained(BYTES, number, pass)];
         (CandidateId::Segment(number), number, blobs)
     });
     let young = (file(1), 5_000, vec![cold(BYTES, 5_000)]);

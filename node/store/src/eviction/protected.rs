@@ -14,7 +14,7 @@ use weir_core::throttle::DutyCycle;
 use crate::{index::Index, lease_state::Moment};
 
 /// The duty cycle of full index scans. They take at most a twentieth of the time.
-pub(super) const SCANS: DutyCycle =
+pub(super) const SCAN_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(19.0, Duration::from_secs(600)).at_least(Duration::from_secs(1));
 
 /// The protected bytes of each namespace, as of the last index scan.
@@ -23,7 +23,7 @@ pub(super) struct ProtectedBytes {
     scanned: HashMap<u32, u64>,
     /// The cumulative bytes added to each namespace when the scan started.
     added: HashMap<u32, u64>,
-    again_at: Option<Instant>,
+    next_scan_at: Option<Instant>,
 }
 
 impl ProtectedBytes {
@@ -46,12 +46,12 @@ impl ProtectedBytes {
         Self {
             scanned,
             added,
-            again_at: Some(Instant::now() + SCANS.pause(begun.elapsed())),
+            next_scan_at: Some(Instant::now() + SCAN_DUTY_CYCLE.pause(begun.elapsed())),
         }
     }
 
     pub(super) fn is_current(&self) -> bool {
-        self.again_at.is_some_and(|at| Instant::now() < at)
+        self.next_scan_at.is_some_and(|at| Instant::now() < at)
     }
 
     pub(super) fn estimate(&self, index: &Index) -> HashMap<u32, u64> {

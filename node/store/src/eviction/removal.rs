@@ -94,17 +94,17 @@ impl Remover {
         let mut held: Vec<_> = held.map(|blob| (blob.digest(), blob.extent)).collect();
         held.retain(|(digest, extent)| {
             let should_evict = self.counted(digest, extent.stored_len(), now, should_evict);
-            let is_gone = self
+            let is_removed = self
                 .index
                 .remove_small_if(digest, extent.location, should_evict);
-            if is_gone && digest.space.kind == BlobKind::ActionResult {
+            if is_removed && digest.space.kind == BlobKind::ActionResult {
                 let event = ResultEvent {
                     at: unix_now(),
                     refused: None,
                 };
                 self.results.add(ActionKey::of_record(digest), event);
             }
-            !is_gone
+            !is_removed
         });
         self.move_blobs(&segment, &held)?;
         // The moved blobs are in newer segments. Even with `os` durability, those must be on disk

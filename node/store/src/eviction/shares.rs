@@ -21,7 +21,7 @@ use weir_core::{Error, types::units::display::bytes_text};
 
 use super::{
     policy::CandidateId,
-    protected::{ProtectedBytes, SCANS},
+    protected::{ProtectedBytes, SCAN_DUTY_CYCLE},
     removal::Remover,
 };
 use crate::{
@@ -62,7 +62,7 @@ pub(crate) struct Shares {
 #[derive(Default)]
 struct OverShareScan {
     candidates: Vec<(u32, CandidateId)>,
-    again_at: Option<Instant>,
+    next_scan_at: Option<Instant>,
 }
 
 impl Shares {
@@ -169,10 +169,10 @@ impl Shares {
 
     /// Returns the error for an upload of an instance that is over its share. This is a configured
     /// limit, so it is not reported as a problem of the volume.
-    pub(crate) fn reject(&self, bytes: u64, why: &str) -> Error {
+    pub(crate) fn reject(&self, bytes: u64, reason: &str) -> Error {
         *self.rejected.lock() = Some(Instant::now());
         Error::Exhausted(format!(
-            "no space for {}: {why}, and this instance has more than its share, all of which is \
+            "no space for {}: {reason}, and this instance has more than its share, all of which is \
              kept or was uploaded, looked up or read within the setting `lease`; give it a larger \
              share in the access rules, or try again later",
             bytes_text(bytes)
@@ -212,8 +212,10 @@ impl Shares {
             }
         });
         let mut worthwhile = YIELDS.into_iter().map(|part| {
-            let least = self.segment_bytes / part;
-            let segments = segments.iter().filter(|(_, (bytes, _))| *bytes >= least);
+            let min_bytes = self.segment_bytes / part;
+            let segments = segments
+                .iter()
+                .filter(|(_, (bytes, _))| *bytes >= min_bytes);
             let ranked = segments.map(|(number, (_, used))| (*used, CandidateId::Segment(*number)));
             ranked.collect::<Vec<_>>()
         });
@@ -237,11 +239,14 @@ impl Shares {
             }
             let Some((_, id)) = scan.candidates.pop() else {
                 let begun = Instant::now();
-                if scan.again_at.is_some_and(|again_at| begun < again_at) {
+                if scan
+                    .next_scan_at
+                    .is_some_and(|next_scan_at| begun < next_scan_at)
+                {
                     return Ok(false);
                 }
                 scan.candidates = self.find_over_share(&over);
-                scan.again_at = Some(Instant::now() + SCANS.pause(begun.elapsed()));
+                scan.next_scan_at = Some(Instant::now() + SCAN_DUTY_CYCLE.pause(begun.elapsed()));
                 continue;
             };
             let now = self.clock.now();

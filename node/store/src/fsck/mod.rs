@@ -122,7 +122,7 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
         .map_err(OpenError::io("cannot read a segment"))?;
         // The newest segment may end in a torn write, which may even be the segment's first write.
         let is_newest = newest == Some(number);
-        bad.retain(|(offset, _)| !(is_newest && scanned.may_be_cut(*offset)));
+        bad.retain(|(offset, _)| !(is_newest && scanned.may_be_torn(*offset)));
         for (offset, digest) in bad {
             damaged_record(report, number, offset, digest);
         }
@@ -163,7 +163,7 @@ fn check_files(
             let checked = disk
                 .open(&files::path(&digest))
                 .and_then(|file| is_intact(&*file, &digest));
-            let why = match checked {
+            let reason = match checked {
                 Ok(true) => {
                     report.large_blobs += 1;
                     report.bytes += digest.size;
@@ -176,7 +176,7 @@ fn check_files(
                     None => error.to_string(),
                 },
             };
-            report.damage(format!("file of blob {digest}: {why}"));
+            report.damage(format!("file of blob {digest}: {reason}"));
             if repair {
                 disk.create_dir(Path::new(files::QUARANTINE_DIR))
                     .and_then(|()| files::quarantine(disk, &digest))

@@ -34,7 +34,7 @@ pub(crate) struct Counts {
     slot_sums: Box<[AtomicU64]>,
     /// Statistics of each segment that contains small blobs. The blocking mutex is held for one map
     /// operation at a time.
-    live: Mutex<HashMap<u32, Live>>,
+    live: Mutex<HashMap<u32, SegmentStats>>,
     /// The cumulative bytes added to the shared namespace.
     added_shared: AtomicU64,
     /// The byte counts of isolated instances, keyed by namespace. The blocking mutex is held for
@@ -51,12 +51,12 @@ struct Isolated {
 
 /// Statistics of the small blobs in one segment. An entry exists only while the segment has at
 /// least one blob.
-struct Live {
+struct SegmentStats {
     blobs: u64,
     /// The latest last-use time among the blobs that had no second chance when they were written.
     last_use: u32,
     /// The earliest lease expiry of the blobs when they were written, or
-    /// [`crate::lease_state::KEPT`]. It stays a valid lower bound, because leases are never
+    /// [`crate::lease_state::RETAINED`]. It stays a valid lower bound, because leases are never
     /// shortened.
     leased_until: u32,
     /// The latest last-use time among all the blobs when they were written.
@@ -225,7 +225,7 @@ impl Counts {
     /// Adds a small blob to the statistics of a segment.
     pub(crate) fn added_to(&self, segment: u32, lease_state: LeaseState, footprint: Footprint) {
         let mut live = self.live.lock();
-        let live = live.entry(segment).or_insert(Live {
+        let live = live.entry(segment).or_insert(SegmentStats {
             blobs: 0,
             last_use: 0,
             leased_until: u32::MAX,

@@ -258,16 +258,17 @@ impl Index {
         }
     }
 
-    /// Inserts small blobs from a checkpoint into one shard, after reserving capacity for `most` of
+    /// Inserts small blobs from a checkpoint into one shard, after reserving capacity for `max_count` of
     /// them. The blobs must not be in the shard yet.
     pub(crate) fn fill(
         &self,
         shard: usize,
-        most: usize,
+        max_count: usize,
         entries: impl Iterator<Item = SmallEntry>,
     ) {
         let mut held = self.write(shard);
-        held.small.reserve(most, |entry| self.key(&entry.key.hash));
+        held.small
+            .reserve(max_count, |entry| self.key(&entry.key.hash));
         for entry in entries {
             let (segment, lease_state) = (entry.extent.location.segment, entry.lease_state.load());
             self.note_mark(lease_state.pass);

@@ -60,7 +60,7 @@ impl Index {
     pub(crate) fn set_crashed(&self, time: u32) {
         self.crashed.store(time, Relaxed);
         self.marks_lost_until.store(UNKNOWN, Relaxed);
-        self.set_lease_floor(self.grant(time).least);
+        self.set_lease_floor(self.grant(time).min_end);
     }
 
     /// Sets the lease that uploads and reads grant. Existing leases are unchanged, but leases lost
@@ -69,7 +69,7 @@ impl Index {
         self.lease_seconds.store(lease.seconds, Relaxed);
         let crashed = self.crashed.load(Relaxed);
         if crashed > 0 {
-            self.set_lease_floor(self.grant(crashed).least);
+            self.set_lease_floor(self.grant(crashed).min_end);
         }
     }
 
@@ -82,8 +82,8 @@ impl Index {
     /// advances with `now`.
     pub(crate) fn lease_floor(&self, now: u32) -> u32 {
         let floor = self.lease_floor.load(Relaxed);
-        match self.lacks_marks() {
-            true => floor.max(self.grant(now).least),
+        match self.has_lost_marks() {
+            true => floor.max(self.grant(now).min_end),
             false => floor,
         }
     }
@@ -109,7 +109,7 @@ impl Index {
     }
 
     /// Returns `true` if marks were lost in a crash and no retention pass has restored them yet.
-    pub(crate) fn lacks_marks(&self) -> bool {
+    pub(crate) fn has_lost_marks(&self) -> bool {
         (1..UNKNOWN).contains(&self.marks_lost_until.load(Relaxed))
     }
 
@@ -156,7 +156,7 @@ impl Index {
             lease_end: grant.map_or(0, |grant| use_blob(lease_state, now, grant)),
             pass: match lease.pass {
                 0 => 0,
-                pass => lease_state.keep(pass),
+                pass => lease_state.mark_retained(pass),
             },
         };
         let (mut missing, mut renewed) = (Vec::new(), Vec::new());
@@ -187,7 +187,7 @@ impl Index {
                 self.note_mark(pass);
                 self.change(digest, |lease_state| Unsaved {
                     lease_end: lease_state.extend_lease(LeaseGrant::until(lease_end)),
-                    pass: lease_state.keep(pass),
+                    pass: lease_state.mark_retained(pass),
                 })
             }
         }

@@ -14,7 +14,7 @@ use super::{Index, Shard, SmallEntry, shard_of};
 
 /// The number of versions of a key that stay in the index. It is more than one, so that the
 /// acknowledged version survives if a newer one that reached only this node is damaged.
-const KEPT_VERSIONS: usize = 4;
+const RETAINED_VERSIONS: usize = 4;
 
 impl Index {
     /// Returns `true` if the index has so many newer versions that it would drop this record
@@ -24,7 +24,7 @@ impl Index {
         let newer = self
             .versions(&shard, digest)
             .filter(|it| it.key.hash > digest.hash);
-        newer.count() >= KEPT_VERSIONS
+        newer.count() >= RETAINED_VERSIONS
     }
 
     /// Returns and clears the set of segments from which superseded records were dropped.
@@ -37,7 +37,7 @@ impl Index {
         let describe = |it: &SmallEntry| (it.digest(), it.extent.location.segment, it.footprint());
         let mut versions: Vec<_> = self.versions(shard, added).map(describe).collect();
         versions.sort_unstable_by_key(|(digest, ..)| Reverse(digest.hash));
-        for (digest, segment, footprint) in versions.into_iter().skip(KEPT_VERSIONS) {
+        for (digest, segment, footprint) in versions.into_iter().skip(RETAINED_VERSIONS) {
             let key_of = |entry: &SmallEntry| self.key(&entry.key.hash);
             shard.small.remove(self.key(&digest.hash), &digest, key_of);
             self.counts.removed(&digest, footprint);

@@ -36,7 +36,7 @@ pub(crate) enum ScanItem {
         lease_state: LeaseState,
         /// `true` if the record may really be part of another blob's content, with timestamps
         /// forged by a client.
-        is_doubtful: bool,
+        is_untrusted: bool,
     },
     /// The bytes at `offset` are not an intact record. `digest` is set if the record's header is
     /// intact.
@@ -67,7 +67,7 @@ impl Scanned {
     /// Returns `true` if damage at `offset` may have been caused by a power cut during the last
     /// group commit. That commit was not acknowledged, and its pages reach the disk in any order.
     /// This applies only to the newest segment.
-    pub(crate) fn may_be_cut(&self, offset: u64) -> bool {
+    pub(crate) fn may_be_torn(&self, offset: u64) -> bool {
         !self.sealed && self.end.saturating_sub(offset) <= GROUP_BYTES
     }
 }
@@ -99,7 +99,7 @@ pub(crate) fn scan(
         offsets.collect::<HashSet<u64>>()
     });
     let sealed = table.is_some();
-    let mut in_step = true;
+    let mut is_in_sync = true;
     let mut end = start;
     let mut at = start;
     let mut unreadable = false;
@@ -108,25 +108,25 @@ pub(crate) fn scan(
     while at < window.len {
         let header = match window.get(at, HEADER_MAX) {
             Ok(bytes) if bytes.len() >= 4 && u32_at(bytes, 0) == MAGIC => Header::parse(bytes)
-                .or_else(|unknown| match in_step {
+                .or_else(|unknown| match is_in_sync {
                     true => Err(unknown),
                     false => Ok(None),
                 })?,
             Ok(_) => None,
             Err(_) => {
                 unreadable = true;
-                note_gap(&mut damaged, &mut in_step, at);
+                note_gap(&mut damaged, &mut is_in_sync, at);
                 at = (at / UNREADABLE_STEP + 1) * UNREADABLE_STEP;
                 continue;
             }
         };
-        let header = header.filter(|header| match (in_step, sealed) {
+        let header = header.filter(|header| match (is_in_sync, sealed) {
             (true, _) => true,
             (false, true) => listed.contains(&at),
             (false, false) => header.digest.space.kind == BlobKind::Cas,
         });
         let Some(header) = header else {
-            note_gap(&mut damaged, &mut in_step, at);
+            note_gap(&mut damaged, &mut is_in_sync, at);
             at += ALIGN;
             continue;
         };
@@ -135,7 +135,7 @@ pub(crate) fn scan(
         unreadable |= body.is_err();
         let intact = body.is_ok_and(|body| {
             header.matches(body)
-                && ((in_step && verify == Verify::Checksums) || header.is_proven_by(body))
+                && ((is_in_sync && verify == Verify::Checksums) || header.is_proven_by(body))
         });
         if intact {
             damaged.drain(..).for_each(&mut visit);
@@ -144,12 +144,12 @@ pub(crate) fn scan(
                 digest: header.digest,
                 time: header.time,
                 lease_state: header.lease_state,
-                is_doubtful: !in_step && !sealed,
+                is_untrusted: !is_in_sync && !sealed,
             });
             at += extent.stored_len();
             end = at;
             unreadable = false;
-        } else if in_step {
+        } else if is_in_sync {
             damaged.push(ScanItem::Damaged {
                 offset: at,
                 digest: Some(header.digest),
@@ -186,13 +186,13 @@ pub(crate) fn is_unwritten(file: &dyn DiskFile, start: u64) -> io::Result<bool> 
     }
 }
 
-fn note_gap(damaged: &mut Vec<ScanItem>, in_step: &mut bool, offset: u64) {
-    if *in_step {
+fn note_gap(damaged: &mut Vec<ScanItem>, is_in_sync: &mut bool, offset: u64) {
+    if *is_in_sync {
         damaged.push(ScanItem::Damaged {
             offset,
             digest: None,
         });
-        *in_step = false;
+        *is_in_sync = false;
     }
 }
 

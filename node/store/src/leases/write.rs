@@ -34,12 +34,12 @@ pub(crate) struct Leases {
 
 impl Leases {
     /// Returns `true` if a checkpoint should be written now, either so that leases survive a crash
-    /// or because the journal has grown beyond `most` bytes. It then returns `false` for a while,
+    /// or because the journal has grown beyond `max_bytes` bytes. It then returns `false` for a while,
     /// in case there is no space for a checkpoint.
-    pub(crate) fn checkpoint_due(&self, now: u32, most: u64) -> bool {
+    pub(crate) fn checkpoint_due(&self, now: u32, max_bytes: u64) -> bool {
         let wanted = !*self.state.marked()
             || self.state.overflowed.load(Relaxed)
-            || self.state.written.load(Relaxed) > most;
+            || self.state.written.load(Relaxed) > max_bytes;
         let wanted = wanted && now >= self.state.next_try.load(Relaxed);
         if wanted {
             self.state
@@ -68,8 +68,8 @@ impl Leases {
         if renewals.is_empty() {
             return Ok(());
         }
-        if let Some(why) = self.volume.stalled() {
-            return Err(Error::Fenced(why));
+        if let Some(reason) = self.volume.stalled() {
+            return Err(Error::Fenced(reason));
         }
         self.volume.unless_stalled(self.save_leases(renewals)).await
     }
@@ -109,7 +109,7 @@ impl Leases {
 
     /// Queues renewals. Returns `false` if both this queue and the journal's queue are full.
     fn try_queue(&self, renewals: &[Renewal]) -> bool {
-        if self.state.queued().len() >= QUEUED_MAX && !self.hand_over_leases(false) {
+        if self.state.queued().len() >= QUEUED_MAX && !self.submit_queued(false) {
             return false;
         }
         let waiting = {
@@ -118,7 +118,7 @@ impl Leases {
             queued.len()
         };
         if waiting >= QUEUED_MAX {
-            self.hand_over_leases(false);
+            self.submit_queued(false);
         }
         true
     }
@@ -130,16 +130,16 @@ impl Leases {
         let journal = self.state.journal.lock().clone();
         if let Some(error) = journal.as_ref().and_then(Journal::fenced) {
             // No caller is waiting for the result, and a failure has already fenced the volume.
-            let _ = self.leases_not_written(error);
+            let _ = self.handle_write_error(error);
         }
         let (now, written) = (self.clock.now(), self.state.time.load(Relaxed));
         let leased = self.state.last_end.load(Relaxed) > written;
-        self.hand_over_leases(leased && now >= written.saturating_add(CLOCK_STEP));
+        self.submit_queued(leased && now >= written.saturating_add(CLOCK_STEP));
     }
 
     /// Passes the queued leases to the journal, or just the store time if that is due. If its
     /// queue is full, they stay queued and this returns `false`.
-    fn hand_over_leases(&self, is_time_due: bool) -> bool {
+    fn submit_queued(&self, is_time_due: bool) -> bool {
         let renewals = std::mem::take(&mut *self.state.queued());
         let journal = self.state.journal.lock().clone();
         let Some(journal) = journal.filter(|_| is_time_due || !renewals.is_empty()) else {
@@ -187,7 +187,7 @@ impl Leases {
         };
         match written {
             Ok(positions) => Ok(positions.first().copied()),
-            Err(error) => self.leases_not_written(&error).map(|()| None),
+            Err(error) => self.handle_write_error(&error).map(|()| None),
         }
     }
 
@@ -227,7 +227,7 @@ impl Leases {
     /// Handles a failed journal write. If space has run out, the store continues without the
     /// journal and removes the marker, so that every blob counts as leased after a crash. Any other
     /// error fences the volume.
-    fn leases_not_written(&self, error: &JournalError) -> Result<(), Error> {
+    fn handle_write_error(&self, error: &JournalError) -> Result<(), Error> {
         let doing = "cannot write leases";
         match shortage(error) {
             Some(error) => tracing::warn!(%error, doing),
@@ -244,7 +244,7 @@ impl Leases {
 
     /// Prepares the journal for a checkpoint. Call this before reading the index. All later
     /// renewals are written to the returned journal file or a newer one.
-    pub(crate) fn begin_checkpoint(&self) -> Result<Checkpointed, Error> {
+    pub(crate) fn begin_checkpoint(&self) -> Result<PendingCheckpoint, Error> {
         let volume = &self.volume;
         self.state.overflowed.store(false, Relaxed);
         if self.state.journal.lock().is_none() {
@@ -259,7 +259,7 @@ impl Leases {
             }
         }
         let position = crate::blocking::block_on(self.write_leases(vec![self.record(&[], 0)]))?;
-        Ok(Checkpointed {
+        Ok(PendingCheckpoint {
             // The previous number was read from disk, and may be the largest.
             number: self.state.checkpoint.fetch_add(1, Relaxed).wrapping_add(1),
             file: position.map(|position| position.segment),
@@ -268,7 +268,7 @@ impl Leases {
 
     /// Completes a checkpoint that is durable: points the marker to it, and removes the older
     /// journal files.
-    pub(crate) fn end_checkpoint(&self, checkpointed: &Checkpointed) -> Result<(), Error> {
+    pub(crate) fn end_checkpoint(&self, checkpointed: &PendingCheckpoint) -> Result<(), Error> {
         let mut marked = self.state.marked();
         // The journal may have run out of space meanwhile.
         let journal = self.state.journal.lock().clone();
@@ -288,7 +288,7 @@ impl Leases {
 }
 
 /// The journal's state for a checkpoint that is being written.
-pub(crate) struct Checkpointed {
+pub(crate) struct PendingCheckpoint {
     pub(crate) number: u64,
     /// The first journal file with renewals after the checkpoint, or `None` if there is no space
     /// for a journal.

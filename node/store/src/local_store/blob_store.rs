@@ -86,9 +86,9 @@ impl BlobStore for LocalStore {
             false => self.small_writer.append(small, source).await,
         };
         let mut large = large.into_iter();
-        let (mut answers, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
+        let (mut results, mut renewed) = (Vec::with_capacity(digests.len()), Vec::new());
         for digest in digests {
-            answers.push(
+            results.push(
                 if digest.size > SMALL_BLOB_BYTES
                     && let Some(blob) = large.next()
                 {
@@ -106,9 +106,9 @@ impl BlobStore for LocalStore {
             );
         }
         if let Err(error) = self.leases.persist(&renewed).await {
-            answers.fill(Err(error));
+            results.fill(Err(error));
         }
-        answers
+        results
     }
 }
 

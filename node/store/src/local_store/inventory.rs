@@ -43,7 +43,7 @@ use crate::{
 const MAX_INLINE_LISTING: u64 = 4_096;
 
 /// Maximum number of attempts to drop a replica that an eviction keeps moving.
-const DROP_TRIES: u32 = 8;
+const MAX_DROP_ATTEMPTS: u32 = 8;
 
 #[async_trait]
 impl Inventory for LocalStore {
@@ -99,10 +99,10 @@ impl Inventory for LocalStore {
         let held: Vec<bool> = held
             .map(|blob| blob.digest.is_empty_blob() || hold(blob))
             .collect();
-        let kept = self.leases.persist(&renewed).await;
+        let persisted = self.leases.persist(&renewed).await;
         // Check this after saving the leases, because a store that was closed in the meantime has
         // not saved them.
-        match kept.and_then(|()| self.volume.check_writable()) {
+        match persisted.and_then(|()| self.volume.check_writable()) {
             Ok(()) => held,
             Err(_) => vec![false; blobs.len()],
         }
@@ -160,8 +160,8 @@ impl Inventory for LocalStore {
         }
         if !small.is_empty() {
             let adopted = self.small_writer.adopt_all(small).await;
-            for (place, answer) in places.into_iter().zip(adopted) {
-                responses[place] = answer;
+            for (place, response) in places.into_iter().zip(adopted) {
+                responses[place] = response;
             }
         }
         responses
@@ -189,7 +189,7 @@ impl Inventory for LocalStore {
     async fn drop_copies(&self, blobs: &[Held]) -> Result<u64, Error> {
         // Owners may decline a copy that has no mark, so this store's marks must be complete first.
         self.eviction.permit.wait().await?;
-        let dropper = Dropper {
+        let replica_remover = ReplicaRemover {
             volume: self.volume.clone(),
             clock: self.clock.clone(),
             index: self.index.clone(),
@@ -197,7 +197,7 @@ impl Inventory for LocalStore {
             remover: self.remover.clone(),
         };
         let blobs = blobs.to_vec();
-        let dropped = blocking(move || dropper.drop_all(&blobs));
+        let dropped = blocking(move || replica_remover.drop_all(&blobs));
         self.volume.unless_stalled(dropped).await?
     }
 }
@@ -236,7 +236,7 @@ fn list(index: &Index, clock: &Clock, wanted: &SlotSet) -> Vec<Held> {
 }
 
 /// Removes replicas on behalf of repair. It runs on a blocking thread.
-struct Dropper {
+struct ReplicaRemover {
     volume: Arc<Volume>,
     clock: Arc<Clock>,
     index: Arc<Index>,
@@ -244,17 +244,17 @@ struct Dropper {
     remover: Arc<Remover>,
 }
 
-impl Dropper {
+impl ReplicaRemover {
     fn drop_all(&self, blobs: &[Held]) -> Result<u64, Error> {
         let (mut dropped, mut segments) = (0, Vec::new());
         let outcome = blobs.iter().try_for_each(|blob| {
             self.volume.check_writable()?;
             let now = self.index.moment(self.clock.now());
             if blob.digest.size > SMALL_BLOB_BYTES {
-                let gone = self.remover.remove_file(&blob.digest, |lease_state| {
+                let is_removed = self.remover.remove_file(&blob.digest, |lease_state| {
                     lease_state.is_unchanged_since(blob, now)
                 })?;
-                dropped += u64::from(gone);
+                dropped += u64::from(is_removed);
             } else if let Some(segment) = self.drop_small(blob, now) {
                 dropped += 1;
                 segments.push(segment);
@@ -272,16 +272,16 @@ impl Dropper {
     /// Removes a small replica from the index, unless it was used since it was listed. Returns its
     /// segment.
     fn drop_small(&self, blob: &Held, now: Moment) -> Option<u32> {
-        for _ in 0..DROP_TRIES {
+        for _ in 0..MAX_DROP_ATTEMPTS {
             let location = self.index.locate(&blob.digest)?;
             let mut unchanged = true;
-            let gone = self
+            let is_removed = self
                 .index
                 .remove_small_if(&blob.digest, location, |lease_state| {
                     unchanged = lease_state.is_unchanged_since(blob, now);
                     unchanged
                 });
-            match gone {
+            match is_removed {
                 true => return Some(location.segment),
                 false if !unchanged => return None,
                 // The blob was moved to another segment, so look it up again.

@@ -91,7 +91,7 @@ impl LocalStore {
     pub fn report(&self) -> Report {
         let volume = &self.volume;
         let (blobs, bytes) = self.index.counts().totals();
-        let (state, why) = match (volume.fenced(), volume.stalled(), volume.refuses()) {
+        let (state, why) = match (volume.fenced(), volume.stalled(), volume.rejection_reason()) {
             (Some(why), ..) => (VolumeState::Fenced, why.to_owned()),
             (_, Some(why), _) => (VolumeState::Stalled, why),
             (.., Some(why)) => (VolumeState::Refusing, why),
@@ -239,15 +239,15 @@ impl LocalStore {
 
     /// Sets the summary of retained space that is quoted when an upload is rejected, such as `pins
     /// 3 GiB`.
-    pub fn set_kept_text(&self, kept: String) {
-        *self.admission.kept.lock() = kept;
+    pub fn set_kept_text(&self, summary: String) {
+        *self.admission.retention_summary.lock() = summary;
     }
 
     /// Returns `true` if retention marks were lost in a crash. Nothing is evicted until another
     /// retention pass has ended.
     #[must_use]
     pub fn lacks_retention(&self) -> bool {
-        self.index.lacks_marks()
+        self.index.has_lost_marks()
     }
 
     /// Sets the lease that uploads and reads grant from now on. Existing leases are unchanged. The

@@ -209,7 +209,7 @@ impl LocalStore {
             horizon,
             headroom,
             permit,
-            kept: Mutex::default(),
+            retention_summary: Mutex::default(),
         });
         let small_writer = Arc::new(SmallWriter {
             guard: guard.clone(),

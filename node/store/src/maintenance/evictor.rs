@@ -32,7 +32,7 @@ pub(crate) struct Evictor {
     until: u32,
     /// The last use time of the last rejected replica, and the store time until which replicas no
     /// newer than it are rejected without a search.
-    refused: Option<(u32, u32)>,
+    rejected: Option<(u32, u32)>,
 }
 
 impl Evictor {
@@ -51,24 +51,24 @@ impl Evictor {
             admission,
             evictable: u64::MAX,
             until: 0,
-            refused: None,
+            rejected: None,
         }
     }
 
     /// Frees space for an upload of `bytes`.
     pub(super) fn free_for_upload(&mut self, bytes: u64) -> Result<(), Error> {
         let volume = &self.volume;
-        let Some(most) = volume.limit().checked_sub(bytes) else {
+        let Some(max_used) = volume.limit().checked_sub(bytes) else {
             return Err(self.admission.no_space(bytes));
         };
         let used = volume.used();
-        let need = used.saturating_sub(most);
+        let need = used.saturating_sub(max_used);
         if need == 0 {
             return Ok(());
         }
-        let want = used.saturating_sub(most.min(volume.high_water()));
+        let want = used.saturating_sub(max_used.min(volume.high_water()));
         // If blobs were used at the last moment and therefore survived, the writer tries again.
-        match self.evict(need, want)? >= need || self.volume.used() <= most {
+        match self.evict(need, want)? >= need || self.volume.used() <= max_used {
             true => Ok(()),
             false => Err(self.admission.no_space(bytes)),
         }
@@ -79,24 +79,24 @@ impl Evictor {
     /// from now on.
     pub(super) fn free_for_replica(&mut self, bytes: u64, last_use: u32) -> Result<(), Error> {
         let volume = &self.volume;
-        let refused = || {
+        let rejected = || {
             Error::Exhausted(format!(
                 "no free space for {bytes} bytes without evicting more recently used blobs"
             ))
         };
-        let Some(most) = volume.high_water().checked_sub(bytes) else {
-            return Err(refused());
+        let Some(max_used) = volume.high_water().checked_sub(bytes) else {
+            return Err(rejected());
         };
-        let want = volume.used().saturating_sub(most);
+        let want = volume.used().saturating_sub(max_used);
         if want == 0 {
             return Ok(());
         }
         let now = self.clock.now();
-        if let Some((latest, until)) = self.refused
+        if let Some((latest, until)) = self.rejected
             && last_use <= latest
             && now < until
         {
-            return Err(refused());
+            return Err(rejected());
         }
         let want = Demand {
             before: last_use,
@@ -107,21 +107,21 @@ impl Evictor {
             (self.evictable, self.until) = (u64::MAX, 0);
         }
         // If uploads have taken the space in the meantime, the writer tries again.
-        if evicted.evictable >= want.bytes || volume.used() <= most {
+        if evicted.evictable >= want.bytes || volume.used() <= max_used {
             return Ok(());
         }
         self.eviction.horizon.raise(last_use);
-        self.refused = Some((last_use, now.saturating_add(REJECTION_SECONDS)));
-        Err(refused())
+        self.rejected = Some((last_use, now.saturating_add(REJECTION_SECONDS)));
+        Err(rejected())
     }
 
     /// Frees space for an upload of an instance that is over its share, evicting only from such
     /// instances.
-    pub(super) fn free_of_shares(&self, bytes: u64) -> Result<(), Error> {
+    pub(super) fn free_from_shares(&self, bytes: u64) -> Result<(), Error> {
         let volume = &self.volume;
-        let most = volume.high_water().saturating_sub(bytes);
-        let want = volume.used().saturating_sub(most);
-        match self.eviction.evict_over_shares(want)? || volume.used() <= most {
+        let max_used = volume.high_water().saturating_sub(bytes);
+        let want = volume.used().saturating_sub(max_used);
+        match self.eviction.evict_over_shares(want)? || volume.used() <= max_used {
             true => Ok(()),
             false => Err(self.eviction.shares.reject(bytes, "this node is full")),
         }

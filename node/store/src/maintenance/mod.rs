@@ -66,12 +66,12 @@ impl Maintenance {
             for request in waiting {
                 let (bytes, evictor) = (request.bytes, &mut self.evictor);
                 // The writer may be gone.
-                let _ = request.answer.send(match request.scope {
+                let _ = request.response.send(match request.scope {
                     EvictionScope::Any => evictor.free_for_upload(bytes),
                     EvictionScope::UsedBefore(last_use) => {
                         evictor.free_for_replica(bytes, last_use)
                     }
-                    EvictionScope::OverShare => evictor.free_of_shares(bytes),
+                    EvictionScope::OverShare => evictor.free_from_shares(bytes),
                     EvictionScope::Resource(resource) => evictor.free_resource(resource, bytes),
                 });
             }

@@ -79,6 +79,6 @@ async fn an_instance_that_is_within_its_share_again_is_not_refused() {
     // Uploads of other instances have taken more space than this instance can free.
     let volume = &store.volume;
     volume.add(volume.limit() - volume.used());
-    evictor(&store).free_of_shares(100).unwrap();
+    evictor(&store).free_from_shares(100).unwrap();
     assert_eq!(store.report().blobs, 0);
 }

@@ -24,10 +24,10 @@ const IDLE_BYTES: usize = 8 << 20;
 pub(crate) struct Buffers(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
 /// A buffer borrowed from the pool. It is returned when the last slice of it is dropped.
-struct Lent {
+struct PooledBuffer {
     buffer: Vec<u8>,
     len: usize,
-    home: Buffers,
+    pool: Buffers,
 }
 
 impl Buffers {
@@ -43,25 +43,25 @@ impl Buffers {
         let found = idle.iter().rposition(|buffer| buffer.len() == size);
         let buffer = found.and_then(|place| idle.remove(place));
         drop(idle);
-        let mut lent = Lent {
+        let mut pooled = PooledBuffer {
             buffer: buffer.unwrap_or_else(|| vec![0; size]),
             len,
-            home: self.clone(),
+            pool: self.clone(),
         };
-        fill(&mut lent.buffer[..len]).then(|| Bytes::from_owner(lent))
+        fill(&mut pooled.buffer[..len]).then(|| Bytes::from_owner(pooled))
     }
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer[..self.len]
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let limit = memory::scaled(IDLE_BYTES).max(2 << 20);
-        let mut idle = self.home.0.lock();
+        let mut idle = self.pool.0.lock();
         idle.push_back(mem::take(&mut self.buffer));
         while idle.len() > IDLE_BUFFERS || idle.iter().map(Vec::len).sum::<usize>() > limit {
             idle.pop_front();

@@ -126,7 +126,7 @@ impl OpenFile {
 
     /// Streams a byte range of the uncompressed blob.
     pub(crate) fn stream(self, range: Range<u64>) -> BlobStream {
-        self.blocks(range, Self::plain_in_memory, Self::read_and_keep)
+        self.blocks(range, Self::plain_in_memory, Self::read_and_cache)
     }
 
     /// Streams all frames of the blob as they are stored.
@@ -154,7 +154,7 @@ impl OpenFile {
 
     /// Reads a part of one block, and adds the decompressed block to the cache if the cache admits
     /// it. Blocks.
-    fn read_and_keep(&self, part: &Range<u64>) -> Result<Bytes, Error> {
+    fn read_and_cache(&self, part: &Range<u64>) -> Result<Bytes, Error> {
         let (block, within) = self.block_around(part);
         let (cache, key) = (&self.reader.decoded, (self.trailer.digest, block.start));
         let bytes = self.read(block)?;

@@ -27,7 +27,7 @@ impl Reader {
         let segment = self.segments.get(extent.location.segment)?;
         let read = |bytes: &mut [u8]| segment.read_cached(bytes, extent.location.byte_offset());
         let stored = self.buffers.read(extent.stored_len() as usize, read)?;
-        self.keep_decoded(digest, record::decode(stored, digest).ok()??, *form)
+        self.cache_decoded(digest, record::decode(stored, digest).ok()??, *form)
     }
 
     /// Looks up a compressed blob in the cache of decompressed blobs.
@@ -42,7 +42,7 @@ impl Reader {
 
     /// Decompresses a blob and adds it to the cache, if the cache admits it. Returns `None` if a
     /// frame is damaged.
-    fn keep_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
+    fn cache_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
         let is_decoded = matches!((&body, form), (Body::Frames(_), Form::Plain { .. }));
         if !is_decoded || !self.decoded.is_wanted((*digest, 0)) {
             return Some(body);
@@ -73,7 +73,7 @@ impl Reader {
             };
             let file = self.segments.file(&segment);
             let read = file.and_then(|file| record::read(&*file, digest, extent));
-            return match read.map(|body| decode(self.keep_decoded(digest, body?, form)?)) {
+            return match read.map(|body| decode(self.cache_decoded(digest, body?, form)?)) {
                 // Its segment was evicted before the file was opened.
                 Err(_) if self.index.locate(digest) != Some(location) => continue,
                 Ok(Some(decoded)) => Ok(decoded),

@@ -30,7 +30,7 @@ mod state;
 mod throttle;
 
 /// The interval between checks for whether a pass is due.
-const CHECK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The handle of the scrub thread, which carries requests to it and reports its progress.
 pub(crate) struct Scrub {
@@ -109,8 +109,8 @@ impl Scrub {
     }
 
     /// Waits until the given pause has passed or a request arrives.
-    fn take(&self, rest: Duration) -> Wake {
-        let until = Instant::now() + rest;
+    fn take(&self, pause: Duration) -> Wake {
+        let until = Instant::now() + pause;
         let mut requests = self.requests.lock();
         loop {
             if let Some(save) = requests.stopped {
@@ -131,7 +131,7 @@ impl Scrub {
     /// Runs the scrub loop until it is stopped.
     pub(crate) fn run(&self) {
         let mut pass = Pass::resume(&self.replicas);
-        let (task, mut rest) = (Task::new("scrub"), Duration::ZERO);
+        let (task, mut pause) = (Task::new("scrub"), Duration::ZERO);
         loop {
             self.progress.send_if_modified(|report| {
                 let now = pass.report();
@@ -139,7 +139,7 @@ impl Scrub {
                 *report = now;
                 modified
             });
-            match self.take(rest) {
+            match self.take(pause) {
                 Wake::Stop { save } => {
                     if save {
                         pass.save();
@@ -148,7 +148,7 @@ impl Scrub {
                 }
                 Wake::Work { interval, begin } => {
                     let _run = task.begin();
-                    rest = self.work(&mut pass, interval, begin);
+                    pause = self.work(&mut pass, interval, begin);
                 }
             }
         }
@@ -159,31 +159,31 @@ impl Scrub {
         // A fenced volume cannot quarantine anything, and repair recreates all its blobs on other
         // nodes.
         if self.replicas.volume.fenced().is_some() {
-            return CHECK_EVERY;
+            return CHECK_INTERVAL;
         }
         let now = self.replicas.clock.now();
         if begin {
             pass.begin(now, true);
         } else if !pass.is_running() {
             let Some(interval) = interval else {
-                return CHECK_EVERY;
+                return CHECK_INTERVAL;
             };
             let due = pass.due(interval);
             if now < due {
-                return CHECK_EVERY.min(Duration::from_secs(u64::from(due - now)));
+                return CHECK_INTERVAL.min(Duration::from_secs(u64::from(due - now)));
             }
             pass.begin(now, false);
         } else if interval.is_none() && !pass.is_on_demand() {
-            return CHECK_EVERY;
+            return CHECK_INTERVAL;
         }
         let began = Instant::now();
         let bytes = pass.step();
         let step = throttle::Step {
             took: began.elapsed(),
             bytes,
-            of_bytes: self.replicas.volume.used(),
+            total_bytes: self.replicas.volume.used(),
         };
-        throttle::rest(step, interval.filter(|_| !pass.is_on_demand()))
+        throttle::pause(step, interval.filter(|_| !pass.is_on_demand()))
     }
 }
 

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Interval between two saves of the progress.
-const SAVE_EVERY: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The total size of the blobs that are decompressed and hashed in one batch.
 const HASHED_BYTES: u64 = 2 << 20;
@@ -133,7 +133,7 @@ impl<'a> Pass<'a> {
             self.find_next();
             0
         };
-        if self.dirty && self.saved.elapsed() >= SAVE_EVERY {
+        if self.dirty && self.saved.elapsed() >= SAVE_INTERVAL {
             self.save();
         }
         bytes

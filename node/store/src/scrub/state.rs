@@ -19,7 +19,7 @@ const VERSION: u32 = 1;
 
 const RUNNING: u32 = 1;
 const ON_DEMAND: u32 = 2;
-const EVER: u32 = 4;
+const HAS_BEGUN: u32 = 4;
 const IN_FILES: u32 = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl State {
         let flags = in_files
             | flag(self.running, RUNNING)
             | flag(self.on_demand, ON_DEMAND)
-            | flag(self.began.is_some(), EVER);
+            | flag(self.began.is_some(), HAS_BEGUN);
         let mut out = Vec::with_capacity(LEN);
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&VERSION.to_le_bytes());
@@ -111,7 +111,7 @@ impl State {
         hash.copy_from_slice(&bytes[32..64]);
         intact.then(|| Self {
             passes: u64_at(bytes, 8),
-            began: (flags & EVER != 0).then(|| u32_at(bytes, 16)),
+            began: (flags & HAS_BEGUN != 0).then(|| u32_at(bytes, 16)),
             running: flags & RUNNING != 0,
             on_demand: flags & ON_DEMAND != 0,
             cursor: match flags & IN_FILES {

@@ -21,20 +21,20 @@ pub(super) struct Step {
     pub(super) took: Duration,
     pub(super) bytes: u64,
     /// The total number of bytes in the whole pass.
-    pub(super) of_bytes: u64,
+    pub(super) total_bytes: u64,
 }
 
 /// Returns how long to pause after a step. `interval` is the time that the pass is spread over, or
 /// `None` for a pass on demand.
-pub(super) fn rest(step: Step, interval: Option<Duration>) -> Duration {
-    let tranquil = CYCLE.pause(step.took);
+pub(super) fn pause(step: Step, interval: Option<Duration>) -> Duration {
+    let min_pause = CYCLE.pause(step.took);
     let Some(interval) = interval else {
-        return tranquil;
+        return min_pause;
     };
-    let share = step.bytes as f64 / step.of_bytes.max(step.bytes).max(1) as f64;
+    let share = step.bytes as f64 / step.total_bytes.max(step.bytes).max(1) as f64;
     let spread = interval.mul_f64(PLANNED * share);
-    let longest = Duration::from_secs_f64(step.bytes as f64 / MIN_BYTES_PER_SECOND as f64);
-    tranquil.max(spread.min(longest).saturating_sub(step.took))
+    let max_pause = Duration::from_secs_f64(step.bytes as f64 / MIN_BYTES_PER_SECOND as f64);
+    min_pause.max(spread.min(max_pause).saturating_sub(step.took))
 }
 
 #[cfg(test)]
@@ -44,11 +44,11 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
     const MIB: u64 = 1 << 20;
 
-    fn step(took_ms: u64, bytes: u64, of_bytes: u64) -> Step {
+    fn step(took_ms: u64, bytes: u64, total_bytes: u64) -> Step {
         Step {
             took: Duration::from_millis(took_ms),
             bytes,
-            of_bytes,
+            total_bytes,
         }
     }
 
@@ -68,9 +68,9 @@ mod tests {
             (step(60_000, MIB, tib), None, 10_000),
             (step(0, 0, 0), Some(DAY), 0),
         ] {
-            let rest = rest(step, interval);
-            let off = rest.as_millis().abs_diff(expected_ms);
-            assert!(off <= 1, "{step:?} {interval:?}: {rest:?}");
+            let pause = pause(step, interval);
+            let off = pause.as_millis().abs_diff(expected_ms);
+            assert!(off <= 1, "{step:?} {interval:?}: {pause:?}");
         }
     }
 }

@@ -171,7 +171,7 @@ impl Segments {
     }
 
     pub(crate) fn insert(&self, segment: Arc<Segment>, file: Arc<dyn DiskFile>) {
-        self.open.keep(&segment, file);
+        self.open.insert(&segment, file);
         self.skip_to(segment.number.saturating_add(1));
         self.write().insert(segment.number, segment);
     }

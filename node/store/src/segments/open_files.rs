@@ -31,7 +31,7 @@ pub(super) struct OpenSegments {
     /// The segments with an open file, starting with the next one to close. The blocking mutex is
     /// never held during disk I/O.
     clock: Mutex<VecDeque<Weak<Segment>>>,
-    most: usize,
+    max_open: usize,
 }
 
 impl CachedFile {
@@ -46,10 +46,10 @@ impl CachedFile {
 }
 
 impl OpenSegments {
-    pub(super) fn new(most: usize) -> Self {
+    pub(super) fn new(max_open: usize) -> Self {
         Self {
             clock: Mutex::default(),
-            most,
+            max_open,
         }
     }
 
@@ -63,12 +63,12 @@ impl OpenSegments {
             return Ok(file);
         }
         let file = disk.open(&path(segment.number))?;
-        self.keep(segment, file.clone());
+        self.insert(segment, file.clone());
         Ok(file)
     }
 
     /// Caches the open file of a segment, closing another file if the cache is full.
-    pub(super) fn keep(&self, segment: &Arc<Segment>, file: Arc<dyn DiskFile>) {
+    pub(super) fn insert(&self, segment: &Arc<Segment>, file: Arc<dyn DiskFile>) {
         let mut clock = self.clock.lock();
         if segment.cached.file.load().is_some() {
             return;
@@ -76,7 +76,7 @@ impl OpenSegments {
         // Bounded, since readers may set the flags again meanwhile.
         let mut second_chances = clock.len();
         let mut closed = None;
-        while clock.len() >= self.most
+        while clock.len() >= self.max_open
             && let Some(next) = clock.pop_front()
         {
             // The file of a removed segment was closed with it.

@@ -28,24 +28,24 @@ pub(crate) enum Job {
         reservation: Reservation,
         /// The part of the reservation that durable records have used, in bytes.
         stored_bytes: u64,
-        answer: oneshot::Sender<Result<(), Error>>,
+        response: oneshot::Sender<Result<(), Error>>,
         /// The permit that counts this job towards the queue's length limit.
         permit: OwnedSemaphorePermit,
     },
     /// Moves blobs that survive the eviction of their segment to the active segment.
     Copy {
         records: Vec<(NewRecord, Location)>,
-        answer: oneshot::Sender<Result<(), Error>>,
+        response: oneshot::Sender<Result<(), Error>>,
     },
     /// Requests the position up to which all records are durable and in the index.
     DurablePosition {
-        answer: oneshot::Sender<Result<Location, Error>>,
+        response: oneshot::Sender<Result<Location, Error>>,
     },
     /// Seals the active segment. The response is the number of the next segment.
     Seal {
         /// `true` if the caller reserves that number for a segment that it writes itself.
         takes_number: bool,
-        answer: oneshot::Sender<Result<u32, Error>>,
+        response: oneshot::Sender<Result<u32, Error>>,
     },
 }
 
@@ -85,33 +85,33 @@ impl Queue {
         reservation: Reservation,
         permit: OwnedSemaphorePermit,
     ) -> Result<(), Error> {
-        let (answer, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         self.push(Job::Put {
             records,
             reservation,
             stored_bytes: 0,
-            answer,
+            response,
             permit,
         });
-        answered.await.map_err(|_| closed())?
+        receiver.await.map_err(|_| closed())?
     }
 
     /// Appends the records of existing blobs again, each with its old location. Blocks.
     pub(crate) fn copy(&self, records: Vec<(NewRecord, Location)>) -> Result<(), Error> {
-        self.submit(|answer| Job::Copy { records, answer })
+        self.submit(|response| Job::Copy { records, response })
     }
 
     /// Returns the position before which all records are durable and in the index. Blocks.
     pub(crate) fn durable_position(&self) -> Result<Location, Error> {
-        self.submit(|answer| Job::DurablePosition { answer })
+        self.submit(|response| Job::DurablePosition { response })
     }
 
     /// Seals the active segment and returns the number of the next one. Blocks.
     pub(crate) fn seal(&self) -> Result<u32, Error> {
         let takes_number = false;
-        self.submit(|answer| Job::Seal {
+        self.submit(|response| Job::Seal {
             takes_number,
-            answer,
+            response,
         })
     }
 
@@ -119,9 +119,9 @@ impl Queue {
     /// since only the newest segment may grow. Blocks.
     pub(crate) fn take_number(&self) -> Result<u32, Error> {
         let takes_number = true;
-        self.submit(|answer| Job::Seal {
+        self.submit(|response| Job::Seal {
             takes_number,
-            answer,
+            response,
         })
     }
 

@@ -173,23 +173,23 @@ mod slow {
         }
         store.clock.advance(LEASE_OVER);
         // The last blob gets no lease. A checkpoint is written between the leases of the others.
-        let mut promised = Vec::new();
+        let mut granted = Vec::new();
         for digest in &blobs[..3] {
             let missing = store.find_missing(&[*digest], Lease::SHORT).await;
             assert!(missing.unwrap().is_empty());
-            promised.push((*digest, disk.operations()));
-            if promised.len() == 2 {
+            granted.push((*digest, disk.operations()));
+            if granted.len() == 2 {
                 store.write_checkpoint();
             }
         }
         drop(store);
-        let (from, end) = (promised[0].1, disk.operations());
+        let (from, end) = (granted[0].1, disk.operations());
         for at in from..=end {
             for keep in [Keep::Nothing, Keep::Everything, Keep::Sampled(1)] {
                 let cut = disk.after_power_cut(at, keep);
                 let store = LocalStore::open(tiny(), Arc::new(cut)).unwrap();
                 store.evict(u64::MAX);
-                for (digest, after) in &promised {
+                for (digest, after) in &granted {
                     let held = store.index.contains(digest);
                     assert!(
                         held || *after > at,

@@ -151,8 +151,8 @@ mod slow {
             store.clock.advance(Lease::SHORT.seconds / 2);
             let missing = store.find_missing(&kept, Lease::SHORT).await.unwrap();
             assert!(missing.is_empty(), "round {round}: {missing:?}");
-            for (digest, answer) in kept.iter().zip(store.get_batch(&kept).await) {
-                assert_eq!(Digest::of(&answer.unwrap()), *digest, "round {round}");
+            for (digest, result) in kept.iter().zip(store.get_batch(&kept).await) {
+                assert_eq!(Digest::of(&result.unwrap()), *digest, "round {round}");
             }
             store.clock.advance(Lease::SHORT.seconds / 2);
         }
@@ -242,8 +242,8 @@ mod slow {
             let (stored, rejected) = fill(&store, 0..1000).await;
             assert!(rejected.is_some());
             store.clock.advance(LEASE_OVER);
-            let (asked, idle) = stored.split_at(50);
-            let missing = store.find_missing(asked, Lease::SHORT).await.unwrap();
+            let (leased, idle) = stored.split_at(50);
+            let missing = store.find_missing(leased, Lease::SHORT).await.unwrap();
             assert!(missing.is_empty());
             if closed {
                 store.close();
@@ -253,7 +253,7 @@ mod slow {
             let (new, rejected) = fill(&store, 1000..1100).await;
             assert!(rejected.is_none(), "closed {closed}: {rejected:?}");
             assert_eq!(held(&store, &new), new.len());
-            assert_eq!(held(&store, asked), asked.len(), "closed {closed}");
+            assert_eq!(held(&store, leased), leased.len(), "closed {closed}");
             assert!(held(&store, idle) < idle.len());
             // The leases expire at their original time.
             store.clock.advance(LEASE_OVER);
@@ -280,8 +280,8 @@ mod slow {
                 let missing = store.find_missing(&stored, Lease::SHORT).await.unwrap();
                 assert!(missing.is_empty());
             }
-            let why = store.volume.fenced();
-            assert_eq!(store.report().volume, VolumeState::Ok, "{why:?}");
+            let reason = store.volume.fenced();
+            assert_eq!(store.report().volume, VolumeState::Ok, "{reason:?}");
         };
         renew(&store).await;
         drop(store);

@@ -79,15 +79,18 @@ async fn a_full_volume_refuses_and_is_not_fenced() {
     let disk = SimDisk::new();
     disk.set_capacity(1 << 20);
     let store = open(&disk).unwrap();
-    let mut refused = 0;
+    let mut rejected = 0;
     for seed in 0..40 {
         match put_bytes(&*store, sample(seed, 50_000)).await {
-            Ok(_) => assert_eq!(refused, 0, "room came from nowhere"),
-            Err(Error::Exhausted(_)) => refused += 1,
+            Ok(_) => assert_eq!(rejected, 0, "room came from nowhere"),
+            Err(Error::Exhausted(_)) => rejected += 1,
             Err(error) => panic!("{error}"),
         }
     }
-    assert!((20..40).contains(&refused), "{refused} of 40 were refused");
+    assert!(
+        (20..40).contains(&rejected),
+        "{rejected} of 40 were refused"
+    );
     let large = put_bytes(&*store, sample(50, 2 << 20)).await.unwrap_err();
     assert!(matches!(large, Error::Exhausted(_)), "{large}");
     assert_eq!(store.report().volume, VolumeState::Refusing);
@@ -110,9 +113,9 @@ async fn flip(disk: &SimDisk, path: &Path, mut check: impl AsyncFnMut(SimDisk, u
     }
 }
 
-/// Checks that every blob is intact, missing or reported as damaged, and that at most `most` are
+/// Checks that every blob is intact, missing or reported as damaged, and that at most `max_lost` are
 /// not intact.
-async fn check_damaged(disk: SimDisk, stored: &[Digest], most: usize, context: &str) {
+async fn check_damaged(disk: SimDisk, stored: &[Digest], max_lost: usize, context: &str) {
     let store = open(&disk).unwrap();
     let mut lost = Vec::new();
     for digest in stored {
@@ -122,7 +125,7 @@ async fn check_damaged(disk: SimDisk, stored: &[Digest], most: usize, context: &
             Err(error) => panic!("{context}: {error}"),
         }
     }
-    assert!(lost.len() <= most, "{context}: lost {lost:?}");
+    assert!(lost.len() <= max_lost, "{context}: lost {lost:?}");
     let missing = store.find_missing(stored, Lease::SHORT).await.unwrap();
     assert_eq!(missing.len(), lost.len(), "{context}");
     // The lost blobs can be uploaded again.
@@ -227,12 +230,12 @@ async fn another_format_is_refused() {
     file.write_at(&header, 0).unwrap();
     file.write_at(&crc32c::crc32c(&header).to_le_bytes(), 12)
         .unwrap();
-    let is_refusal = |error: OpenError| {
+    let is_rejection = |error: OpenError| {
         let unknown = UnknownFormat::Version(9);
         matches!(error, OpenError::Unknown(found) if found == unknown)
     };
-    assert!(open(&disk).err().is_some_and(is_refusal));
-    assert!(fsck::check(&disk).err().is_some_and(is_refusal));
+    assert!(open(&disk).err().is_some_and(is_rejection));
+    assert!(fsck::check(&disk).err().is_some_and(is_rejection));
 }
 
 /// Returns a disk with blobs in several segments, but no checkpoint.
@@ -433,13 +436,13 @@ mod long {
         paths.push(files::path(large));
         assert!(paths.len() >= 4, "{paths:?}");
         for path in &paths {
-            let most = usize::from(path != Path::new(checkpoint::PATH));
+            let max_lost = usize::from(path != Path::new(checkpoint::PATH));
             flip(&disk, path, async |damaged, offset| {
                 let context = format!("{} offset {offset}", path.display());
-                check_damaged(damaged.clone(), &stored, most, &context).await;
+                check_damaged(damaged.clone(), &stored, max_lost, &context).await;
                 // The same without the checkpoint: the scan finds the damage.
                 let _ = damaged.remove(Path::new(checkpoint::PATH));
-                check_damaged(damaged, &stored, most, &format!("{context}, scan")).await;
+                check_damaged(damaged, &stored, max_lost, &format!("{context}, scan")).await;
             })
             .await;
         }

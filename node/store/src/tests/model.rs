@@ -140,8 +140,8 @@ impl Run {
                     .collect();
                 let responses = self.store.put_batch(blobs.clone()).await;
                 assert_eq!(responses.len(), blobs.len());
-                for (blob, answer) in blobs.into_iter().zip(responses) {
-                    match answer {
+                for (blob, result) in blobs.into_iter().zip(responses) {
+                    match result {
                         Ok(()) => {
                             self.lease(blob.digest());
                             self.stored.insert(blob.digest(), blob.into_bytes());

@@ -30,21 +30,21 @@ fn of_mib(mib: u64) -> StoreConfig {
     }
 }
 
-/// Uploads blobs of a team until one is rejected, or `most` are stored.
+/// Uploads blobs of a team until one is rejected, or `max_blobs` are stored.
 async fn fill(
     store: &LocalStore,
     team: u32,
     first_seed: u64,
     len: usize,
-    most: u64,
+    max_blobs: u64,
 ) -> (Vec<Digest>, Option<String>) {
     let mut stored = Vec::new();
-    for seed in first_seed..first_seed + most {
+    for seed in first_seed..first_seed + max_blobs {
         let blob = Verified::of_within(sample(seed, len), Keyspace::of_namespace(team));
         let digest = blob.digest();
         match put_blob(store, blob).await {
             Ok(_) => stored.push(digest),
-            Err(Error::Exhausted(why)) => return (stored, Some(why)),
+            Err(Error::Exhausted(reason)) => return (stored, Some(reason)),
             Err(error) => panic!("{error}"),
         }
     }
@@ -59,9 +59,9 @@ fn has_all(store: &LocalStore, blobs: &[Digest]) -> bool {
 async fn a_full_index_rejects_uploads_while_its_blobs_are_leased_and_then_evicts() {
     let store = open(&SimDisk::new(), small());
     store.limit_index(160 * INDEX_BYTES_PER_BLOB);
-    let (leased, why) = fill(&store, 0, 0, 50, 1_000).await;
+    let (leased, reason) = fill(&store, 0, 0, 50, 1_000).await;
     assert_eq!(leased.len(), 160);
-    assert!(why.unwrap().contains("node.memory_limit"));
+    assert!(reason.unwrap().contains("node.memory_limit"));
     assert!(store.report().why.contains("node.memory_limit"));
     assert!(has_all(&store, &leased));
 
@@ -93,8 +93,8 @@ async fn uploads_leave_inodes_to_others_and_evict_for_them() {
     let disk = SimDisk::new();
     disk.set_files_max(60);
     let store = open(&disk, of_mib(1_024));
-    let (leased, why) = fill(&store, 0, 0, LARGE, 60).await;
-    assert!(why.unwrap().starts_with("no inodes"));
+    let (leased, reason) = fill(&store, 0, 0, LARGE, 60).await;
+    assert!(reason.unwrap().starts_with("no inodes"));
     assert!(leased.len() > 10 && has_all(&store, &leased));
     assert!(disk.free_files().unwrap() >= 8);
 
@@ -110,8 +110,8 @@ async fn leased_blobs_leave_another_team_its_share_and_others_may_use_it() {
     let store = open(&SimDisk::new(), of_mib(8));
     store.set_shares([(1, 30), (2, 30)].into());
     let share = store.volume.high_water() / 100 * 30 / BLOB as u64;
-    let (flood, why) = fill(&store, 1, 0, BLOB, 1_000).await;
-    assert!(why.unwrap().contains("shares of other instances"));
+    let (flood, reason) = fill(&store, 1, 0, BLOB, 1_000).await;
+    assert!(reason.unwrap().contains("shares of other instances"));
     assert!(flood.len() as u64 > 2 * share, "nobody has the rest");
     assert_eq!(fill(&store, 2, 0, BLOB, share * 9 / 10).await.1, None);
     assert!(has_all(&store, &flood));

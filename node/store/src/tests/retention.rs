@@ -43,9 +43,9 @@ fn left(store: &LocalStore, blobs: &[Digest]) -> usize {
 }
 
 /// Pushes blobs until one is rejected, and returns the error.
-async fn loop_until_refused(push: impl AsyncFn(u64) -> Result<Digest, Error>) -> Error {
-    for turn in 0..10_000 {
-        if let Err(error) = push(turn).await {
+async fn push_until_rejected(push: impl AsyncFn(u64) -> Result<Digest, Error>) -> Error {
+    for round in 0..10_000 {
+        if let Err(error) = push(round).await {
             return error;
         }
     }
@@ -216,10 +216,10 @@ mod slow {
             put_blob(&*store, blob).await
         };
         // Each blob is leased, so none can be evicted for the next.
-        let rejected = loop_until_refused(async |turn| {
+        let rejected = push_until_rejected(async |round| {
             push(
-                1_000 + turn,
-                if turn % 50 == 0 { 1_200_000 } else { 10_000 },
+                1_000 + round,
+                if round % 50 == 0 { 1_200_000 } else { 10_000 },
             )
             .await
         });
@@ -302,10 +302,10 @@ mod slow {
         let kept: Vec<_> = stored.iter().copied().step_by(3).collect();
         store.find_missing(&kept, Lease::kept(1)).await.unwrap();
         // Write so many leases that the marks remain only in the checkpoint.
-        for turn in 0..200 {
+        for round in 0..200 {
             store.clock.advance(LEASE_OVER);
             store.find_missing(&stored, Lease::SHORT).await.unwrap();
-            if turn == 150 {
+            if round == 150 {
                 store.write_checkpoint();
             }
         }

@@ -52,10 +52,13 @@ async fn a_disk_that_another_program_filled_is_named_as_the_cause() {
     let store = LocalStore::open(config, Arc::new(disk.clone())).unwrap();
     let other = disk.create(Path::new("other.log")).unwrap();
     other.allocate(15 << 20).unwrap();
-    let why = fill(&store, 0).await;
-    assert!(why.starts_with("no space on the disk"), "{why}");
-    assert!(why.contains("other files take 15"), "{why}");
-    assert!(!why.contains("lease") && !why.contains("capacity"), "{why}");
+    let reason = fill(&store, 0).await;
+    assert!(reason.starts_with("no space on the disk"), "{reason}");
+    assert!(reason.contains("other files take 15"), "{reason}");
+    assert!(
+        !reason.contains("lease") && !reason.contains("capacity"),
+        "{reason}"
+    );
 }
 
 /// P6: a granted lease stays valid, even if the setting changes.
@@ -69,9 +72,9 @@ async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
     fill(&store, 0).await;
     store.set_lease(Lease::of(5));
     store.clock.advance(3_600 + 1_200);
-    let why = fill(&store, 1_000).await;
+    let reason = fill(&store, 1_000).await;
     // The leases were granted for 3 h, plus the extra quarter.
-    assert!(why.contains("the next ends in 2h 2"), "{why}");
+    assert!(reason.contains("the next ends in 2h 2"), "{reason}");
     store.clock.advance(2 * 3_600 + 1_800);
     put_bytes(&*store, sample(2_000, 20_000)).await.unwrap();
 }

@@ -101,16 +101,16 @@ async fn a_frozen_disk_releases_writers_serves_reads_and_recovers() {
 /// The removal of each abandoned upload blocks on the frozen disk.
 #[test]
 fn abandoned_uploads_on_a_frozen_disk_leave_blocking_threads() {
-    const TURNS: usize = 2;
+    const PERMITS: usize = 2;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().max_blocking_threads(TURNS + 1);
+    let runtime = runtime.enable_time().max_blocking_threads(PERMITS + 1);
     runtime.build().unwrap().block_on(async {
         let disk = SimDisk::new();
         let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
         store
             .large_writer
             .writes
-            .forget_permits(CONCURRENT_WRITES - TURNS);
+            .forget_permits(CONCURRENT_WRITES - PERMITS);
         let mut uploads = Vec::new();
         for number in 0..8 {
             let digest = Digest {
@@ -119,7 +119,7 @@ fn abandoned_uploads_on_a_frozen_disk_leave_blocking_threads() {
             };
             uploads.push(store.put(digest).await.unwrap());
         }
-        until(|| store.large_writer.writes.available_permits() == TURNS).await;
+        until(|| store.large_writer.writes.available_permits() == PERMITS).await;
         let _frozen = Frozen::new(&disk);
         drop(uploads);
         stall(&store).await;

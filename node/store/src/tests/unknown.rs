@@ -134,7 +134,7 @@ async fn a_newer_checkpoint_or_journal_of_leases_is_refused_and_stays() {
 async fn unknown_keyspaces_in_tables_and_names_are_refused() {
     let (disk, stored) = filled().await;
     let copy = || disk.after_power_cut(disk.operations(), Keep::Everything);
-    let refused = |disk: &SimDisk| {
+    let assert_rejected = |disk: &SimDisk| {
         assert!(matches!(open(disk).err(), Some(OpenError::Unknown(_))));
         assert!(matches!(fsck::check(disk), Err(OpenError::Unknown(_))));
     };
@@ -146,7 +146,7 @@ async fn unknown_keyspaces_in_tables_and_names_are_refused() {
     };
     let unknown = copy();
     section.change(&unknown, 40, 9);
-    refused(&unknown);
+    assert_rejected(&unknown);
 
     let unknown = copy();
     unknown.remove(Path::new(checkpoint::PATH)).unwrap();
@@ -159,12 +159,12 @@ async fn unknown_keyspaces_in_tables_and_names_are_refused() {
         crc: len - 4,
     };
     table.change(&unknown, start, 9);
-    refused(&unknown);
+    assert_rejected(&unknown);
     assert_eq!(unknown.open(&segment).unwrap().len().unwrap(), len);
 
     let unknown = copy();
     let file = files::path(&stored[1]);
     let result = format!("{}-9-1-0", file.file_name().unwrap().display());
     unknown.rename(&file, &file.with_file_name(result)).unwrap();
-    refused(&unknown);
+    assert_rejected(&unknown);
 }

@@ -17,9 +17,9 @@ fn open(disk: &SimDisk) -> Arc<LocalStore> {
     LocalStore::open(small(), Arc::new(disk.clone())).unwrap()
 }
 
-fn check_fenced(error: Error, why: &str) {
+fn check_fenced(error: Error, reason: &str) {
     assert!(matches!(error, Error::Fenced(_)), "{error}");
-    assert!(error.to_string().contains(why), "{error}");
+    assert!(error.to_string().contains(reason), "{error}");
 }
 
 /// An unmounted mount point exposes another disk, usually the small system disk. The store must

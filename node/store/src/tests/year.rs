@@ -65,7 +65,7 @@ struct Year {
     now: Arc<AtomicU64>,
     rng: StdRng,
     down: Option<NodeId>,
-    refused: u64,
+    rejected: u64,
     /// The revisions of the refs that are retained and complete.
     whole: BTreeSet<u64>,
     /// The chunk lists of the chunked blobs.
@@ -118,7 +118,7 @@ impl Year {
             now: Arc::new(AtomicU64::new(BEGIN)),
             rng: StdRng::seed_from_u64(seed),
             down: None,
-            refused: 0,
+            rejected: 0,
             whole: BTreeSet::new(),
             images: HashMap::new(),
         }
@@ -163,7 +163,7 @@ impl Year {
         if element == 1 && day.is_multiple_of(5) {
             let blobs = self.blobs();
             let Ok(image) = put_bytes(&*blobs, image(day).into()).await else {
-                self.refused += 1;
+                self.rejected += 1;
                 return;
             };
             self.images.extend(blobs.stored_as(&[image]).await.unwrap());
@@ -175,7 +175,7 @@ impl Year {
         for bytes in &blobs {
             if !self.put(bytes).await {
                 // As with a real push, this is acknowledged but not stored.
-                self.refused += 1;
+                self.rejected += 1;
                 return;
             }
         }
@@ -357,7 +357,7 @@ impl Year {
         let kept = kept.filter(|(_, verdict)| !verdict.by.is_empty());
         let mut whole = BTreeSet::new();
         for ((key, found), verdict) in kept {
-            match self.lacks(found).await {
+            match self.missing_blob(found).await {
                 None => drop(whole.insert(found.revision)),
                 Some(blob) => {
                     let was_whole = self.whole.contains(&found.revision);
@@ -374,7 +374,7 @@ impl Year {
     }
 
     /// Returns a blob that a ref needs and that no reachable node has.
-    async fn lacks(&self, found: &Ref) -> Option<Digest> {
+    async fn missing_blob(&self, found: &Ref) -> Option<Digest> {
         let manifest = found.value.manifest.unwrap();
         let Some(holder) = self.holder(manifest) else {
             return Some(manifest);
@@ -430,21 +430,21 @@ mod long {
             kept += year.check(day).await;
             counts.push(year.refs().await.len());
         }
-        let pushed = DAYS * ARTIFACTS - year.refused;
+        let pushed = DAYS * ARTIFACTS - year.rejected;
         println!(
             "{pushed} pushed, {} refused, refs: {counts:?}",
-            year.refused
+            year.rejected
         );
         assert!(kept > 5_000, "{kept} are too few to say anything");
         assert!(year.images.len() > 50, "{} images", year.images.len());
-        assert!(year.refused < pushed / 20, "{} refused", year.refused);
+        assert!(year.rejected < pushed / 20, "{} refused", year.rejected);
         assert!(
             year.stores
                 .values()
                 .all(|it| it.compression().saved_bytes > 0)
         );
-        let most = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
-        let (first, second) = (most(&counts[60..200]), most(&counts[225..]));
+        let max_of = |days: &[usize]| days.iter().copied().max().unwrap_or(0);
+        let (first, second) = (max_of(&counts[60..200]), max_of(&counts[225..]));
         assert!(second < first * 3 / 2, "{second} refs after {first}");
         assert!(second < pushed as usize / 3, "{second} of {pushed}");
     }

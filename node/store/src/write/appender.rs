@@ -122,16 +122,16 @@ impl Appender {
         for job in others {
             // The submitter may have been cancelled.
             match job {
-                Job::DurablePosition { answer } => {
-                    let _ = answer.send(outcome.clone().and_then(|()| self.durable_position()));
+                Job::DurablePosition { response } => {
+                    let _ = response.send(outcome.clone().and_then(|()| self.durable_position()));
                 }
                 Job::Seal {
                     takes_number,
-                    answer,
+                    response,
                 } => {
                     self.seal();
                     let sealed = self.volume.check_writable();
-                    let _ = answer.send(sealed.and_then(|()| match takes_number {
+                    let _ = response.send(sealed.and_then(|()| match takes_number {
                         true => self.take_number(),
                         false => Ok(self.segments.next()),
                     }));
@@ -149,8 +149,8 @@ impl Appender {
         mut items: &[PendingRecord<'_>],
         durable: &mut Vec<(usize, u64)>,
     ) -> Result<Option<Written>, Error> {
-        if let Some(why) = self.volume.fenced() {
-            return Err(Error::Fenced(why.to_owned()));
+        if let Some(reason) = self.volume.fenced() {
+            return Err(Error::Fenced(reason.to_owned()));
         }
         while let Some(first) = items.first() {
             let active = self.segment_for(first.record.len())?;
@@ -249,15 +249,15 @@ impl Appender {
             return Ok(active.clone());
         }
         self.seal();
-        if let Some(why) = self.volume.fenced() {
-            return Err(Error::Fenced(why.to_owned()));
+        if let Some(reason) = self.volume.fenced() {
+            return Err(Error::Fenced(reason.to_owned()));
         }
         self.volume.check_root()?;
         self.volume.refresh_limit(self.index.checkpoint_len());
         let number = self.take_number()?;
         // A blob that is larger than a segment gets one that is large enough.
-        let least = SEGMENT_HEADER + len + self.tail.contents.len_with(1);
-        let allocated = self.segment_bytes.max(least);
+        let min_bytes = SEGMENT_HEADER + len + self.tail.contents.len_with(1);
+        let allocated = self.segment_bytes.max(min_bytes);
         let (segment, file) = Segment::create(&*self.volume.disk, number, allocated)
             .map_err(|error| self.volume.failed("cannot create a segment", &error))?;
         let segment = Arc::new(segment);

@@ -115,8 +115,8 @@ impl Committer {
 
     pub(super) fn sync(&self, active: &ActiveSegment) -> Result<(), Error> {
         // After a failed sync the next would succeed, although the pages are lost.
-        if let Some(why) = self.volume.fenced() {
-            return Err(Error::Fenced(why.to_owned()));
+        if let Some(reason) = self.volume.fenced() {
+            return Err(Error::Fenced(reason.to_owned()));
         }
         if self.durability == Durability::Fsync {
             let synced = active.file.sync();
@@ -170,19 +170,19 @@ impl Committer {
             // The submitter may have been cancelled.
             match job {
                 Job::Put {
-                    answer,
+                    response,
                     mut reservation,
                     stored_bytes,
                     permit,
                     ..
                 } => {
-                    reservation.keep(stored_bytes);
+                    reservation.commit(stored_bytes);
                     // Release these before responding, so that the submitter sees the space as
                     // free.
                     drop((reservation, permit));
-                    let _ = answer.send(outcome.clone());
+                    let _ = response.send(outcome.clone());
                 }
-                Job::Copy { answer, .. } => drop(answer.send(outcome.clone())),
+                Job::Copy { response, .. } => drop(response.send(outcome.clone())),
                 other => others.push(other),
             }
         }

@@ -229,8 +229,8 @@ impl FilePublisher {
             return Ok(());
         }
         if self.purged.take_voided(&temporary.path) {
-            let why = io::Error::other("it was purged for a part of its upload; upload it again");
-            return Err(Error::io(format!("cannot store blob {digest}"), why));
+            let cause = io::Error::other("it was purged for a part of its upload; upload it again");
+            return Err(Error::io(format!("cannot store blob {digest}"), cause));
         }
         let now = self.clock.now();
         let here = self.index.renew(&digest, new.source, now);
@@ -241,7 +241,7 @@ impl FilePublisher {
         files::publish(&*volume.disk, &temporary.path, staged, &mut name)
             .map_err(|error| volume.failed("cannot name a file", &error))?;
         if let Some(mut new) = temporary.new.take() {
-            new.reservation.keep(extent.stored_len());
+            new.reservation.commit(extent.stored_len());
         }
         self.index.put_large(digest, extent, lease_state);
         self.leases.wrote(now, lease_state.lease_end);

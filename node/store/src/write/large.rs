@@ -94,11 +94,11 @@ impl LargeWriter {
     }
 
     /// Waits until fewer than [`CONCURRENT_WRITES`] writes are in progress.
-    async fn turn(&self) -> Result<OwnedSemaphorePermit, Error> {
+    async fn permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.volume.check_writable()?;
-        let turn = self.writes.clone().acquire_owned();
-        let turn = turn.map_err(|_| closed());
-        self.volume.unless_stalled(turn).await
+        let permit = self.writes.clone().acquire_owned();
+        let permit = permit.map_err(|_| closed());
+        self.volume.unless_stalled(permit).await
     }
 }
 
@@ -121,10 +121,10 @@ struct LargeUpload {
 impl LargeUpload {
     async fn begin(writer: Arc<LargeWriter>, new: NewFile) -> Result<Self, Error> {
         let digest = new.digest;
-        let turn = writer.turn().await?;
+        let permit = writer.permit().await?;
         let publisher = writer.publisher.clone();
         let begun = spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             FileWriter::begin(publisher, new)
         });
         Ok(Self {
@@ -142,7 +142,7 @@ impl LargeUpload {
     async fn begin_write(&mut self) -> Result<(), Error> {
         // Acquire the permit first. Nothing may be awaited once the file is taken, so that a
         // cancelled caller never drops the file on this thread.
-        let turn = self.writer.turn().await?;
+        let permit = self.writer.permit().await?;
         if self.synced.as_ref().is_some_and(JoinHandle::is_finished) {
             self.end_sync().await?;
         }
@@ -150,7 +150,7 @@ impl LargeUpload {
         self.begin_sync(&writing);
         let pieces = take(&mut self.waiting);
         self.written = Some(spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             pieces.iter().try_for_each(|piece| writing.write(piece))?;
             Ok(writing)
         }));
@@ -174,11 +174,11 @@ impl LargeUpload {
         if self.synced.is_some() || received - self.synced_bytes < SYNC_BYTES {
             return;
         }
-        if let Ok(turn) = self.writer.writes.clone().try_acquire_owned() {
+        if let Ok(permit) = self.writer.writes.clone().try_acquire_owned() {
             let sync = writing.sync();
             self.synced_bytes = received;
             self.synced = Some(spawn_blocking(move || {
-                let _turn = turn;
+                let _permit = permit;
                 sync()
             }));
         }
@@ -229,12 +229,12 @@ impl Upload for LargeUpload {
 
     async fn commit(mut self: Box<Self>) -> Result<(), Error> {
         self.waiting.push(self.gathered.take().into());
-        let turn = self.writer.turn().await?;
+        let permit = self.writer.permit().await?;
         self.end_sync().await?;
         let mut writing = self.file().await?;
         let pieces = take(&mut self.waiting);
         let committed = spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             pieces.iter().try_for_each(|piece| writing.write(piece))?;
             writing.commit()
         });
@@ -252,8 +252,8 @@ impl Drop for LargeUpload {
             runtime.spawn(async move {
                 let writing = written.await;
                 // The removal needs a write permit, because it blocks its thread if the disk hangs.
-                let turn = writes.acquire_owned().await;
-                spawn_blocking(move || drop((writing, turn)));
+                let permit = writes.acquire_owned().await;
+                spawn_blocking(move || drop((writing, permit)));
             });
         }
     }
