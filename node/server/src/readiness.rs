@@ -66,7 +66,7 @@ impl Readiness {
             get(
                 async move |State(this): State<Arc<Self>>| match why_not(&this) {
                     None => (StatusCode::OK, "ok\n".to_owned()),
-                    Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+                    Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
                 },
             )
         };

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use weir_proto::cluster::{Build, BuildClient};
 
 use super::{
-    is_over,
+    has_timed_out,
     recorded::{Recorded, add_project, add_rejected},
 };
 
@@ -23,7 +23,7 @@ pub fn merge(mut parts: Vec<Build>) -> Vec<Build> {
         let continues = |build: &Build| {
             let is_later = part.first_ms > build.last_ms.min(build.first_ms + START_MS);
             let is_new_run = part.is_new_run && is_later;
-            !client.invocation.is_empty() || !(is_new_run || is_over(build, part.first_ms))
+            !client.invocation.is_empty() || !(is_new_run || has_timed_out(build, part.first_ms))
         };
         let key = (part.instance.clone(), client.clone());
         match latest.get(&key) {

@@ -54,9 +54,9 @@ const MAX_STARTS: usize = 1_000;
 const MAX_DETAILED_BUILDS: usize = 4;
 
 /// The idle time in milliseconds after which a build without an invocation id ends. It also ends
-/// when it reaches `LONGEST_BUILD_MS`.
+/// when it reaches `MAX_BUILD_MS`.
 const PAUSE_MS: u64 = 15 * 60_000;
-const LONGEST_BUILD_MS: u64 = 12 * 3_600_000;
+const MAX_BUILD_MS: u64 = 12 * 3_600_000;
 
 /// A completed call, as it is passed to the build log.
 pub struct Call<'a> {
@@ -205,19 +205,19 @@ impl BuildLog {
     pub fn read(&self, query: &BuildQuery) -> BuildRecords {
         let (mut state, mut records) = (self.0.lock(), BuildRecords::default());
         let is_in = |instance: &String| query.instance.as_ref().is_none_or(|it| it == instance);
-        let is_asked = |build: &&mut Recorded| is_in(&build.build.instance);
+        let is_requested = |build: &&mut Recorded| is_in(&build.build.instance);
         if query.rebuilds {
             let rebuilds = state.rebuilds.iter().filter(|it| is_in(&it.instance));
             records.rebuilds = rebuilds.cloned().collect();
         } else if let Some(client) = &query.client {
             let builds = state.clients.peek_mut(client).into_iter();
-            let builds = builds.flat_map(|it| &mut it.builds).filter(is_asked);
+            let builds = builds.flat_map(|it| &mut it.builds).filter(is_requested);
             let builds = builds.filter(|it| it.build.last_ms >= query.since_ms);
             let builds = builds.take(MAX_DETAILED_BUILDS);
             records.builds = builds.map(|it| it.build.clone()).collect();
         } else {
             let builds = state.clients.iter_mut().flat_map(|(_, it)| &mut it.builds);
-            records.builds = builds.filter(is_asked).map(Recorded::summary).collect();
+            records.builds = builds.filter(is_requested).map(Recorded::summary).collect();
         }
         records
     }
@@ -291,7 +291,7 @@ impl ClientBuilds {
         let is_in = |it: &Recorded| instance.is_none_or(|name| *name == it.build.instance);
         let index = self.builds.iter().rposition(is_in)?;
         let build = &self.builds[index].build;
-        let has_ended = self.probed_ms > build.first_ms || is_over(build, call.at_ms);
+        let has_ended = self.probed_ms > build.first_ms || has_timed_out(build, call.at_ms);
         (!call.client.invocation.is_empty() || !has_ended).then_some(index)
     }
 
@@ -319,7 +319,7 @@ impl ClientBuilds {
 }
 
 /// Returns `true` if a call at `at_ms` is too late to belong to a build without an invocation id.
-fn is_over(build: &Build, at_ms: u64) -> bool {
+fn has_timed_out(build: &Build, at_ms: u64) -> bool {
     at_ms > build.last_ms.saturating_add(PAUSE_MS)
-        || at_ms > build.first_ms.saturating_add(LONGEST_BUILD_MS)
+        || at_ms > build.first_ms.saturating_add(MAX_BUILD_MS)
 }

@@ -252,13 +252,13 @@ impl ApiConfig {
         ];
         let outside = ranges
             .into_iter()
-            .filter(|(_, value, least, most)| !(least..=most).contains(&value));
+            .filter(|(_, value, min, max)| !(min..=max).contains(&value));
         outside
-            .map(|(key, value, least, most)| (key, format!("{value}: expected {least} to {most}")))
+            .map(|(key, value, min, max)| (key, format!("{value}: expected {min} to {max}")))
             .collect()
     }
 
-    pub(crate) fn overload_patience(&self) -> Duration {
+    pub(crate) fn overload_timeout(&self) -> Duration {
         Duration::from_secs(self.overload_patience_seconds)
     }
 

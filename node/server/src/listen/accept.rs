@@ -28,7 +28,7 @@ use weir_net::http2::{ClientLink, ReadAhead};
 
 use super::{
     caller::Connection,
-    connections::Place,
+    connections::ConnectionSlot,
     flood::{self, FloodMeter},
     handshake::Handshake,
     port::Port,
@@ -59,20 +59,20 @@ pub(super) fn accept(
         let stream = stop.run_until_cancelled(next(&socket)).await?;
         Some((stream, (socket, stop)))
     });
-    let greeted = sockets.map(move |stream| {
-        let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
+    let handshakes = sockets.map(move |stream| {
+        let mut pending = Box::pin(Arc::clone(&handshake).establish(stream));
         // The first poll closes a connection that exceeds the limit. If that were left to a task, a
         // burst of connections could use up all file descriptors before any was rejected.
-        if let Some(outcome) = (&mut greeted).now_or_never() {
+        if let Some(outcome) = (&mut pending).now_or_never() {
             return ready(outcome).left_future();
         }
         // A handshake takes a millisecond of CPU, so run it outside the accepting task.
-        let greeted = spawn(greeted);
-        greeted.map(|outcome| outcome.ok().flatten()).right_future()
+        let task = spawn(pending);
+        task.map(|outcome| outcome.ok().flatten()).right_future()
     });
     // The port's connection limit bounds the number of handshakes.
-    let greeted = greeted.buffer_unordered(usize::MAX);
-    greeted
+    let handshakes = handshakes.buffer_unordered(usize::MAX);
+    handshakes
         .filter_map(ready)
         .take_until(first_request_deadline(stop))
 }
@@ -89,7 +89,7 @@ async fn next(socket: &TcpListener) -> TcpStream {
     loop {
         match socket.accept().await {
             Ok((stream, _)) => return stream,
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 if is_open_file_limit(&error) {
                     shortage::note(Resource::OpenFiles);
@@ -101,7 +101,7 @@ async fn next(socket: &TcpListener) -> TcpStream {
     }
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused
@@ -127,7 +127,7 @@ pub(super) struct Accepted {
     meter: FloodMeter,
     /// The pause imposed by flood protection. Nothing is read until it ends.
     pause: Option<Pin<Box<Sleep>>>,
-    _place: Place,
+    _slot: ConnectionSlot,
 }
 
 impl Accepted {
@@ -136,7 +136,7 @@ impl Accepted {
         link: ClientLink,
         connection: Connection,
         revocation: Option<Revocation>,
-        place: Place,
+        slot: ConnectionSlot,
     ) -> Self {
         Self {
             stream,
@@ -146,7 +146,7 @@ impl Accepted {
             revocation,
             meter: FloodMeter::new(),
             pause: None,
-            _place: place,
+            _slot: slot,
         }
     }
 
@@ -185,8 +185,11 @@ impl AsyncRead for Accepted {
             // A completed future must not be polled again, so replace it with one that is always
             // ready.
             self.revocation = Some(poll_fn(|_| Poll::Ready(())).boxed());
-            let why = "the peer's certificate is no longer accepted";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
+            let reason = "the peer's certificate is no longer accepted";
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                reason,
+            )));
         }
         if !self.peeked.is_empty() {
             let len = self.peeked.len().min(buffer.remaining());

@@ -77,14 +77,14 @@ impl Connection {
     /// Checks that the sender may inspect the cluster (`pull`) or change it (`admin`). On the admin
     /// port, callers on the node's own machine are always allowed, so that no rule can lock
     /// everybody out.
-    pub fn check_operator(&self, right: Permission) -> Result<(), Denied> {
+    pub fn check_operator(&self, permission: Permission) -> Result<(), Denied> {
         if self.is_local_operator() {
             return Ok(());
         }
         if self.port != Port::Admin {
             self.check_public_admin()?;
         }
-        self.check(right, "").map(drop)
+        self.check(permission, "").map(drop)
     }
 
     /// Checks what a client port requires of operators in addition to their permission.
@@ -156,10 +156,10 @@ impl Connection {
             && self.address.as_ref().is_some_and(is_local)
     }
 
-    fn check(&self, right: Permission, instance: &str) -> Result<Permit, Denied> {
+    fn check(&self, permission: Permission, instance: &str) -> Result<Permit, Denied> {
         let verdict = self.verdict(instance)?;
-        let permit = verdict.check(right, &self.identity, instance)?;
-        if permit == Permit::Keep && right > Permission::Pull && !self.is_secure {
+        let permit = verdict.check(permission, &self.identity, instance)?;
+        if permit == Permit::Keep && permission > Permission::Pull && !self.is_secure {
             return Err(Denied::Insecure);
         }
         Ok(permit)
@@ -220,14 +220,14 @@ impl Caller {
 
     /// Checks that the caller has a permission in its instance. Use this for operations that write
     /// nothing.
-    pub fn check(&self, right: Permission) -> Result<Permit, Denied> {
-        self.connection.check(right, self.instance())
+    pub fn check(&self, permission: Permission) -> Result<Permit, Denied> {
+        self.connection.check(permission, self.instance())
     }
 
     /// Checks that the caller may write in its instance, and returns whether to store or discard
     /// the data. Discarded writes are counted.
-    pub fn permit(&self, right: Permission) -> Result<Permit, Denied> {
-        let permit = self.check(right)?;
+    pub fn permit(&self, permission: Permission) -> Result<Permit, Denied> {
+        let permit = self.check(permission)?;
         if let (Permit::Skip, Some(access)) = (permit, &self.connection.access) {
             access.skipped.inc();
         }
@@ -242,7 +242,7 @@ impl Caller {
             (_, true) => Permission::Admin,
             (_, false) => Permission::Pull,
         };
-        verdict.may.map(|right| right.min(limit))
+        verdict.may.map(|permission| permission.min(limit))
     }
 
     /// Returns `true` if anonymous callers may read in the caller's instance.

@@ -77,7 +77,7 @@ impl ConnectionLimits {
 #[derive(Clone, Debug)]
 pub struct ConnectionCounts {
     open: Family<PortLabel, Gauge>,
-    refused: Family<PortLabel, Counter>,
+    rejected: Family<PortLabel, Counter>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
@@ -92,11 +92,11 @@ pub(super) struct Connections {
     full_size: Arc<Semaphore>,
     each: Arc<Quota>,
     gauge: Gauge,
-    refused: Counter,
+    rejected: Counter,
 }
 
 /// A guard that counts as one open connection until it is dropped.
-pub(super) struct Place {
+pub(super) struct ConnectionSlot {
     connections: Arc<Connections>,
     _of_all: OwnedSemaphorePermit,
     full_size: Option<OwnedSemaphorePermit>,
@@ -107,7 +107,7 @@ impl Default for ConnectionCounts {
     fn default() -> Self {
         let counts = Self {
             open: Family::default(),
-            refused: Family::default(),
+            rejected: Family::default(),
         };
         for port in [Port::Client, Port::Peer, Port::Admin] {
             counts.of(port);
@@ -120,7 +120,7 @@ impl ConnectionCounts {
     fn of(&self, port: Port) -> (Gauge, Counter) {
         let label = PortLabel { port: port.name() };
         let open = self.open.get_or_create_owned(&label);
-        (open, self.refused.get_or_create_owned(&label))
+        (open, self.rejected.get_or_create_owned(&label))
     }
 
     /// Registers these metrics in a registry.
@@ -129,7 +129,7 @@ impl ConnectionCounts {
         page.register(
             "refused_connections",
             "Connections that were closed immediately, at the limit listen.connections",
-            self.refused.clone(),
+            self.rejected.clone(),
         );
     }
 }
@@ -140,7 +140,7 @@ impl Connections {
         limits: ConnectionLimits,
         counts: &ConnectionCounts,
     ) -> Arc<Self> {
-        let (gauge, refused) = counts.of(port);
+        let (gauge, rejected) = counts.of(port);
         let permits = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
         Arc::new(Self {
             limits,
@@ -148,19 +148,19 @@ impl Connections {
             full_size: permits(limits.full_size),
             each: Arc::default(),
             gauge,
-            refused,
+            rejected,
         })
     }
 
     /// Counts a new connection. Returns `None` if the port is at its limit.
-    pub(super) fn admit(self: &Arc<Self>) -> Option<Place> {
+    pub(super) fn admit(self: &Arc<Self>) -> Option<ConnectionSlot> {
         let Ok(of_all) = Arc::clone(&self.all).try_acquire_owned() else {
             self.limits.limited_by.into_iter().for_each(shortage::note);
-            self.refused.inc();
+            self.rejected.inc();
             return None;
         };
         self.gauge.inc();
-        Some(Place {
+        Some(ConnectionSlot {
             connections: Arc::clone(self),
             _of_all: of_all,
             full_size: Arc::clone(&self.full_size).try_acquire_owned().ok(),
@@ -180,7 +180,7 @@ impl Connections {
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     pub(super) fn is_lean(&self) -> bool {
         self.full_size.is_none()
     }
@@ -206,7 +206,7 @@ impl Place {
         let reserved = self.connections.limits.open / RESERVED_PART;
         let limit = free.saturating_sub(reserved).max(free.min(FEW));
         let Some(permit) = self.connections.each.take(holder, limit) else {
-            self.connections.refused.inc();
+            self.connections.rejected.inc();
             return None;
         };
         self.of_holders.push(permit);
@@ -214,7 +214,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.connections.gauge.dec();
     }
@@ -237,7 +237,10 @@ mod tests {
         let other = ["2001:db8::1", "2001:db8::2", "2001:db8:2::1"].map(admit);
         assert_eq!(other.each_ref().map(Option::is_some), [true, false, true]);
         assert!(admit("2001:db8:1::1").is_none(), "all are taken");
-        assert_eq!((connections.gauge.get(), connections.refused.get()), (5, 3));
+        assert_eq!(
+            (connections.gauge.get(), connections.rejected.get()),
+            (5, 3)
+        );
         drop(own);
         assert!(admit("192.0.2.7").is_some());
         drop(other);
@@ -278,7 +281,7 @@ mod tests {
                 .identified(&identity)
         };
         assert_eq!(
-            [1, 2, 3].map(admit).map(|place| place.is_some()),
+            [1, 2, 3].map(admit).map(|slot| slot.is_some()),
             [true, true, false]
         );
     }

@@ -38,7 +38,7 @@ const END_STREAM: u8 = 1;
 pub(super) struct FloodMeter {
     /// The number of HTTP/2 preface bytes received so far, or `None` if the connection does not use
     /// HTTP/2.
-    greeted: Option<usize>,
+    preface_bytes: Option<usize>,
     /// The number of bytes until the next frame header.
     skip: usize,
     head: Vec<u8>,
@@ -48,7 +48,7 @@ pub(super) struct FloodMeter {
 impl FloodMeter {
     pub(super) fn new() -> Self {
         Self {
-            greeted: Some(0),
+            preface_bytes: Some(0),
             skip: PREFACE.len(),
             head: Vec::new(),
             credits: BURST,
@@ -57,13 +57,13 @@ impl FloodMeter {
 
     /// Accounts for received bytes. Returns `true` if reading from the connection has to pause.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) -> bool {
-        self.greeted = self.greeted.and_then(|greeted| {
-            let len = bytes.len().min(HTTP2_PREFACE.len() - greeted);
-            HTTP2_PREFACE[greeted..]
+        self.preface_bytes = self.preface_bytes.and_then(|preface_bytes| {
+            let len = bytes.len().min(HTTP2_PREFACE.len() - preface_bytes);
+            HTTP2_PREFACE[preface_bytes..]
                 .starts_with(&bytes[..len])
-                .then_some(greeted + len)
+                .then_some(preface_bytes + len)
         });
-        while self.greeted.is_some() && !bytes.is_empty() {
+        while self.preface_bytes.is_some() && !bytes.is_empty() {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
             let end = bytes

@@ -19,7 +19,7 @@ use weir_net::http2::{self, ClientLink, TLS_BUFFER_BYTES, WindowBudget};
 use super::{
     accept::Accepted,
     caller::Connection,
-    connections::{Connections, Place},
+    connections::{ConnectionSlot, Connections},
     port::{Port, PortTls},
     proxies::{Proxies, Route, is_local},
     proxy_protocol, wrong_protocol,
@@ -79,7 +79,7 @@ enum HandshakeError {
 
 impl Handshake {
     /// Sets up a new connection. Returns `None`, and logs the reason, if it cannot be served.
-    pub(super) async fn greet(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
+    pub(super) async fn establish(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
         let address = stream.peer_addr().ok()?;
         match timeout(HANDSHAKE_TIMEOUT, self.connect(stream, address)).await {
             Ok(Ok(accepted)) => return Some(accepted),
@@ -99,7 +99,7 @@ impl Handshake {
         mut stream: TcpStream,
         address: SocketAddr,
     ) -> Result<Accepted, HandshakeError> {
-        let mut place = self.connections.admit().ok_or(HandshakeError::TooMany)?;
+        let mut slot = self.connections.admit().ok_or(HandshakeError::TooMany)?;
         let mut connection = self.connection(&stream, address);
         let client = match connection.route.trusted {
             None => Some(address),
@@ -110,18 +110,18 @@ impl Handshake {
             }
         };
         if let Some(client) = client {
-            place = place.at(client.ip()).ok_or(HandshakeError::TooMany)?;
+            slot = slot.at(client.ip()).ok_or(HandshakeError::TooMany)?;
         }
         let mut first = [0; 8];
         let length = stream.peek(&mut first).await?;
         match (&first[..length], &self.tls) {
             ([], _) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            ([TLS_HANDSHAKE, ..], _) => self.shake_hands(stream, connection, place).await,
+            ([TLS_HANDSHAKE, ..], _) => self.accept_tls(stream, connection, slot).await,
             (first, _) if proxy_protocol::begins(first) => {
                 Err(HandshakeError::UnexpectedProxyHeader)
             }
             (_, PortTls::Outside(_) | PortTls::BetweenNodes(_)) if !self.plain => {
-                wrong_protocol::answer(stream).await;
+                wrong_protocol::respond(stream).await;
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
@@ -129,9 +129,9 @@ impl Handshake {
                 // stays on this machine.
                 let is_local = address.ip().to_canonical().is_loopback();
                 connection.is_secure = is_local || self.proxies.allow_insecure_push;
-                let link = self.link(&place);
+                let link = self.link(&slot);
                 let stream = Either::Left(http2::prepare_for_client(stream, link.clone())?);
-                Ok(Accepted::new(stream, link, connection, None, place))
+                Ok(Accepted::new(stream, link, connection, None, slot))
             }
         }
     }
@@ -156,21 +156,21 @@ impl Handshake {
         Ok(())
     }
 
-    async fn shake_hands(
+    async fn accept_tls(
         &self,
         stream: TcpStream,
         connection: Connection,
-        place: Place,
+        slot: ConnectionSlot,
     ) -> Result<Accepted, HandshakeError> {
         let server = match &self.tls {
             PortTls::None => return Err(HandshakeError::TlsOnPlainPort),
             PortTls::Outside(tls) => tls.server(),
             PortTls::BetweenNodes(tls) => tls.server(),
         };
-        let link = self.link(&place);
+        let link = self.link(&slot);
         let stream = http2::prepare_for_client(stream, link.clone())?;
         let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
-        let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
+        let mut stream = stream.await.map_err(|error| self.rejection(&error))?;
         if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE_PROTOCOL) {
             return Err(io::Error::other("it was a CA that validates a name").into());
         }
@@ -180,7 +180,7 @@ impl Handshake {
             .set_buffer_limit(Some(link.buffer_bytes(TLS_BUFFER_BYTES)));
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let (identity, revocation) = self.identify(chain, &server);
-        let place = place.identified(&identity).ok_or(HandshakeError::TooMany)?;
+        let slot = slot.identified(&identity).ok_or(HandshakeError::TooMany)?;
         let connection = Connection {
             identity,
             is_secure: true,
@@ -188,13 +188,13 @@ impl Handshake {
             ..connection
         };
         let stream = Either::Right(Box::new(stream));
-        Ok(Accepted::new(stream, link, connection, revocation, place))
+        Ok(Accepted::new(stream, link, connection, revocation, slot))
     }
 
-    fn link(&self, place: &Place) -> ClientLink {
+    fn link(&self, slot: &ConnectionSlot) -> ClientLink {
         ClientLink {
             stall: self.stall,
-            is_lean: place.is_lean(),
+            is_lean: slot.is_lean(),
             unread: self.unread.clone(),
             socket: Arc::default(),
         }
@@ -243,7 +243,7 @@ impl Handshake {
     }
 
     /// Converts the error of a failed TLS handshake, adding advice for the common causes.
-    fn refusal(&self, error: &io::Error) -> HandshakeError {
+    fn rejection(&self, error: &io::Error) -> HandshakeError {
         use AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let is_between_nodes = matches!(self.tls, PortTls::BetweenNodes(_));
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -301,11 +301,11 @@ mod tests {
             unread: None,
         };
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
-            let left = handshake.refusal(&kind.into());
+            let left = handshake.rejection(&kind.into());
             assert!(matches!(left, HandshakeError::Silent(_)), "{left}");
         }
         let alert = RustlsError::AlertReceived(AlertDescription::UnknownCA);
-        let stranger = handshake.refusal(&io::Error::other(alert));
+        let stranger = handshake.rejection(&io::Error::other(alert));
         assert!(
             matches!(stranger, HandshakeError::Handshake(_)),
             "{stranger}"

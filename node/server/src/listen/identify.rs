@@ -79,8 +79,8 @@ fn identify<B>(
     let (headers, uri) = (request.headers(), request.uri());
     // Otherwise any web page could act with its browser's address and credentials (cross-site
     // request forgery). Browsers send `Origin` in every request that may change something.
-    let is_of_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
-    let identity = match is_of_page {
+    let is_from_web_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
+    let identity = match is_from_web_page {
         true => Identity::Rejected("the request has the header Origin: web pages may only GET"),
         false => access.rules.identify(known, headers, uri),
     };

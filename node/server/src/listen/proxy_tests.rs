@@ -50,7 +50,7 @@ async fn serve(port: fn(SocketAddr) -> PortSettings, proxy: &str) -> SocketAddr 
 
 /// Sends a request and returns the response body, or `None` if the connection is closed without
 /// one.
-async fn ask(stream: &mut TcpStream, headers: &str) -> Option<String> {
+async fn send_request(stream: &mut TcpStream, headers: &str) -> Option<String> {
     let request = format!("GET / HTTP/1.1\r\nhost: weir\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut response = Vec::with_capacity(1 << 10);
@@ -109,7 +109,7 @@ async fn only_the_last_entry_of_the_listed_header_counts() {
         ),
     ] {
         let mut stream = connect(serve(PortSettings::client, proxy).await, b"").await;
-        let found = ask(&mut stream, headers).await.unwrap();
+        let found = send_request(&mut stream, headers).await.unwrap();
         assert_eq!(found, expected, "{proxy}: {headers}");
     }
 }
@@ -138,13 +138,13 @@ async fn a_proxy_header_is_required_of_listed_proxies_and_rejected_from_others()
     ] {
         let mut stream = connect(serve(PortSettings::client, proxy).await, &first).await;
         let headers = "x-forwarded-for: 192.0.2.9\r\nx-forwarded-proto: https\r\n";
-        let found = ask(&mut stream, headers).await;
+        let found = send_request(&mut stream, headers).await;
         assert_eq!(found.as_deref(), expected, "{proxy}: {first:?}");
     }
     let mut stream = connect(serve(PortSettings::client, listed).await, &V1[..3]).await;
     sleep(Duration::from_millis(50)).await;
     stream.write_all(&V1[3..]).await.unwrap();
-    assert_eq!(ask(&mut stream, "").await.unwrap(), "192.0.2.7");
+    assert_eq!(send_request(&mut stream, "").await.unwrap(), "192.0.2.7");
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn a_listed_proxy_is_never_a_local_operator() {
         ("127.0.0.1 proxy-protocol", local_v1, "", false),
     ] {
         let mut stream = connect(serve(PortSettings::admin, proxy).await, first).await;
-        let found = ask(&mut stream, headers).await.unwrap();
+        let found = send_request(&mut stream, headers).await.unwrap();
         assert_eq!(found.ends_with("admin"), is_admin, "{proxy}: {headers}");
     }
 }
@@ -183,7 +183,10 @@ async fn callers_behind_a_sidecar_have_no_local_rights() {
         .connect(serve(PortSettings::admin, "").await)
         .await
         .unwrap();
-    assert_eq!(ask(&mut stream, "").await.unwrap(), "127.0.0.6 push");
+    assert_eq!(
+        send_request(&mut stream, "").await.unwrap(),
+        "127.0.0.6 push"
+    );
 }
 
 #[tokio::test]
@@ -203,7 +206,7 @@ async fn the_connection_limit_of_an_address_applies_to_clients_and_not_to_their_
         let (mut open, mut served) = (Vec::new(), Vec::new());
         for first in firsts {
             let mut stream = connect(address, first).await;
-            served.push(ask(&mut stream, "").await.is_some());
+            served.push(send_request(&mut stream, "").await.is_some());
             open.push(stream);
         }
         assert_eq!(served, expected, "{proxy}");

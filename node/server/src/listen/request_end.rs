@@ -28,9 +28,9 @@ use super::caller::Connection;
 
 /// The number of unread bytes that are discarded from any request. It is about what the client has
 /// already sent.
-const USUAL_BYTES: u64 = 256 << 10;
+const DEFAULT_DISCARD_BYTES: u64 = 256 << 10;
 /// The total timeout for discarding the default number of bytes.
-const USUAL_TIMEOUT: Duration = Duration::from_secs(1);
+const DEFAULT_DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of additional bytes that are discarded from a request through a proxy. It is the
 /// default of `api.max_blob_bytes`.
@@ -57,7 +57,7 @@ pub(super) fn after_request_end(
     let is_held_back = request.headers().contains_key(EXPECT);
     let (sender, mut unread) = oneshot::channel();
     let response = respond(request.map(|inner| {
-        Body::new(Returning {
+        Body::new(RecoverableBody {
             inner,
             is_held_back,
             unread: Some(sender),
@@ -77,13 +77,13 @@ pub(super) fn after_request_end(
 }
 
 async fn discard(mut body: Body, more_bytes: u64) {
-    let usual_deadline = Instant::now() + USUAL_TIMEOUT;
+    let default_deadline = Instant::now() + DEFAULT_DISCARD_TIMEOUT;
     let deadline = || match more_bytes {
-        0 => usual_deadline,
+        0 => default_deadline,
         _ => Instant::now() + STALL_TIMEOUT,
     };
     let mut discarded = 0;
-    while discarded <= USUAL_BYTES.saturating_add(more_bytes)
+    while discarded <= DEFAULT_DISCARD_BYTES.saturating_add(more_bytes)
         && let Ok(Some(Ok(frame))) = timeout_at(deadline(), body.frame()).await
     {
         discarded += frame.data_ref().map_or(0, Bytes::len) as u64;
@@ -91,7 +91,7 @@ async fn discard(mut body: Body, more_bytes: u64) {
 }
 
 /// A request body that hands its unread rest back when it is dropped.
-struct Returning {
+struct RecoverableBody {
     inner: Body,
     /// `true` while the client is waiting for permission to send the body (`Expect: 100-continue`).
     is_held_back: bool,
@@ -99,7 +99,7 @@ struct Returning {
     unread: Option<oneshot::Sender<Body>>,
 }
 
-impl http_body::Body for Returning {
+impl http_body::Body for RecoverableBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -124,7 +124,7 @@ impl http_body::Body for Returning {
     }
 }
 
-impl Drop for Returning {
+impl Drop for RecoverableBody {
     fn drop(&mut self) {
         let has_more = !self.is_held_back && !self.inner.is_end_stream();
         if let Some(unread) = self.unread.take().filter(|_| has_more) {

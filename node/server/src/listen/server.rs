@@ -208,7 +208,7 @@ mod tests {
         let service =
             tower::service_fn(async |_| Ok::<_, Infallible>(Response::new(Body::empty())));
         let server = listener.serve(service, AccessSource::fixed(Access::default()));
-        let ask = async |mut client: TcpStream, rest: &[u8]| {
+        let send_request = async |mut client: TcpStream, rest: &[u8]| {
             client.write_all(rest).await.unwrap();
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
@@ -220,10 +220,10 @@ mod tests {
         // HTTP/2.
         let (silent, mut begun) = (connect().await, connect().await);
         begun.write_all(&request[..1]).await.unwrap();
-        ask(connect().await, request).await;
+        send_request(connect().await, request).await;
         tokio::join!(biased; server.stop(), async {
             tokio::task::yield_now().await;
-            tokio::join!(ask(silent, request), ask(begun, &request[1..]))
+            tokio::join!(send_request(silent, request), send_request(begun, &request[1..]))
         });
     }
 }

@@ -123,9 +123,9 @@ impl Scene {
 
     /// Returns the error that a rejected client sees. In TLS 1.3, it sees the error only when it
     /// reads.
-    async fn refusal(&self, own: &Issued) -> String {
+    async fn rejection(&self, own: &Issued) -> String {
         let error = match self.connect(Some(own)).await {
-            Ok(mut stream) => ask(&mut stream).await.unwrap_err(),
+            Ok(mut stream) => send_request(&mut stream).await.unwrap_err(),
             Err(error) => error,
         };
         error.to_string()
@@ -133,8 +133,10 @@ impl Scene {
 }
 
 /// Sends a request, and returns the part of the response that one read yields.
-async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> std::io::Result<String> {
-    let asking = async {
+async fn send_request(
+    stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin),
+) -> std::io::Result<String> {
+    let exchange = async {
         stream
             .write_all(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n")
             .await?;
@@ -142,14 +144,14 @@ async fn ask(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> std::i
         let length = stream.read(&mut response).await?;
         Ok(String::from_utf8_lossy(&response[..length]).into_owned())
     };
-    timeout(LIMIT, asking).await.unwrap()
+    timeout(LIMIT, exchange).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_certificate_is_an_identity_and_none_is_needed() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = scene.connect(None).await.unwrap();
-    let response = ask(&mut stream).await.unwrap();
+    let response = send_request(&mut stream).await.unwrap();
     assert!(
         response.contains("anonymous@127.0.0.1:") && response.ends_with(" true"),
         "{response}"
@@ -157,7 +159,7 @@ async fn a_certificate_is_an_identity_and_none_is_needed() {
 
     let ci = issue(&scene.ca, Purpose::Client, "ci.example");
     let mut stream = scene.connect(Some(&ci)).await.unwrap();
-    let response = ask(&mut stream).await.unwrap();
+    let response = send_request(&mut stream).await.unwrap();
     assert!(response.contains("ci.example@127.0.0.1:"), "{response}");
 
     // One certificate is from another CA with the same name, and one is from the right CA but for
@@ -166,8 +168,8 @@ async fn a_certificate_is_an_identity_and_none_is_needed() {
     let forged = issue(&other, Purpose::Client, "ci.example");
     let server = issue(&scene.ca, Purpose::Server, "ci.example");
     for rejected in [forged, server] {
-        let refusal = scene.refusal(&rejected).await;
-        assert!(refusal.contains("alert"), "{refusal}");
+        let rejection = scene.rejection(&rejected).await;
+        assert!(rejection.contains("alert"), "{rejection}");
     }
 }
 
@@ -205,21 +207,26 @@ async fn older_clients_speak_tls_1_2() {
     let scene = Scene::new(PortSettings::client).await;
     let own = issue(&scene.ca, Purpose::Client, "old");
     let mut stream = scene.connect_by(&[&TLS12], Some(&own)).await.unwrap();
-    assert!(ask(&mut stream).await.unwrap().contains("certificate:old"));
+    assert!(
+        send_request(&mut stream)
+            .await
+            .unwrap()
+            .contains("certificate:old")
+    );
 }
 
 #[tokio::test]
 async fn plain_text_is_told_of_tls_where_it_is_not_accepted() {
     let scene = Scene::new(PortSettings::client).await;
     let mut stream = TcpStream::connect(scene.address).await.unwrap();
-    let response = ask(&mut stream).await.unwrap();
+    let response = send_request(&mut stream).await.unwrap();
     assert!(response.contains("This port speaks TLS"), "{response}");
 
     let scene = Scene::new(PortSettings::admin).await;
     let mut stream = TcpStream::connect(scene.address).await.unwrap();
-    assert!(ask(&mut stream).await.unwrap().contains("200 OK"));
+    assert!(send_request(&mut stream).await.unwrap().contains("200 OK"));
     let mut stream = scene.connect(None).await.unwrap();
-    assert!(ask(&mut stream).await.unwrap().contains("200 OK"));
+    assert!(send_request(&mut stream).await.unwrap().contains("200 OK"));
 }
 
 mod slow {
@@ -232,7 +239,7 @@ mod slow {
         let mut one = scene.connect(Some(&first)).await.unwrap();
         let mut two = scene.connect(Some(&second)).await.unwrap();
         for stream in [&mut one, &mut two] {
-            assert!(ask(stream).await.unwrap().contains("200 OK"));
+            assert!(send_request(stream).await.unwrap().contains("200 OK"));
         }
         // The connection is closed even though it is idle.
         let following = tokio::spawn(scene.tls.clone().follow(Task::new("tls-reload")));
@@ -242,9 +249,9 @@ mod slow {
             .unwrap();
         let ended = timeout(LIMIT, one.read(&mut [0; 64])).await.unwrap();
         assert!(!ended.is_ok_and(|length| length > 0));
-        assert!(ask(&mut two).await.unwrap().contains("200 OK"));
-        let refusal = scene.refusal(&first).await;
-        assert!(refusal.contains("Revoked"), "{refusal}");
+        assert!(send_request(&mut two).await.unwrap().contains("200 OK"));
+        let rejection = scene.rejection(&first).await;
+        assert!(rejection.contains("Revoked"), "{rejection}");
         following.abort();
     }
 }

@@ -16,13 +16,13 @@ pub(super) const HTTP2_PREFACE: &[u8] = b"PRI ";
 
 /// The time that the client gets to read the response. Closing the connection while the client's
 /// bytes are unread would discard the response.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends an error response to a plaintext client, and waits until the client has closed the
 /// connection.
-pub(super) async fn answer(mut stream: TcpStream) {
+pub(super) async fn respond(mut stream: TcpStream) {
     let mut first = [0; HTTP2_PREFACE.len()];
-    let answering = async {
+    let responding = async {
         let length = stream.peek(&mut first).await?;
         let response = match first[..length] == HTTP2_PREFACE[..length] {
             true => go_away(),
@@ -34,7 +34,7 @@ pub(super) async fn answer(mut stream: TcpStream) {
         std::io::Result::Ok(())
     };
     // If the client does not read the response, the reason is still in this node's log.
-    let _ = timeout(FAREWELL, answering).await;
+    let _ = timeout(LINGER_TIMEOUT, responding).await;
 }
 
 fn bad_request() -> Vec<u8> {
@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    async fn answer_to(request: &[u8]) -> Vec<u8> {
+    async fn response_to(request: &[u8]) -> Vec<u8> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap())
             .await
@@ -77,22 +77,22 @@ mod tests {
         client.write_all(request).await.unwrap();
         let (server, _) = listener.accept().await.unwrap();
         let reading = async {
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).await.unwrap();
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
             drop(client);
-            answer
+            response
         };
-        let ((), answer) = tokio::join!(super::answer(server), reading);
-        answer
+        let ((), response) = tokio::join!(super::respond(server), reading);
+        response
     }
 
     #[tokio::test]
     async fn a_client_is_answered_in_its_protocol() {
-        let response = answer_to(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n").await;
+        let response = response_to(b"GET / HTTP/1.1\r\nhost: weir\r\n\r\n").await;
         let text = String::from_utf8(response).unwrap();
         assert!(text.starts_with("HTTP/1.1 400 ") && text.contains(ADVICE));
 
-        let response = answer_to(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        let response = response_to(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
         assert_eq!(response[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS");
         assert_eq!(response[12], 7, "GOAWAY");
         assert!(response.ends_with(ADVICE.as_bytes()));

@@ -161,7 +161,7 @@ impl Observed {
             // An error means that `weir tail` is no longer running.
             let _ = shared.live.send(details.row(&noted, name, code, took));
         }
-        if let Some(builds) = shared.builds.as_ref().filter(|_| name.is_of_build()) {
+        if let Some(builds) = shared.builds.as_ref().filter(|_| name.is_build_protocol()) {
             details.record(builds, noted, name, code);
         }
     }

@@ -30,7 +30,7 @@ const REQUEST_SECONDS: [f64; 7] = [0.001, 0.004, 0.016, 0.064, 0.25, 1.0, 15.0];
 
 /// Maximum number of request series in addition to the 34 that are initialized to zero and the four
 /// of [`overflow`]. Each series is ten lines, and the rest of the page has up to 465.
-const FURTHER_SERIES: usize = 25;
+const MAX_EXTRA_SERIES: usize = 25;
 
 /// All metrics that this node counts. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -116,7 +116,7 @@ impl Metrics {
 pub struct RequestTimes {
     series: Family<RequestLabels, Histogram>,
     /// The number of series that may still be added. The blocking mutex is held only to add one.
-    room: Arc<Mutex<usize>>,
+    remaining_series: Arc<Mutex<usize>>,
     failed_blobs: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -131,11 +131,11 @@ impl Default for RequestTimes {
     fn default() -> Self {
         let times = Self {
             series: Family::new_with_constructor(|| Histogram::new(REQUEST_SECONDS)),
-            room: Arc::new(Mutex::new(FURTHER_SERIES)),
+            remaining_series: Arc::new(Mutex::new(MAX_EXTRA_SERIES)),
             failed_blobs: Family::default(),
         };
         times.record_failed_blobs("UNAVAILABLE", 0);
-        for name in request_names::beginning_at_zero() {
+        for name in request_names::initialized_to_zero() {
             for code in ["OK", "UNAVAILABLE"] {
                 drop(times.series.get_or_create(&labels(name, code)));
             }
@@ -162,12 +162,12 @@ impl RequestTimes {
         if let Some(histogram) = self.series.get(&labels) {
             return histogram.observe(seconds);
         }
-        let mut room = self.room.lock();
+        let mut remaining_series = self.remaining_series.lock();
         // Another request may have added the series in the meantime.
         if self.series.get(&labels).is_none() {
-            match *room {
+            match *remaining_series {
                 0 => labels = overflow(name, is_fault),
-                _ => *room -= 1,
+                _ => *remaining_series -= 1,
             }
         }
         self.series.get_or_create(&labels).observe(seconds);
@@ -177,10 +177,10 @@ impl RequestTimes {
 /// Returns the fallback labels for a request once the limit on series is reached. They preserve
 /// what alerts need: whether the request came from a client, and whether the server was at fault.
 fn overflow(name: RequestName, is_fault: bool) -> RequestLabels {
-    let is_of_client =
+    let is_from_client =
         name.service.starts_with("http/") || request_names::of_clients().any(|known| known == name);
     RequestLabels {
-        service: if is_of_client { "clients" } else { "other" },
+        service: if is_from_client { "clients" } else { "other" },
         method: "overflow",
         code: if is_fault { "fault" } else { "other" },
     }

@@ -211,7 +211,7 @@ const OTHER_SERVICES: &[Service] = &[
 
 impl RequestName {
     /// Returns `true` for the protocols that build tools use.
-    pub(super) fn is_of_build(self) -> bool {
+    pub(super) fn is_build_protocol(self) -> bool {
         let mut services = CLIENT_SERVICES.iter();
         self.service.starts_with("http/") || services.any(|known| known.1 == self.service)
     }
@@ -288,7 +288,7 @@ pub(super) fn of_http_status(status: http::StatusCode) -> &'static str {
 /// Returns the methods whose metrics are initialized to zero, so that their first error shows up in
 /// a rate. SplitBlob and SpliceBlob are omitted, because few clients use them and each would add
 /// twenty lines to every page.
-pub(super) fn beginning_at_zero() -> impl Iterator<Item = RequestName> {
+pub(super) fn initialized_to_zero() -> impl Iterator<Item = RequestName> {
     of_clients().filter(|name| !matches!(name.method, "SplitBlob" | "SpliceBlob"))
 }
 

@@ -85,8 +85,8 @@ impl RequestLayer {
         };
         let span = self.span(name, headers);
         let is_check = name.service == "Health" || [READY_PATH, QUORUM_PATH].contains(&path);
-        let is_of_client = self.callers == Callers::Clients && !is_check;
-        let observed = is_of_client.then(|| self.activity.begin(request, is_grpc));
+        let is_from_client = self.callers == Callers::Clients && !is_check;
+        let observed = is_from_client.then(|| self.activity.begin(request, is_grpc));
         Call {
             times: self.times.clone(),
             name,

@@ -28,7 +28,7 @@ pub struct Backlog {
     len: u64,
     share: Share,
     /// The reserved permit that covers the parts in memory.
-    kept: MemoryPermit,
+    reserved: MemoryPermit,
     spool: Spool,
     /// The permit that covers the parts in the temporary file.
     spooled: MemoryPermit,
@@ -59,10 +59,10 @@ impl Limits {
             parts: VecDeque::new(),
             short: BytesMut::new(),
             len: 0,
-            kept: share.keep_nothing(),
+            reserved: share.empty_reservation(),
             share,
             spool: self.spool.clone(),
-            spooled: self.spooled.share(call).keep_nothing(),
+            spooled: self.spooled.share(call).empty_reservation(),
             file: None,
             admitted: None,
         }
@@ -105,8 +105,8 @@ impl Backlog {
 
     async fn store(&mut self, data: Bytes) -> bool {
         let len = data.len() as u64;
-        let is_covered = self.admitted.is_some() || self.kept.keep_more(len);
-        if !is_covered && self.spooled.keep_more(len) {
+        let is_covered = self.admitted.is_some() || self.reserved.try_grow(len);
+        if !is_covered && self.spooled.try_grow(len) {
             match Box::pin(self.write(data.clone())).await {
                 Ok(()) => return true,
                 Err(error) => {

@@ -28,7 +28,7 @@ use weir_core::shortage::{self, Resource};
 
 use super::{
     Limits, OWN_BYTES,
-    memory_budget::{KEPT_PER_FREE, MemoryPermit, Payer},
+    memory_budget::{CallerId, MAX_RESERVED_PER_FREE, MemoryPermit},
     rates::{Rates, RuleRates},
     usage::{Direction, Tally},
 };
@@ -45,13 +45,13 @@ const LIGHT_CALLS: usize = 8;
 
 /// A heavy caller yields to other tasks once for each request, and once for each this many bytes
 /// transferred.
-pub(super) const TURN_BYTES: u64 = 64 << 10;
+pub(super) const BYTES_PER_YIELD: u64 = 64 << 10;
 
 /// How long the node still counts as shared after a call from a different caller.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
 /// Maximum length of a single rate limit delay. It is half the usual timeout of proxies.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// The accounts of all callers on a port.
 pub(super) struct Callers {
@@ -74,7 +74,7 @@ struct Table {
     /// changed.
     latest: (u64, Option<Instant>),
     /// The number of consecutive calls from that account.
-    in_a_row: usize,
+    consecutive_calls: usize,
 }
 
 struct Account {
@@ -82,13 +82,13 @@ struct Account {
     /// The number of calls in progress. It is changed only while the table is locked.
     calls: AtomicUsize,
     is_heavy: AtomicBool,
-    turns: Semaphore,
+    yields: Semaphore,
     rates: Rates,
 }
 
 /// The admission state of one call, which its [`Connection`] carries.
 pub struct Call {
-    pub(super) payer: Payer,
+    pub(super) caller_id: CallerId,
     account: Arc<Account>,
     limits: Weak<Limits>,
     /// The time after which rate limits no longer delay the call, so that it does not miss its
@@ -96,7 +96,7 @@ pub struct Call {
     unpaced_from: Option<Instant>,
     /// The usage counters and rate limits of the call. They are set once the call names its
     /// instance.
-    terms: OnceLock<Terms>,
+    accounting: OnceLock<InstanceAccounting>,
     /// The bytes received before the instance was known. `early_wait` is the waiting time until
     /// then, in microseconds.
     early_bytes: AtomicU64,
@@ -106,7 +106,7 @@ pub struct Call {
     message: Mutex<Option<MemoryPermit>>,
 }
 
-struct Terms {
+struct InstanceAccounting {
     tally: Arc<Tally>,
     rates: Option<Arc<RuleRates>>,
 }
@@ -145,7 +145,7 @@ impl Callers {
                 calls: 0,
                 active: 0,
                 latest: (0, None),
-                in_a_row: 0,
+                consecutive_calls: 0,
             }),
         }
     }
@@ -166,7 +166,7 @@ impl Callers {
         let reserved = usize::from(is_guest) * (self.limit / 4)
             + usize::from(own >= LIGHT_CALLS) * (self.limit / 8);
         let free = self.limit.saturating_sub(table.calls + reserved);
-        if own >= free * KEPT_PER_FREE as usize {
+        if own >= free * MAX_RESERVED_PER_FREE as usize {
             if free == 0 {
                 shortage::note(Resource::Memory);
             }
@@ -177,12 +177,12 @@ impl Callers {
         table.active += usize::from(own == 0);
         if table.latest.0 != account.number {
             table.latest = (account.number, (table.latest.0 > 0).then(Instant::now));
-            table.in_a_row = 0;
+            table.consecutive_calls = 0;
         }
-        table.in_a_row += 1;
+        table.consecutive_calls += 1;
         account
             .is_heavy
-            .store(table.in_a_row.max(own + 1) > LIGHT_CALLS, Relaxed);
+            .store(table.consecutive_calls.max(own + 1) > LIGHT_CALLS, Relaxed);
         table.latest.1.take_if(|at| at.elapsed() >= SHARED_FOR);
         let is_shared = table.active > 1 || table.latest.1.is_some();
         self.is_shared.store(is_shared, Relaxed);
@@ -211,7 +211,7 @@ impl Table {
             number: self.opened,
             calls: AtomicUsize::new(0),
             is_heavy: AtomicBool::new(false),
-            turns: Semaphore::new(cores),
+            yields: Semaphore::new(cores),
             rates: Rates::default(),
         });
         self.accounts.insert(holder, Arc::clone(&account));
@@ -231,16 +231,16 @@ impl Limits {
         let account = self
             .callers
             .enter(holder_of(connection.as_deref()), is_guest)?;
-        let patience = |deadline: Duration| (deadline / 2).max(Duration::from_secs(1));
+        let max_delay = |deadline: Duration| (deadline / 2).max(Duration::from_secs(1));
         let call = Arc::new(Call {
-            payer: Payer {
+            caller_id: CallerId {
                 account: account.number,
                 is_guest,
             },
             account,
             limits: Arc::downgrade(self),
-            unpaced_from: deadline_of(headers).map(|it| Instant::now() + patience(it)),
-            terms: OnceLock::new(),
+            unpaced_from: deadline_of(headers).map(|it| Instant::now() + max_delay(it)),
+            accounting: OnceLock::new(),
             early_bytes: AtomicU64::new(0),
             early_wait: AtomicU64::new(0),
             message: Mutex::default(),
@@ -268,7 +268,7 @@ impl CallPermit {
 
     /// Waits until rate limits and fair scheduling allow the caller to start a request.
     pub async fn begin(&self) {
-        if let Some(pause) = self.call.pause(&self.limits, TURN_BYTES) {
+        if let Some(pause) = self.call.pause(&self.limits, BYTES_PER_YIELD) {
             pause.await;
         }
     }
@@ -288,7 +288,7 @@ impl Call {
         let Some(limits) = self.limits.upgrade() else {
             return;
         };
-        self.terms.get_or_init(|| {
+        self.accounting.get_or_init(|| {
             let verdict = connection.verdict(instance).ok();
             let is_allowed = verdict.is_some_and(|it| it.may.is_some());
             let tally = limits
@@ -302,7 +302,7 @@ impl Call {
             if let Some(rates) = &rates {
                 rates.charge(1, bytes);
             }
-            Terms { tally, rates }
+            InstanceAccounting { tally, rates }
         });
     }
 
@@ -314,15 +314,15 @@ impl Call {
     }
 
     pub(super) fn add_wait(&self, time: Duration) {
-        match self.terms.get() {
-            Some(terms) => terms.tally.add_wait(time),
+        match self.accounting.get() {
+            Some(accounting) => accounting.tally.add_wait(time),
             None => _ = self.early_wait.fetch_add(time.as_micros() as u64, Relaxed),
         }
     }
 
     pub(super) fn add_bytes(&self, direction: Direction, bytes: u64) {
-        match (self.terms.get(), direction) {
-            (Some(Terms { tally, rates }), _) => {
+        match (self.accounting.get(), direction) {
+            (Some(InstanceAccounting { tally, rates }), _) => {
                 tally.add_bytes(direction, bytes);
                 rates.iter().for_each(|rates| rates.charge(0, bytes));
             }
@@ -343,20 +343,20 @@ impl Call {
         bytes: u64,
     ) -> Option<futures::future::BoxFuture<'static, ()>> {
         let is_heavy = self.account.is_heavy.load(Relaxed);
-        let turns = match is_heavy && limits.callers.is_shared.load(Relaxed) {
-            true => bytes / TURN_BYTES,
+        let yields = match is_heavy && limits.callers.is_shared.load(Relaxed) {
+            true => bytes / BYTES_PER_YIELD,
             false => 0,
         };
         let delay = self.delay();
-        let call = (turns > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
+        let call = (yields > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
         Some(Box::pin(async move {
             let since = Instant::now();
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            if turns > 0 {
-                let _turn = call.account.turns.acquire().await;
-                for _ in 0..turns {
+            if yields > 0 {
+                let _permit = call.account.yields.acquire().await;
+                for _ in 0..yields {
                     yield_now().await;
                 }
             }
@@ -365,17 +365,17 @@ impl Call {
     }
 
     fn delay(&self) -> Duration {
-        let Some(rates) = self.terms.get().and_then(|it| it.rates.as_ref()) else {
+        let Some(rates) = self.accounting.get().and_then(|it| it.rates.as_ref()) else {
             return Duration::ZERO;
         };
         let until = rates.paid_at();
         let until = self.unpaced_from.map_or(until, |latest| until.min(latest));
-        (until - Instant::now()).min(LONGEST_PAUSE)
+        (until - Instant::now()).min(MAX_PAUSE)
     }
 }
 
 impl fmt::Debug for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.payer.fmt(f)
+        self.caller_id.fmt(f)
     }
 }

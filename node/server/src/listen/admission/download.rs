@@ -23,14 +23,14 @@ use super::{
 };
 
 /// The memory of one burst: a buffer, and another that the source reads ahead.
-const TURN_BYTES: u64 = 2 * STREAM_BUFFER_BYTES as u64;
+const BURST_BYTES: u64 = 2 * STREAM_BUFFER_BYTES as u64;
 
 /// The memory of a continuous stream: that of a burst, plus two buffers queued in the connection.
-const STREAM_BYTES: u64 = 2 * TURN_BYTES;
+const STREAM_BYTES: u64 = 2 * BURST_BYTES;
 
 /// Minimum number of bytes that a burst reads. Otherwise it reads twice as many as the client
 /// consumed in the previous burst.
-const LEAST_READ_BYTES: u64 = 256 << 10;
+const MIN_READ_BYTES: u64 = 256 << 10;
 
 /// A function that opens a byte range of the blob, or of whatever else is being downloaded.
 pub type Opener =
@@ -90,7 +90,7 @@ impl Share {
         if let Some(permit) = self.keep(size.min(STREAM_BYTES)) {
             return Ok(Admitted::Stream(permit));
         }
-        let permit = self.acquire(size.min(TURN_BYTES)).await?;
+        let permit = self.acquire(size.min(BURST_BYTES)).await?;
         Ok(match size <= SMALL_BYTES {
             true => Admitted::Stream(permit),
             false => Admitted::Turns(Turns {
@@ -102,7 +102,7 @@ impl Share {
 }
 
 /// One burst of a download: an open range of the blob, and the permit for its memory.
-struct Turn {
+struct Burst {
     source: BlobStream,
     /// The unsent part of the latest buffer from `source`.
     buffer: Bytes,
@@ -115,10 +115,10 @@ struct Reader {
     offset: u64,
     end: u64,
     /// The offset at which the latest burst started.
-    began: u64,
+    burst_start: u64,
     /// The current burst, or `None` once it has expired. This is an async mutex, because it is held
     /// while waiting for the source.
-    turn: Arc<Mutex<Option<Turn>>>,
+    burst: Arc<Mutex<Option<Burst>>>,
 }
 
 impl Turns {
@@ -130,10 +130,10 @@ impl Turns {
             open,
             offset,
             end,
-            began: offset,
-            turn: Arc::default(),
+            burst_start: offset,
+            burst: Arc::default(),
         };
-        reader.begin_turn(self.permit).await?;
+        reader.begin_burst(self.permit).await?;
         let slices = stream::try_unfold(reader, async |mut reader| {
             Ok(reader.next().await?.map(|slice| (slice, reader)))
         });
@@ -144,21 +144,21 @@ impl Turns {
 impl Reader {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while self.offset < self.end {
-            if let Some(slice) = self.next_of_turn().await? {
+            if let Some(slice) = self.next_from_burst().await? {
                 self.offset += slice.len() as u64;
                 return Ok(Some(slice));
             }
-            let permit = self.share.acquire(TURN_BYTES).await;
+            let permit = self.share.acquire(BURST_BYTES).await;
             let permit = permit.map_err(|error| Error::Exhausted(error.to_string()))?;
-            self.begin_turn(permit).await?;
+            self.begin_burst(permit).await?;
         }
-        self.turn.lock().await.take();
+        self.burst.lock().await.take();
         Ok(None)
     }
 
-    async fn next_of_turn(&self) -> Result<Option<Bytes>, Error> {
-        let mut current = self.turn.lock().await;
-        while let Some(Turn { source, buffer, .. }) = &mut *current {
+    async fn next_from_burst(&self) -> Result<Option<Bytes>, Error> {
+        let mut current = self.burst.lock().await;
+        while let Some(Burst { source, buffer, .. }) = &mut *current {
             if !buffer.is_empty() {
                 let slice = buffer.split_to(SLICE_BYTES.min(buffer.len()));
                 return Ok(Some(Bytes::copy_from_slice(&slice)));
@@ -171,11 +171,11 @@ impl Reader {
         Ok(None)
     }
 
-    async fn begin_turn(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
+    async fn begin_burst(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
         let (offset, is_kept) = (self.offset, permit.keep());
         let wanted = match is_kept {
             true => u64::MAX,
-            false => LEAST_READ_BYTES.max(2 * (offset - self.began)),
+            false => MIN_READ_BYTES.max(2 * (offset - self.burst_start)),
         };
         let length = wanted.min(self.end - offset);
         let mut source = (self.open)(ByteRange { offset, length }).await?;
@@ -185,18 +185,18 @@ impl Reader {
         if buffer.is_empty() && length > 0 {
             return Err(Error::Internal("a download ended early".into()));
         }
-        self.began = offset;
-        self.turn = Arc::new(Mutex::new(Some(Turn {
+        self.burst_start = offset;
+        self.burst = Arc::new(Mutex::new(Some(Burst {
             source,
             buffer,
             _permit: permit,
         })));
         if !is_kept {
-            let turn = Arc::downgrade(&self.turn);
+            let burst = Arc::downgrade(&self.burst);
             spawn(async move {
                 sleep(GRACE).await;
-                if let Some(turn) = turn.upgrade() {
-                    turn.lock().await.take();
+                if let Some(burst) = burst.upgrade() {
+                    burst.lock().await.take();
                 }
             });
         }

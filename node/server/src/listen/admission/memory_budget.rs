@@ -29,14 +29,14 @@ pub const SMALL_BYTES: u64 = 256 << 10;
 
 /// A caller may reserve at most this many times what it leaves free. That is 7/8 of the total if it
 /// is alone, and an equal share for each of several callers.
-pub(super) const KEPT_PER_FREE: u64 = 7;
+pub(super) const MAX_RESERVED_PER_FREE: u64 = 7;
 
 /// The wait after which a call that holds no other permit is reported as a memory shortage.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a caller still counts as contending after its work has ended, since its next request
 /// may be in transit.
-const RETURNS_WITHIN: Duration = Duration::from_millis(20);
+const CONTENTION_LINGER: Duration = Duration::from_millis(20);
 
 /// A fixed number of bytes of memory, handed out as permits.
 #[derive(Clone)]
@@ -46,8 +46,8 @@ struct Budget {
     bytes: u64,
     /// Maximum working memory of one caller while others are contending. In the small lane, the
     /// limit is an eighth of this.
-    depth: u64,
-    patience: Duration,
+    contended_limit: u64,
+    wait_timeout: Duration,
     // A blocking mutex, held only to update counters. No permit may be dropped while it is held.
     ledger: Mutex<Ledger>,
 }
@@ -56,9 +56,9 @@ struct Budget {
 struct Ledger {
     small: Lane,
     bulk: Lane,
-    kept: u64,
-    kept_by_guests: u64,
-    kept_by: HashMap<Payer, u64>,
+    reserved: u64,
+    reserved_by_guests: u64,
+    reserved_by: HashMap<CallerId, u64>,
     /// The last time at which several callers held or awaited working permits.
     contended_at: Option<Instant>,
 }
@@ -66,7 +66,7 @@ struct Ledger {
 /// Identifies the caller that a permit counts against. Guests may be anybody, with any number of
 /// addresses, so under contention all guests together get no more than half.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct Payer {
+pub(super) struct CallerId {
     pub(super) account: u64,
     pub(super) is_guest: bool,
 }
@@ -75,7 +75,7 @@ pub(super) struct Payer {
 enum Kind {
     Small,
     Bulk,
-    Kept,
+    Reserved,
 }
 
 /// One caller's handle for acquiring permits from a memory budget.
@@ -98,17 +98,17 @@ pub struct Overloaded {
 /// A part of a [`MemoryBudget`], which is released when the permit is dropped.
 pub struct MemoryPermit {
     budget: Arc<Budget>,
-    payer: Payer,
+    caller_id: CallerId,
     kind: Kind,
     bytes: u64,
 }
 
 impl MemoryBudget {
-    pub(super) fn new(bytes: u64, depth: u64, patience: Duration) -> Self {
+    pub(super) fn new(bytes: u64, contended_limit: u64, wait_timeout: Duration) -> Self {
         Self(Arc::new(Budget {
             bytes,
-            depth,
-            patience,
+            contended_limit,
+            wait_timeout,
             ledger: Mutex::default(),
         }))
     }
@@ -131,14 +131,14 @@ impl MemoryBudget {
 
     pub(super) fn used_bytes(&self) -> u64 {
         let ledger = self.0.ledger.lock();
-        ledger.small.used() + ledger.bulk.used() + ledger.kept
+        ledger.small.used() + ledger.bulk.used() + ledger.reserved
     }
 
     /// Returns `true` if a call has been waiting for at least a quarter of the wait timeout.
     pub fn is_starving(&self) -> bool {
         let ledger = self.0.ledger.lock();
         let oldest = [&ledger.small, &ledger.bulk].map(Lane::waiting_since);
-        let is_long = |since: Instant| since.elapsed() >= self.0.patience / 4;
+        let is_long = |since: Instant| since.elapsed() >= self.0.wait_timeout / 4;
         oldest.into_iter().flatten().any(is_long)
     }
 }
@@ -150,7 +150,7 @@ impl Budget {
 
     /// Returns the capacity of the bulk lane, which shrinks by the size of the reserved permits.
     fn bulk_bytes(&self, ledger: &Ledger) -> u64 {
-        (self.bytes - self.small_bytes()).saturating_sub(ledger.kept)
+        (self.bytes - self.small_bytes()).saturating_sub(ledger.reserved)
     }
 
     /// Returns the lane for a working permit of this kind, the lane's capacity, and the maximum
@@ -158,46 +158,56 @@ impl Budget {
     fn lane<'a>(&self, ledger: &'a mut Ledger, kind: Kind) -> (&'a mut Lane, u64, u64) {
         ledger
             .contended_at
-            .take_if(|at| at.elapsed() >= RETURNS_WITHIN);
+            .take_if(|at| at.elapsed() >= CONTENTION_LINGER);
         if ledger.small.callers().max(ledger.bulk.callers()) > 1 {
             ledger.contended_at = Some(Instant::now());
         }
-        let depth = ledger.contended_at.map_or(u64::MAX, |_| self.depth);
-        let (bytes, depth, lane) = match kind {
-            Kind::Small => (self.small_bytes(), depth / 8, &mut ledger.small),
-            Kind::Bulk | Kind::Kept => (self.bulk_bytes(ledger), depth, &mut ledger.bulk),
+        let contended_limit = ledger
+            .contended_at
+            .map_or(u64::MAX, |_| self.contended_limit);
+        let (bytes, contended_limit, lane) = match kind {
+            Kind::Small => (self.small_bytes(), contended_limit / 8, &mut ledger.small),
+            Kind::Bulk | Kind::Reserved => {
+                (self.bulk_bytes(ledger), contended_limit, &mut ledger.bulk)
+            }
         };
-        (lane, bytes, depth.min(bytes - bytes / 8))
+        (lane, bytes, contended_limit.min(bytes - bytes / 8))
     }
 
     /// Tries to reserve `bytes` more for a caller. `counted` is the part of them that is already
     /// counted in the bulk lane.
-    fn try_keep(&self, ledger: &mut Ledger, payer: Payer, bytes: u64, counted: u64) -> bool {
-        let Some(free) = (self.bytes / 2).checked_sub(ledger.kept.saturating_add(bytes)) else {
+    fn try_add_reserved(
+        &self,
+        ledger: &mut Ledger,
+        caller_id: CallerId,
+        bytes: u64,
+        counted: u64,
+    ) -> bool {
+        let Some(free) = (self.bytes / 2).checked_sub(ledger.reserved.saturating_add(bytes)) else {
             return false;
         };
-        let own = ledger.kept_by.get(&payer).unwrap_or(&0) + bytes;
-        let is_granted = own <= KEPT_PER_FREE * free
-            && (!payer.is_guest || ledger.kept_by_guests + bytes <= self.bytes / 4)
+        let own = ledger.reserved_by.get(&caller_id).unwrap_or(&0) + bytes;
+        let is_granted = own <= MAX_RESERVED_PER_FREE * free
+            && (!caller_id.is_guest || ledger.reserved_by_guests + bytes <= self.bytes / 4)
             && ledger.bulk.used() - counted + bytes <= self.bulk_bytes(ledger);
         if is_granted {
-            ledger.kept += bytes;
-            ledger.kept_by_guests += if payer.is_guest { bytes } else { 0 };
-            ledger.kept_by.insert(payer, own);
+            ledger.reserved += bytes;
+            ledger.reserved_by_guests += if caller_id.is_guest { bytes } else { 0 };
+            ledger.reserved_by.insert(caller_id, own);
         }
         is_granted
     }
 
-    fn give_back(self: &Arc<Self>, payer: Payer, kind: Kind, bytes: u64) {
+    fn release(self: &Arc<Self>, caller_id: CallerId, kind: Kind, bytes: u64) {
         self.change(|ledger| match kind {
-            Kind::Small => ledger.small.give_back(payer, bytes),
-            Kind::Bulk => ledger.bulk.give_back(payer, bytes),
-            Kind::Kept => {
-                ledger.kept -= bytes;
-                ledger.kept_by_guests -= if payer.is_guest { bytes } else { 0 };
-                match ledger.kept_by.get_mut(&payer) {
+            Kind::Small => ledger.small.release(caller_id, bytes),
+            Kind::Bulk => ledger.bulk.release(caller_id, bytes),
+            Kind::Reserved => {
+                ledger.reserved -= bytes;
+                ledger.reserved_by_guests -= if caller_id.is_guest { bytes } else { 0 };
+                match ledger.reserved_by.get_mut(&caller_id) {
                     Some(own) if *own > bytes => *own -= bytes,
-                    _ => drop(ledger.kept_by.remove(&payer)),
+                    _ => drop(ledger.reserved_by.remove(&caller_id)),
                 }
             }
         });
@@ -209,9 +219,9 @@ impl Budget {
         let outcome = change(&mut ledger);
         let mut admitted = Vec::new();
         for kind in [Kind::Small, Kind::Bulk] {
-            let (lane, bytes, most) = self.lane(&mut ledger, kind);
-            while let Some((payer, waiter)) = lane.admit_next(bytes, most) {
-                admitted.push((self.permit(payer, kind, waiter.bytes), waiter.grant));
+            let (lane, bytes, caller_limit) = self.lane(&mut ledger, kind);
+            while let Some((caller_id, waiter)) = lane.admit_next(bytes, caller_limit) {
+                admitted.push((self.permit(caller_id, kind, waiter.bytes), waiter.grant));
             }
         }
         drop(ledger);
@@ -222,10 +232,10 @@ impl Budget {
         outcome
     }
 
-    fn permit(self: &Arc<Self>, payer: Payer, kind: Kind, bytes: u64) -> MemoryPermit {
+    fn permit(self: &Arc<Self>, caller_id: CallerId, kind: Kind, bytes: u64) -> MemoryPermit {
         MemoryPermit {
             budget: Arc::clone(self),
-            payer,
+            caller_id,
             kind,
             bytes,
         }
@@ -241,12 +251,12 @@ fn kind_of(bytes: u64) -> Kind {
 }
 
 impl Share {
-    fn payer(&self) -> Payer {
-        const NODE: Payer = Payer {
+    fn caller_id(&self) -> CallerId {
+        const NODE: CallerId = CallerId {
             account: 0,
             is_guest: false,
         };
-        self.call.as_ref().map_or(NODE, |call| call.payer)
+        self.call.as_ref().map_or(NODE, |call| call.caller_id)
     }
 
     /// Waits for a working permit. A permit that is larger than its lane is granted once the lane
@@ -260,29 +270,30 @@ impl Share {
 
     /// Returns a working permit if one is available without overtaking a waiting call.
     pub fn try_acquire(&self, bytes: u64) -> Option<MemoryPermit> {
-        let (budget, payer) = (&self.budget, self.payer());
+        let (budget, caller_id) = (&self.budget, self.caller_id());
         if bytes <= OWN_BYTES {
-            return Some(budget.permit(payer, Kind::Kept, 0));
+            return Some(budget.permit(caller_id, Kind::Reserved, 0));
         }
         let bytes = bytes.min(budget.bytes);
         let (kind, mut ledger) = (kind_of(bytes), budget.ledger.lock());
-        let (lane, lane_bytes, most) = budget.lane(&mut ledger, kind);
-        let is_taken = lane.try_take(payer, bytes, lane_bytes, most);
-        is_taken.then(|| budget.permit(payer, kind, bytes))
+        let (lane, lane_bytes, caller_limit) = budget.lane(&mut ledger, kind);
+        let is_taken = lane.try_take(caller_id, bytes, lane_bytes, caller_limit);
+        is_taken.then(|| budget.permit(caller_id, kind, bytes))
     }
 
     async fn wait(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        let (budget, payer, since) = (&self.budget, self.payer(), Instant::now());
+        let (budget, caller_id, since) = (&self.budget, self.caller_id(), Instant::now());
         // Declared first, so that it is dropped after the receiver.
-        let _leaving = Leaving(budget);
+        let _wake_on_drop = WakeOnDrop(budget);
         let (grant, granted) = oneshot::channel();
         let waiter = Waiter {
             bytes,
             since,
             grant,
         };
-        let is_first = budget.change(|it| budget.lane(it, kind_of(bytes)).0.enqueue(payer, waiter));
-        let permit = timeout(budget.patience, granted).await;
+        let is_first =
+            budget.change(|it| budget.lane(it, kind_of(bytes)).0.enqueue(caller_id, waiter));
+        let permit = timeout(budget.wait_timeout, granted).await;
         let permit = permit.ok().and_then(Result::ok);
         let waited = since.elapsed();
         if permit.is_none() || (is_first && waited >= LONG_WAIT) {
@@ -297,20 +308,20 @@ impl Share {
     /// Reserves memory that may be held at the client's pace. Returns `None` if there is no memory
     /// to spare.
     pub fn keep(&self, bytes: u64) -> Option<MemoryPermit> {
-        let mut permit = self.keep_nothing();
-        (bytes <= OWN_BYTES || permit.keep_more(bytes)).then_some(permit)
+        let mut permit = self.empty_reservation();
+        (bytes <= OWN_BYTES || permit.try_grow(bytes)).then_some(permit)
     }
 
-    /// Returns an empty reserved permit, to be grown with [`MemoryPermit::keep_more`].
-    pub(super) fn keep_nothing(&self) -> MemoryPermit {
-        self.budget.permit(self.payer(), Kind::Kept, 0)
+    /// Returns an empty reserved permit, to be grown with [`MemoryPermit::try_grow`].
+    pub(super) fn empty_reservation(&self) -> MemoryPermit {
+        self.budget.permit(self.caller_id(), Kind::Reserved, 0)
     }
 
     /// Like [`Self::keep`], for a call that cannot continue without the memory. The permit is
     /// capped at a quarter of the budget.
     pub fn keep_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        let kept = self.keep(bytes.min(self.budget.bytes / 4));
-        kept.ok_or(self.overloaded())
+        let reserved = self.keep(bytes.min(self.budget.bytes / 4));
+        reserved.ok_or(self.overloaded())
     }
 
     fn overloaded(&self) -> Overloaded {
@@ -320,9 +331,9 @@ impl Share {
 }
 
 /// A guard that lets the calls queued behind a waiter proceed when that waiter leaves the queue.
-struct Leaving<'a>(&'a Arc<Budget>);
+struct WakeOnDrop<'a>(&'a Arc<Budget>);
 
-impl Drop for Leaving<'_> {
+impl Drop for WakeOnDrop<'_> {
     fn drop(&mut self) {
         self.0.change(|_| ());
     }
@@ -332,38 +343,40 @@ impl MemoryPermit {
     /// Converts a working permit into a reserved one. Returns `false` if there is no memory to
     /// spare.
     pub fn keep(&mut self) -> bool {
-        let (payer, kind, bytes) = (self.payer, self.kind, self.bytes);
-        if kind == Kind::Kept {
+        let (caller_id, kind, bytes) = (self.caller_id, self.kind, self.bytes);
+        if kind == Kind::Reserved {
             return true;
         }
         if bytes <= OWN_BYTES {
             self.shrink_to(0);
-            self.kind = Kind::Kept;
+            self.kind = Kind::Reserved;
             return true;
         }
         let is_kept = self.budget.change(|ledger| {
             let counted = if kind == Kind::Bulk { bytes } else { 0 };
-            let is_kept = self.budget.try_keep(ledger, payer, bytes, counted);
+            let is_kept = self
+                .budget
+                .try_add_reserved(ledger, caller_id, bytes, counted);
             if is_kept {
-                self.budget.lane(ledger, kind).0.give_back(payer, bytes);
+                self.budget.lane(ledger, kind).0.release(caller_id, bytes);
             }
             is_kept
         });
-        self.kind = if is_kept { Kind::Kept } else { kind };
+        self.kind = if is_kept { Kind::Reserved } else { kind };
         is_kept
     }
 
     /// Grows a reserved permit by `bytes`. Returns `false` if there is no memory to spare.
-    pub(super) fn keep_more(&mut self, bytes: u64) -> bool {
-        debug_assert!(self.kind == Kind::Kept);
+    pub(super) fn try_grow(&mut self, bytes: u64) -> bool {
+        debug_assert!(self.kind == Kind::Reserved);
         let budget = &self.budget;
-        let is_kept = budget.try_keep(&mut budget.ledger.lock(), self.payer, bytes, 0);
+        let is_kept = budget.try_add_reserved(&mut budget.ledger.lock(), self.caller_id, bytes, 0);
         self.bytes += if is_kept { bytes } else { 0 };
         is_kept
     }
 
     pub fn is_kept(&self) -> bool {
-        self.kind == Kind::Kept
+        self.kind == Kind::Reserved
     }
 
     pub(super) fn is_small(&self) -> bool {
@@ -375,7 +388,7 @@ impl MemoryPermit {
         let more = self.bytes.saturating_sub(bytes);
         if more > 0 {
             self.bytes = bytes;
-            self.budget.give_back(self.payer, self.kind, more);
+            self.budget.release(self.caller_id, self.kind, more);
         }
     }
 }

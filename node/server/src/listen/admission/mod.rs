@@ -93,7 +93,9 @@ impl Limits {
     }
 
     fn within(shares: MemoryShares, config: &ApiConfig, spool: Spool) -> Arc<Self> {
-        let budget = |bytes, depth| MemoryBudget::new(bytes, depth, config.overload_patience());
+        let budget = |bytes, contended_limit| {
+            MemoryBudget::new(bytes, contended_limit, config.overload_timeout())
+        };
         let callers = Callers::new(config.calls_per_caller, shares.calls);
         Arc::new(Self {
             requests: budget(shares.requests, CONTENDED_BYTES * callers.cores as u64),

@@ -84,7 +84,7 @@ impl<B: Body<Data = Bytes> + Unpin> RequestBody<B> {
             self.unpaced = 0;
             pause.await;
         }
-        self.unpaced %= super::calls::TURN_BYTES;
+        self.unpaced %= super::calls::BYTES_PER_YIELD;
         loop {
             let (mut frame, stall) = (self.inner.frame(), self.limits.stall);
             let frame = match poll!(&mut frame) {

@@ -71,11 +71,11 @@ impl CallPermit {
         let permit = response.extensions_mut().remove::<ResponsePermit>();
         let mut permit = permit.map(|it| it.0);
         let length = response.body().size_hint().exact();
-        let cannot_keep =
+        let cannot_reserve =
             |it: &mut Arc<_>| Arc::get_mut(it).is_some_and(|it| !MemoryPermit::keep(it));
-        if let Some(working) = permit.take_if(cannot_keep) {
+        if let Some(working) = permit.take_if(cannot_reserve) {
             let backlog = (self.limits).backlog_within(&self.limits.responses, Some(&self.call));
-            response = response.map(|body| set_aside(body, working, backlog));
+            response = response.map(|body| spill_unread(body, working, backlog));
         }
         if let Some(pause) = self.call.pause(&self.limits, 0) {
             pause.await;
@@ -146,7 +146,7 @@ impl http_body::Body for ResponseBody {
 
 /// A response body for which no memory could be reserved. What the client does not read in time is
 /// moved to a backlog.
-struct Aside {
+struct SpillingBody {
     /// The bytes already moved out of the body, which are sent first.
     backlog: Backlog,
     /// The unsent part of the latest frame from the body.
@@ -160,34 +160,37 @@ struct Aside {
 
 /// Wraps a body so that it is sent in copied slices, and the connection holds none of its memory.
 /// After a grace period, the unread rest is moved to `backlog` and the permit is released.
-fn set_aside(body: Body, permit: Arc<MemoryPermit>, backlog: Backlog) -> Body {
+fn spill_unread(body: Body, permit: Arc<MemoryPermit>, backlog: Backlog) -> Body {
     let grace = if permit.is_small() {
         Duration::ZERO
     } else {
         GRACE
     };
     // An async mutex, because it is held while waiting for the body or the backlog.
-    let aside = Arc::new(Mutex::new(Aside {
+    let spilling = Arc::new(Mutex::new(SpillingBody {
         backlog,
         frame: Bytes::new(),
         body: Some(body),
         end: None,
         permit: Some(permit),
     }));
-    let unread = Arc::downgrade(&aside);
+    let unread = Arc::downgrade(&spilling);
     spawn(async move {
         sleep(grace).await;
-        while let Some(aside) = unread.upgrade()
-            && aside.lock().await.move_frame().await
+        while let Some(spilling) = unread.upgrade()
+            && spilling.lock().await.move_frame().await
         {}
     });
-    Body::new(StreamBody::new(stream::unfold(aside, async |aside| {
-        let next = aside.lock().await.next().await;
-        Some((next?, aside))
-    })))
+    Body::new(StreamBody::new(stream::unfold(
+        spilling,
+        async |spilling| {
+            let next = spilling.lock().await.next().await;
+            Some((next?, spilling))
+        },
+    )))
 }
 
-impl Aside {
+impl SpillingBody {
     async fn next(&mut self) -> Option<Result<Frame<Bytes>, Status>> {
         let slice = match self.backlog.pop(SLICE_BYTES).await {
             Err(error) => return Some(Err(Status::internal(error.to_string()))),

@@ -60,16 +60,16 @@ fn crowded(spool: Spool) -> (Arc<Limits>, Vec<MemoryPermit>) {
         ..ApiConfig::default()
     };
     let limits = Limits::for_clients(&config, spool);
-    let mut kept = Vec::new();
+    let mut reserved = Vec::new();
     for host in 10..100 {
         let (call, _) = call_of(&limits, host, "");
         for budget in [&limits.requests, &limits.responses] {
-            let mut permit = budget.share(Some(call.call())).keep_nothing();
-            while permit.keep_more(1 << 10) {}
-            kept.push(permit);
+            let mut permit = budget.share(Some(call.call())).empty_reservation();
+            while permit.try_grow(1 << 10) {}
+            reserved.push(permit);
         }
     }
-    (limits, kept)
+    (limits, reserved)
 }
 
 fn has_bulk_memory(budget: &MemoryBudget) -> bool {
@@ -81,7 +81,7 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
     let sent = sample(1, 3 * MIB);
     let nowhere = Spool::new("/no/such/directory".into());
     for (spool, has_disk) in [(Spool::default(), true), (nowhere, false)] {
-        let (limits, mut kept) = crowded(spool);
+        let (limits, mut reserved) = crowded(spool);
         let (mut backlog, mut rest) = (limits.backlog(None), sent.clone());
         for len in [1, 5_000, 5_000, 100_000, 3, 20_000].into_iter().cycle() {
             backlog
@@ -89,7 +89,7 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
                 .await
                 .unwrap();
             // Free some memory, so that some pieces are held in memory.
-            kept.pop();
+            reserved.pop();
             if rest.is_empty() {
                 break;
             }
@@ -104,7 +104,7 @@ async fn a_backlog_keeps_its_order_in_memory_on_disk_and_without_either() {
 
 #[tokio::test]
 async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
-    let ((limits, _kept), sent) = (crowded(Spool::default()), sample(2, 2 * MIB));
+    let ((limits, _reserved), sent) = (crowded(Spool::default()), sample(2, 2 * MIB));
     let (call, _) = call_of(&limits, 1, "");
     let permit = limits
         .responses
@@ -136,7 +136,7 @@ async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
-    let ((limits, _kept), blob) = (crowded(Spool::default()), sample(3, 3 * MIB));
+    let ((limits, _reserved), blob) = (crowded(Spool::default()), sample(3, 3 * MIB));
     let share = limits.responses.for_the_node();
     let Admitted::Turns(turns) = share.admit_download(blob.len() as u64).await.unwrap() else {
         panic!("nothing can be kept");
@@ -223,13 +223,13 @@ async fn rates_slow_each_caller_in_the_instances_of_their_rule_and_fail_no_call(
 async fn labels_are_bounded_and_only_for_permitted_callers() {
     let rules = r#"rule = [{ who = "anyone", instance = "open", may = "pull" }]"#;
     let limits = Limits::new(&ApiConfig::default());
-    let ask = |instance: &str| drop(call_of(&limits, 1, rules).1.caller(instance).unwrap());
-    ask("closed");
-    (0..100).for_each(|number| ask(&format!("open/{number}")));
+    let call_in = |instance: &str| drop(call_of(&limits, 1, rules).1.caller(instance).unwrap());
+    call_in("closed");
+    (0..100).for_each(|number| call_in(&format!("open/{number}")));
     let rows = limits.usage().rows();
     assert_eq!((rows.len(), rows[32].requests), (33, 69));
     sleep(Duration::from_secs(3_600)).await;
-    ask("open/late");
+    call_in("open/late");
     assert_eq!(limits.usage().rows()[0].instance, "open/late");
 }
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use weir_auth::access::Identity;
 
 /// Maximum number of instance and identity pairs that get their own labels.
-const LABELLED: usize = 32;
+const MAX_LABELLED_PAIRS: usize = 32;
 
 /// The idle time after which a pair's labels may be replaced by those of a new pair.
 const IDLE_SECONDS: u64 = 3_600;
@@ -90,7 +90,7 @@ impl Usage {
         let find = |pairs: &[Pair]| {
             let is_it = |it: &&Pair| it.instance == instance && it.identity == *identity;
             let Some(pair) = pairs.iter().find(is_it) else {
-                let is_full = pairs.len() == LABELLED && !pairs.iter().any(is_idle);
+                let is_full = pairs.len() == MAX_LABELLED_PAIRS && !pairs.iter().any(is_idle);
                 return is_full.then(|| Arc::clone(&self.other));
             };
             if pair.used.load(Relaxed) != now {
@@ -103,7 +103,7 @@ impl Usage {
         }
         let mut pairs = self.pairs.write();
         find(&pairs).unwrap_or_else(|| {
-            if pairs.len() == LABELLED {
+            if pairs.len() == MAX_LABELLED_PAIRS {
                 pairs.retain(|pair| !is_idle(pair));
             }
             let tally = Arc::<Tally>::default();

@@ -50,8 +50,8 @@ async fn the_caller_who_holds_least_is_next_and_small_calls_wait_for_no_bulk() {
 async fn what_clients_keep_leaves_room_for_work_and_for_other_clients() {
     let budget = budget(64);
     let [first, second, worker] = shares(&budget, [1, 2, 3]);
-    let kept: Vec<_> = std::iter::from_fn(|| first.keep(MIB)).collect();
-    assert_eq!(kept.len(), 28);
+    let reserved: Vec<_> = std::iter::from_fn(|| first.keep(MIB)).collect();
+    assert_eq!(reserved.len(), 28);
     let more: Vec<_> = std::iter::from_fn(|| second.keep(MIB)).collect();
     assert_eq!(more.len(), 3);
     let mut whole = worker
@@ -67,9 +67,9 @@ async fn guests_from_many_addresses_get_half_of_what_others_want_too() {
         &budget,
         std::array::from_fn::<_, 101, _>(|it| 99 + it as u8),
     );
-    let kept: Vec<_> = guests.iter().filter_map(|it| it.keep(MIB)).collect();
-    assert_eq!(kept.len(), 16);
-    drop(kept);
+    let reserved: Vec<_> = guests.iter().filter_map(|it| it.keep(MIB)).collect();
+    assert_eq!(reserved.len(), 16);
+    drop(reserved);
     let _own = known.try_acquire(MIB).unwrap();
     let mut held: Vec<_> = guests.iter().filter_map(|it| it.try_acquire(MIB)).collect();
     let _earlier = waiting(&guests[99], MIB);
@@ -87,7 +87,7 @@ async fn beside_another_caller_one_works_with_a_limited_depth() {
     assert_eq!(take_all(&greedy, MIB).len(), 32);
     drop(own);
     assert_eq!(take_all(&greedy, MIB).len(), 32, "between two requests");
-    tokio::time::advance(RETURNS_WITHIN).await;
+    tokio::time::advance(CONTENTION_LINGER).await;
     assert_eq!(take_all(&greedy, MIB).len(), 392);
 }
 
@@ -132,9 +132,9 @@ async fn any_sequence_of_calls_gives_everything_back() {
         }
         drop((held, queue));
         let ledger = budget.0.ledger.lock();
-        let left = ledger.small.callers() + ledger.bulk.callers() + ledger.kept_by.len();
+        let left = ledger.small.callers() + ledger.bulk.callers() + ledger.reserved_by.len();
         assert_eq!(
-            (left, ledger.kept, ledger.kept_by_guests),
+            (left, ledger.reserved, ledger.reserved_by_guests),
             (0, 0, 0),
             "seed {seed}"
         );
