@@ -49,8 +49,8 @@ pub(super) async fn open(
         return Ok(stream::empty().boxed());
     }
     let has_zstd = remote.features().await?.has_zstd;
-    let turn = Arc::clone(&remote.client.streams).acquire_owned().await;
-    let turn = turn.expect("the semaphore is never closed");
+    let permit = Arc::clone(&remote.client.streams).acquire_owned().await;
+    let permit = permit.expect("the semaphore is never closed");
     let memory = Arc::clone(&remote.client.decoder_mib);
     let mut memory = has_zstd
         .then(|| memory.try_acquire_many_owned(mib_to_decode(blob.size)).ok())
@@ -73,7 +73,7 @@ pub(super) async fn open(
         offset: 0,
         resumes: 0,
         decoder_memory: memory,
-        _turn: turn,
+        _permit: permit,
     };
     let buffers = stream::try_unfold(reader, |mut reader| async move {
         match reader.next().await {
@@ -94,7 +94,7 @@ struct Reader {
     resumes: usize,
     /// The permit for the decoder's memory, or `None` if the blob is read uncompressed.
     decoder_memory: Option<OwnedSemaphorePermit>,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Reader {

@@ -21,7 +21,7 @@ use super::{
     failure::{Failure, Kind},
     features::Features,
     instance::{Background, RemoteInstance},
-    link::{Link, Patience},
+    link::{Link, RetryPolicy},
 };
 
 /// The bytes that each blob adds to a batch response in addition to its data.
@@ -84,11 +84,11 @@ impl BlobSource for RemoteInstance {
         self.report_bad_blob(blob, "the bytes do not match the digest");
     }
 
-    async fn in_background(&self, unwanted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
-        let turn = Arc::clone(&self.client.background_transfers).acquire_owned();
+    async fn in_background(&self, promoted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
+        let permit = Arc::clone(&self.client.background_transfers).acquire_owned();
         let background = Background {
-            unwanted: unwanted.clone(),
-            _turn: turn.await.ok()?,
+            promoted: promoted.clone(),
+            _permit: permit.await.ok()?,
         };
         Some(Arc::new(Self {
             background: Some(Arc::new(background)),
@@ -103,7 +103,7 @@ impl RemoteInstance {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let result = self.client.storage.guard(Patience::Blob, attempt).await;
+        let result = self.client.storage.guard(RetryPolicy::Blob, attempt).await;
         if matches!(&result, Err(failure) if failure.kind != Kind::NotFound) {
             self.client.counts.failures.inc();
         }

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 /// The number of consecutive failures that opens the breaker.
 const THRESHOLD: usize = 3;
 
-/// The delay before the first probe. It doubles with each failed probe, up to `LONGEST_PAUSE`.
+/// The delay before the first probe. It doubles with each failed probe, up to `MAX_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Interruptions that are further apart than this belong to different outages.
 const OUTAGE_GAP: Duration = Duration::from_secs(10);
@@ -82,7 +82,7 @@ impl Breaker {
             (None, _, Outcome::Cancelled) | (Some(_), Admission::Regular, _) => {}
             (Some(open), Admission::Probe, Outcome::Cancelled) => open.is_probing = false,
             (Some(open), Admission::Probe, Outcome::Failure(cause)) => {
-                let pause = LONGEST_PAUSE.min(open.pause * 2);
+                let pause = MAX_PAUSE.min(open.pause * 2);
                 self.open(cause, pause, now);
             }
         }
@@ -141,7 +141,7 @@ mod tests {
         let start = Instant::now();
         let (mut breaker, now) = (opened(start), start + FIRST_PAUSE);
         assert_eq!(breaker.admit(now), Ok(Probe));
-        assert!(breaker.admit(now + LONGEST_PAUSE).is_err());
+        assert!(breaker.admit(now + MAX_PAUSE).is_err());
         breaker.record(Probe, Cancelled, now);
         assert_eq!(breaker.admit(now), Ok(Probe));
         breaker.record(Probe, Response, now);

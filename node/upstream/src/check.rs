@@ -86,7 +86,7 @@ pub async fn check(
     let is_usable = at_index.iter().any(|it| it.failure.is_none());
     let is_fatal = |it: &&Found| {
         let failure = it.failure.as_ref();
-        failure.is_some_and(|it| it.is_silence() || !(is_usable || it.is_miss()))
+        failure.is_some_and(|it| it.is_no_response() || !(is_usable || it.is_miss()))
     };
     let fatal = at_index.into_iter().find(is_fatal).unwrap_or(&blobs);
     match &fatal.failure {
@@ -104,7 +104,7 @@ async fn check_server(remote: &RemoteInstance, link: &Link) -> Result<(), CheckE
         Ok(response) if response.metadata().contains_key(LOOP_KEY) => {
             Err(CheckError::Loop(link.url.clone()))
         }
-        Err(failure) if failure.is_silence() => Err(failed(remote, &link.url, &failure)),
+        Err(failure) if failure.is_no_response() => Err(failed(remote, &link.url, &failure)),
         _ => Ok(()),
     }
 }

@@ -56,7 +56,7 @@ impl Failure {
     }
 
     /// Returns `true` if the server did not respond.
-    pub(super) fn is_silence(&self) -> bool {
+    pub(super) fn is_no_response(&self) -> bool {
         self.is_outage() || self.kind == Kind::Unsent
     }
 

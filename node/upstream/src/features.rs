@@ -27,7 +27,7 @@ pub(super) struct Features {
     pub(super) has_split: bool,
     /// The upstream's cluster id, if it is a Weir cluster.
     pub(super) cluster: Option<ClusterId>,
-    asked_at: Instant,
+    queried_at: Instant,
 }
 
 impl Features {
@@ -42,7 +42,7 @@ impl Features {
                 .contains(&Compressor::Zstd.into()),
             has_split: announced.split_blob_support,
             cluster,
-            asked_at: Instant::now(),
+            queried_at: Instant::now(),
         }
     }
 }
@@ -50,12 +50,12 @@ impl Features {
 impl RemoteInstance {
     pub(super) async fn features(&self) -> Result<Features, Failure> {
         let known = *self.client.features.lock();
-        if let Some(known) = known.filter(|it| it.asked_at.elapsed() < MAX_AGE) {
+        if let Some(known) = known.filter(|it| it.queried_at.elapsed() < MAX_AGE) {
             return Ok(known);
         }
         let announced = self.use_storage(|| async {
             match self.capabilities(&self.client.storage).await {
-                Err(failure) if failure.is_silence() => Err(failure),
+                Err(failure) if failure.is_no_response() => Err(failure),
                 response => Ok(response.ok()),
             }
         });
@@ -73,7 +73,7 @@ impl RemoteInstance {
     /// Determines whether a server is a Weir cluster. Returns `None` if it does not respond.
     pub(super) async fn is_weir(&self, link: &Link) -> Option<bool> {
         let known = *link.is_weir.lock();
-        if let Some((is_weir, _)) = known.filter(|(_, asked_at)| asked_at.elapsed() < MAX_AGE) {
+        if let Some((is_weir, _)) = known.filter(|(_, queried_at)| queried_at.elapsed() < MAX_AGE) {
             return Some(is_weir);
         }
         let now = Instant::now();

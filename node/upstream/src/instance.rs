@@ -28,8 +28,8 @@ pub(super) struct RemoteInstance {
 
 pub(super) struct Background {
     /// Cancelled once a client is waiting for the transfer, which then loses its low priority.
-    pub(super) unwanted: CancellationToken,
-    pub(super) _turn: OwnedSemaphorePermit,
+    pub(super) promoted: CancellationToken,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 impl RemoteInstance {
@@ -49,7 +49,7 @@ impl RemoteInstance {
     pub(super) async fn admit(&self, bytes: u64) {
         let rate = &self.client.rate;
         match &self.background {
-            Some(background) => rate.admit_last(bytes, &background.unwanted).await,
+            Some(background) => rate.admit_low_priority(bytes, &background.promoted).await,
             None => rate.admit(bytes).await,
         }
     }

@@ -87,8 +87,8 @@ impl Upstreams for UpstreamClients {
             // Skip an upstream that the request came through. It would miss again, and the
             // transfers of the two clusters would block each other.
             let cluster = client.features.lock().and_then(|it| it.cluster);
-            let has_asked = cluster.is_some_and(|cluster| caller.via().contains(cluster));
-            client.config.covers(caller.instance()) && !has_asked
+            let is_on_route = cluster.is_some_and(|cluster| caller.via().contains(cluster));
+            client.config.covers(caller.instance()) && !is_on_route
         });
         if clients.is_empty() {
             return Vec::new();

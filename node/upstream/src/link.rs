@@ -37,11 +37,11 @@ const IDLE_TIME: Duration = Duration::from_secs(120);
 const STALL_FACTOR: u32 = 5;
 
 /// Maximum delay between two attempts of a request.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// The timeout and retry policy of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum RetryPolicy {
     /// The request is limited by the lookup timeout. Retries stop after two thirds of it, so that
     /// the last attempt has time, and a cluster that mirrors this one gets its miss before it gives
     /// up.
@@ -114,21 +114,21 @@ impl Link {
     /// Interrupted attempts are retried while the outage is short.
     pub(super) async fn guard<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        patience: Patience,
+        policy: RetryPolicy,
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let (start, limit) = (Instant::now(), self.lookup_timeout());
         let admission = self.breaker.lock().admit(start);
-        let is_limited = patience == Patience::Lookup;
+        let is_limited = policy == RetryPolicy::Lookup;
         let mut request = Admitted {
             link: self,
             admission: admission.map_err(|cause| Failure::new(Kind::Unsent, cause))?,
             overdue_at: is_limited.then(|| start + limit / 2),
             result: None,
         };
-        let retry_for = match (request.admission, patience) {
+        let retry_for = match (request.admission, policy) {
             (Admission::Probe, _) => Duration::ZERO,
-            (_, Patience::Blob) => limit * STALL_FACTOR,
+            (_, RetryPolicy::Blob) => limit * STALL_FACTOR,
             _ => limit * 2 / 3,
         };
         let attempts = self.retry(retry_for, attempt);
@@ -147,7 +147,7 @@ impl Link {
         retry_for: Duration,
         attempt: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let (mut backoff, mut since) = (Backoff::up_to(LONGEST_PAUSE), None);
+        let (mut backoff, mut since) = (Backoff::up_to(MAX_PAUSE), None);
         loop {
             let failure = match attempt().await {
                 Err(failure) if failure.kind == Kind::Interrupted => failure,
@@ -181,10 +181,11 @@ impl Link {
         client.function = Some(space.function);
         let sent = send(client).await;
         let code = sent.as_ref().err().map(Status::code);
-        let is_refused = code == Some(Code::Unauthenticated) && self.config.token_file.is_some();
+        let is_token_rejected =
+            code == Some(Code::Unauthenticated) && self.config.token_file.is_some();
         let result = sent.map_err(|status| {
             let message = credentials.redact(status.message());
-            match is_refused {
+            match is_token_rejected {
                 true => Failure::new(Kind::Denied, format!("the token is rejected: {message}")),
                 false => {
                     Status::with_metadata(status.code(), message, status.metadata().clone()).into()
@@ -192,7 +193,7 @@ impl Link {
             }
         });
         if !result.as_ref().is_err_and(Failure::is_outage) {
-            self.set_credential_fault(result.as_ref().err().filter(|_| is_refused));
+            self.set_credential_fault(result.as_ref().err().filter(|_| is_token_rejected));
         }
         result
     }

@@ -21,7 +21,7 @@ use super::{
     breaker::Admission,
     failure::{Failure, Kind},
     instance::{RemoteInstance, parse_digest},
-    link::{Link, Patience, within},
+    link::{Link, RetryPolicy, within},
 };
 
 /// The time that an upstream is given to download a file from its origin.
@@ -53,13 +53,13 @@ impl UpstreamCache for RemoteInstance {
         let may_download = uris.iter().any(|uri| is_web_url(uri));
         self.lookup(async {
             let found = match may_download.then(|| downloads.try_acquire()) {
-                Some(Ok(_turn)) => {
+                Some(Ok(_permit)) => {
                     let attempt = || self.await_download(kind, request);
-                    index.guard(Patience::Download, attempt).await
+                    index.guard(RetryPolicy::Download, attempt).await
                 }
                 _ => {
                     let attempt = || self.fetch(kind, request, index.lookup_timeout());
-                    index.guard(Patience::Lookup, attempt).await
+                    index.guard(RetryPolicy::Lookup, attempt).await
                 }
             };
             match found {
@@ -127,7 +127,7 @@ impl RemoteInstance {
         let action = action.with_size(size.unwrap_or(UNKNOWN_SIZE));
         let mut lookups = FuturesOrdered::new();
         for link in self.client.action_caches() {
-            let lookup = link.guard(Patience::Lookup, move || self.get_result(link, action));
+            let lookup = link.guard(RetryPolicy::Lookup, move || self.get_result(link, action));
             lookups.push_back(async move { (link, lookup.await) });
         }
         let mut failures = Vec::new();
@@ -167,17 +167,17 @@ impl RemoteInstance {
                 sleep(index.lookup_timeout()).await;
                 let ping = self.capabilities(index);
                 match within(Instant::now(), index.lookup_timeout(), ping).await {
-                    Err(failure) if failure.is_silence() => return failure,
+                    Err(failure) if failure.is_no_response() => return failure,
                     _ => index.record(Admission::Regular, Ok(())),
                 }
             }
         };
-        let patient = Self {
+        let long_running = Self {
             response_timeout: Some(limit),
             ..self.clone()
         };
         tokio::select! {
-            fetched = patient.fetch(kind, request, limit) => fetched,
+            fetched = long_running.fetch(kind, request, limit) => fetched,
             failure = silence => Err(failure),
         }
     }

@@ -57,15 +57,15 @@ impl RateLimit {
 
     /// Admits `bytes` at low priority, using only the bandwidth that the callers of [`Self::admit`]
     /// leave unused. The bytes are charged in small steps, each of which delays those callers by at
-    /// most [`BURST`]. Once `unwanted` is cancelled, the rest is admitted at normal priority.
-    pub(super) async fn admit_last(&self, bytes: u64, unwanted: &CancellationToken) {
+    /// most [`BURST`]. Once `promoted` is cancelled, the rest is admitted at normal priority.
+    pub(super) async fn admit_low_priority(&self, bytes: u64, promoted: &CancellationToken) {
         if self.bytes_per_second == 0 {
             return;
         }
         let step = (self.bytes_per_second as f64 * BURST.as_secs_f64()).ceil() as u64;
         let mut left = bytes;
         let yielding = async {
-            let _turn = self.background.lock().await;
+            let _permit = self.background.lock().await;
             while left > 0 {
                 let debt = self.rate.lock().debt(self.started.elapsed());
                 if debt.is_zero() {
@@ -77,7 +77,7 @@ impl RateLimit {
                 }
             }
         };
-        if unwanted.run_until_cancelled(yielding).await.is_none() {
+        if promoted.run_until_cancelled(yielding).await.is_none() {
             self.admit(left).await;
         }
     }
@@ -106,8 +106,8 @@ mod tests {
     async fn clients_go_before_background_transfers_unless_they_wait_for_one() {
         let (limit, start) = (RateLimit::new(1_000), Instant::now());
         let tokens = [(); 3].map(|()| CancellationToken::new());
-        let background = tokens.iter().map(async |unwanted| {
-            limit.admit_last(10_000, unwanted).await;
+        let background = tokens.iter().map(async |promoted| {
+            limit.admit_low_priority(10_000, promoted).await;
             start.elapsed().as_secs()
         });
         let client = async {
