@@ -41,7 +41,7 @@ pub enum Permit {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denied {
     /// The node does not know the rules yet, or cannot read them.
-    #[error("this node has no access rules that it can read; try again, or see `weir access`")]
+    #[error("this node has no readable access rules; try again, or see `weir access`")]
     NoRules,
     /// Credentials are missing or wrong.
     #[error("{0}")]

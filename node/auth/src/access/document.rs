@@ -19,7 +19,7 @@ use super::{
 const MAX_NAME_BYTES: usize = 64;
 
 const INVALID_NAME: &str = "expected a name of letters, digits, - _ . and @";
-const DUPLICATE_NAME: &str = "there are two of this name";
+const DUPLICATE_NAME: &str = "this name is defined twice";
 
 /// The access rules of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -151,7 +151,7 @@ impl Access {
                     tokens.insert(hash, name);
                     continue;
                 }
-                Some(_) => "another name has the same token",
+                Some(_) => "another token has the same sha256",
                 None => "expected sha256 to have 64 hexadecimal digits",
             };
             return Err(DocumentError::Token { name, fault });
@@ -205,7 +205,8 @@ impl Access {
                 && (name.contains('*') || name.ends_with('/'))
             {
                 let fault = format!(
-                    "instance = {name:?}: expected a name without * or a last /; it includes those below it"
+                    "instance = {name:?}: expected a name without * or a trailing /; a rule also \
+                     applies to the instances below it"
                 );
                 return Err(DocumentError::Rule { number, fault });
             }
@@ -297,7 +298,7 @@ impl RuleEntry {
             .map(|name| Who::parse(name))
             .collect::<Result<_, _>>()?;
         if who.is_empty() {
-            return Err("who names nobody".into());
+            return Err("who is an empty list".into());
         }
         for name in who.iter().filter_map(Who::token) {
             if !is_known(name) {

@@ -48,7 +48,7 @@ pub fn add_token(
     );
     ensure!(
         !access.has_token(name),
-        "there is a token {name:?} already; choose another name, or rotate it with --replace"
+        "the token {name:?} already exists; choose another name, or rotate it with --replace"
     );
     let mut text = Text::new(rules);
     if let Some(grant) = grant {

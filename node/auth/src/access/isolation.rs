@@ -83,7 +83,7 @@ impl InstanceEntry {
             return Err("expected an instance name, as clients send it".into());
         }
         if others.iter().any(|known| known.name == name) {
-            return Err("there are two of this name".into());
+            return Err("this name is defined twice".into());
         }
         let namespace = match cas {
             Cas::Shared => 0,

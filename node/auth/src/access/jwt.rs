@@ -237,7 +237,8 @@ pub(super) fn verify(issuers: &[Issuer], token: &str) -> Result<String, TokenErr
     Err(
         reason.unwrap_or_else(|| match claimed_issuers(issuers, token).next() {
             Some(issuer) if issuer.keys().is_empty() => Invalid(
-                "this node could not fetch the keys of the token's issuer yet; its log says why",
+                "this node could not fetch the keys of the token's issuer yet; see its log for \
+                 the reason",
             ),
             Some(_) => Invalid("the token is not signed by any known key of its issuer"),
             None => unknown,

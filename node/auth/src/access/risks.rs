@@ -73,7 +73,7 @@ impl Access {
         if before.namespace != 0 && after.namespace == 0 {
             Some("is no longer isolated, and loses access to the blobs that it has stored")
         } else if before != after {
-            Some("changes its isolation or digest function, so what it has stored becomes a miss")
+            Some("changes its isolation or digest function, so its stored data becomes unreachable")
         } else if is_lower(share(self), share(old)) {
             Some("gets a smaller share of the stores")
         } else if is_lower(self.max_age(instance), old.max_age(instance)) {

@@ -251,7 +251,10 @@ fn a_document_that_makes_no_sense_is_refused() {
             r#"rule = [{ who = "ca:*a*", may = "pull" }]"#,
             "one * at most",
         ),
-        (r#"rule = [{ who = [], may = "pull" }]"#, "names nobody"),
+        (
+            r#"rule = [{ who = [], may = "pull" }]"#,
+            "who is an empty list",
+        ),
         (
             r#"rule = [{ who = "token:x", may = "pull" }]"#,
             "weir client-token create x",
@@ -270,7 +273,7 @@ fn a_document_that_makes_no_sense_is_refused() {
     }
     let twice = format!(r#"{{ name = "a", sha256 = "{}" }}"#, token_hash("t"));
     let error = Access::parse(&format!("token = [{twice}, {twice}]")).unwrap_err();
-    assert!(error.to_string().contains("two of this name"), "{error}");
+    assert!(error.to_string().contains("defined twice"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

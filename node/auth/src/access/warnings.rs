@@ -85,8 +85,8 @@ impl Access {
             let mut patterns = rule.who.iter().filter(|who| **who != Who::Anyone);
             let who = patterns.find(|who| who.matches(&outsider))?;
             Some(format!(
-                "lets every project of {url} {}, since {who} matches strangers too. Name the \
-                 owner: token:{prefix}OWNER/*",
+                "lets every project of {url} {}, since {who} also matches other people's \
+                 projects. Name the owner: token:{prefix}OWNER/*",
                 may.name()
             ))
         })

@@ -98,7 +98,7 @@ impl Authority {
         if !Self::is_in(dir) {
             ensure!(
                 !certificate.exists(),
-                "{} has no key beside it: name the directory of the CA that issued your \
+                "{} has no ca.key next to it: specify the directory of the CA that issued your \
                  certificates, or an empty one for a new CA",
                 certificate.display()
             );

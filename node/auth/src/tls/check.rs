@@ -138,8 +138,8 @@ fn name_fault(certificate: &X509Certificate<'_>) -> Option<String> {
 fn usage_fault(certificate: &X509Certificate<'_>) -> Option<String> {
     let usage = certificate.extended_key_usage().ok()??.value;
     (!usage.server_auth && !usage.any).then(|| {
-        "is not for servers (its extendedKeyUsage lacks serverAuth), so clients reject it; use \
-         one of `weir certs server NAME`"
+        "is not for servers (its extendedKeyUsage does not include serverAuth), so clients reject \
+         it; use one of `weir certs server NAME`"
             .into()
     })
 }

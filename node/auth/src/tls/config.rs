@@ -65,17 +65,17 @@ impl TlsConfig {
             (
                 self.key.is_some() && self.certificate.is_none(),
                 "tls.key",
-                "expected tls.certificate, too",
+                "expected tls.certificate to be set too",
             ),
             (
                 self.client_ca.is_some() && !has_certificate,
                 "tls.client_ca",
-                "expected tls.certificate or tls.names, too",
+                "expected tls.certificate or tls.names to be set too",
             ),
             (
                 self.client_crl.is_some() && self.client_ca.is_none(),
                 "tls.client_crl",
-                "expected tls.client_ca, too",
+                "expected tls.client_ca to be set too",
             ),
         ];
         let found = faults.into_iter().filter(|(is_wrong, ..)| *is_wrong);

@@ -37,7 +37,7 @@ impl Tls {
     #[doc(hidden)]
     pub async fn follow(self: Arc<Self>, task: Task) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
-            tracing::error!("cannot listen for SIGHUP; changed TLS files are not read");
+            tracing::error!("cannot listen for SIGHUP; changed TLS files will not be reloaded");
             return;
         };
         let loaded = Ok(Some(self.current.load().files.clone()));
