@@ -111,7 +111,7 @@ impl Admission {
             {
                 self.horizon.raise(replica.last_use());
                 self.maintenance.wake();
-                let reason = "no room for a copy without evicting more recently used blobs";
+                let reason = "no free space for a copy without evicting more recently used blobs";
                 return Err(Error::Exhausted(reason.into()));
             }
             if !self.headroom.fits(resource, blobs) {
@@ -189,7 +189,7 @@ impl Admission {
         let reason = match self.volume.short_disk() {
             Some(disk) => self.disk_is_full(&size, disk),
             None if bytes > limit => format!(
-                "{size} are more than this node may keep in all ({}); raise store.capacity",
+                "{size} exceeds this node's total capacity ({}); raise store.capacity",
                 bytes_text(limit)
             ),
             None => format!(
@@ -207,7 +207,8 @@ impl Admission {
     pub(crate) fn exhausted(&self, resource: Resource) -> Error {
         let reason = match resource {
             Resource::Index => format!(
-                "no memory for more blobs: the index of this node has its limit of {}, and {}",
+                "no memory for more blobs: this node's index has reached its limit of {} blobs, \
+                 and {}",
                 self.headroom.blob_limit(),
                 self.explain_no_eviction("raise its memory limit (node.memory_limit)")
             ),
@@ -247,16 +248,16 @@ impl Admission {
                 .into();
         }
         if self.index.has_lost_marks() {
-            return "it lost its record of kept blobs in a crash, so it evicts nothing until the \
-                    next retention pass has ended"
+            return "it lost its record of retained blobs in a crash, so it evicts nothing until \
+                    the next retention pass has ended"
                 .into();
         }
         let retention_summary = self.retention_summary.lock().clone();
         let (retained, less) = match &*retention_summary {
             "" => (String::new(), ""),
             summary => (
-                format!(", or is kept (in the cluster: {summary})"),
-                "keep less (`weir retention plan`), ",
+                format!(", or is retained (in the cluster: {summary})"),
+                "retain less (`weir retention plan`), ",
             ),
         };
         // A running build relies on its leases, so lowering the setting does not shorten existing
@@ -271,9 +272,9 @@ impl Admission {
             seconds => format!("; the next ends in {}", duration_text(seconds.into())),
         };
         format!(
-            "all that it has was uploaded, looked up or read within the setting `lease`{retained}; \
-             {grow}, add a node, {less}or shorten the lease (leases already granted keep their \
-             length{next})"
+            "every blob on it was uploaded, looked up or read within the period of the setting \
+             `lease`{retained}; {grow}, add a node, {less}or shorten the lease (leases already \
+             granted keep their length{next})"
         )
     }
 }

@@ -65,7 +65,7 @@ impl Checkpointer {
             return;
         };
         if let Err(error) = self.write(position) {
-            tracing::warn!(%error, "no checkpoint was written");
+            tracing::warn!(%error, "cannot write a checkpoint of the index");
         }
     }
 

@@ -9,7 +9,7 @@ use weir_core::{Error, types::key::UnknownKeyspace};
 pub enum OpenError {
     #[error("{0}")]
     Config(String),
-    #[error("the store was written by another version of weir; start it with that one: {0}")]
+    #[error("the store was written by another version of weir; start it with that version: {0}")]
     Unknown(#[from] UnknownFormat),
     #[error("{doing}")]
     Io {
@@ -23,7 +23,7 @@ pub enum OpenError {
 /// untouched, and is never mistaken for damage or for a blob of another keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownFormat {
-    #[error("format {0} is not read here")]
+    #[error("format {0} is not supported by this version")]
     Version(u32),
     #[error(transparent)]
     Keyspace(#[from] UnknownKeyspace),

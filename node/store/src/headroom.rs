@@ -65,8 +65,8 @@ impl Headroom {
             tracing::warn!(
                 blobs,
                 fitting,
-                "the index exceeds its share of the memory limit; it is kept, and new blobs replace \
-                 old ones. Raise the memory limit, or add a node"
+                "the index exceeds its share of the memory limit; it will not grow, so new blobs \
+                 replace old ones. Raise the memory limit, or add a node"
             );
         }
         self.blob_limit.store(limit, Relaxed);

@@ -210,7 +210,7 @@ impl Recovery<'_> {
         let mut found = BTreeMap::new();
         for entry in listed {
             let Some(number) = segments::number_of(&entry.name) else {
-                tracing::warn!(name = entry.name, "foreign file in the store");
+                tracing::warn!(name = entry.name, "ignoring an unknown file in the store");
                 continue;
             };
             let file = disk
@@ -356,7 +356,7 @@ impl Recovery<'_> {
             end = len;
         } else if len > end {
             file.set_len(end)
-                .map_err(OpenError::io("cannot cut a segment off"))?;
+                .map_err(OpenError::io("cannot truncate a segment"))?;
         }
         file.sync()
             .map_err(OpenError::io("cannot sync a segment"))?;
@@ -388,7 +388,7 @@ impl Recovery<'_> {
                 .map_err(OpenError::io("cannot sync a blob directory"))?;
             for entry in listed {
                 let Some(digest) = files::digest_of(&entry.name)? else {
-                    tracing::warn!(name = entry.name, "foreign file in the store");
+                    tracing::warn!(name = entry.name, "ignoring an unknown file in the store");
                     continue;
                 };
                 self.recover_file(digest, entry.len, findings)?;

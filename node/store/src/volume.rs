@@ -222,7 +222,7 @@ impl Volume {
     /// Fences the volume permanently, because written data may have been lost.
     pub(crate) fn fence(&self, doing: &str, error: &io::Error) -> Error {
         let reason = self.fenced.get_or_init(|| {
-            tracing::error!(doing, %error, "volume fenced; the node goes on without it");
+            tracing::error!(doing, %error, "volume fenced; the node continues without writing to it");
             format!("{doing}: {error}")
         });
         Error::Fenced(reason.clone())
@@ -259,7 +259,7 @@ impl Volume {
             }
             // Running out of space does not indicate that the stored data is affected.
             Err(error) => {
-                let doing = "the volume neither reads nor writes";
+                let doing = "both reads and writes fail on the volume";
                 if let fenced @ Error::Fenced(_) = self.failed(doing, &error) {
                     return Err(fenced);
                 }

@@ -103,7 +103,7 @@ impl Compressor {
         if hasher.finish() != digest.hash {
             return Err(plain.quarantine(&Defect::HASH).into());
         }
-        tracing::error!(%digest, "a compressed file did not read back; the plain one stays");
+        tracing::error!(%digest, "a compressed file failed verification; keeping the uncompressed file");
         self.index.change_file(digest, FileExtent::examined);
         Ok(())
     }

@@ -124,7 +124,7 @@ impl Compressor {
                 if let Err(Abort::Failed(error)) = self.compress(&mut throttle, with_active) {
                     run.end(Some(&error));
                     if !self.volume.is_closed() {
-                        tracing::warn!(%error, "compression is suspended for a while");
+                        tracing::warn!(%error, "compression failed; retrying later");
                     }
                     not_before = Instant::now() + RETRY_DELAY;
                 }

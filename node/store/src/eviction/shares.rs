@@ -172,9 +172,9 @@ impl Shares {
     pub(crate) fn reject(&self, bytes: u64, reason: &str) -> Error {
         *self.rejected.lock() = Some(Instant::now());
         Error::Exhausted(format!(
-            "no space for {}: {reason}, and this instance has more than its share, all of which is \
-             kept or was uploaded, looked up or read within the setting `lease`; give it a larger \
-             share in the access rules, or try again later",
+            "no space for {}: {reason}, and this instance has more than its share, all of which \
+             is retained or was uploaded, looked up or read within the period of the setting \
+             `lease`; give it a larger share in the access rules, or try again later",
             bytes_text(bytes)
         ))
     }

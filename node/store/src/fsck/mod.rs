@@ -60,7 +60,7 @@ type Records = BTreeMap<Location, Digest>;
 
 fn run(disk: &dyn Disk, repair: bool) -> Result<(FsckReport, Holdings), OpenError> {
     let mut report = FsckReport::default();
-    leases::marker::read(disk).map_err(OpenError::io("cannot read the marker of leases"))?;
+    leases::marker::read(disk).map_err(OpenError::io("cannot read the lease marker"))?;
     let intact = check_segments(disk, &mut report)?;
     let mut holdings = check_checkpoint(disk, &intact, &mut report)?;
     check_files(disk, repair, &mut holdings, &mut report)?;
@@ -89,7 +89,7 @@ fn check_segments(disk: &dyn Disk, report: &mut FsckReport) -> Result<Records, O
         .max();
     for name in names {
         let Some(number) = segments::number_of(&name) else {
-            report.damage(format!("segments/{name} is no segment"));
+            report.damage(format!("segments/{name} is not a segment"));
             continue;
         };
         let file = disk
@@ -157,7 +157,7 @@ fn check_files(
         let directory = files::directory(first);
         for name in names(disk, &directory)? {
             let Some(digest) = files::digest_of(&name)? else {
-                report.damage(format!("{} is no blob", directory.join(&name).display()));
+                report.damage(format!("{} is not a blob", directory.join(&name).display()));
                 continue;
             };
             let checked = disk
@@ -182,7 +182,7 @@ fn check_files(
                     .and_then(|()| files::quarantine(disk, &digest))
                     .and_then(|()| disk.sync_dir(&directory))
                     .and_then(|()| disk.sync_dir(Path::new(files::QUARANTINE_DIR)))
-                    .map_err(OpenError::io("cannot set a damaged file aside"))?;
+                    .map_err(OpenError::io("cannot quarantine a damaged file"))?;
             }
         }
     }

@@ -80,8 +80,8 @@ impl fmt::Display for FsckReport {
         if self.evicted_or_missing > 0 {
             writeln!(
                 f,
-                "{} segments or files were evicted since the checkpoint or are missing; only after \
-                 a clean stop can that be told apart",
+                "{} segments or files were evicted since the checkpoint or are missing; the two \
+                 cases can be distinguished only after a clean stop",
                 self.evicted_or_missing
             )?;
         }

@@ -129,8 +129,7 @@ impl JournalState {
         checkpoint: Option<u64>,
     ) -> Result<RestoredLeases, OpenError> {
         let disk = &*volume.disk;
-        let marker =
-            marker::read(disk).map_err(OpenError::io("cannot read the marker of leases"))?;
+        let marker = marker::read(disk).map_err(OpenError::io("cannot read the lease marker"))?;
         let loaded = checkpoint.unwrap_or(0);
         self.checkpoint
             .store(loaded.max(marker.unwrap_or(0)), Relaxed);
@@ -157,11 +156,15 @@ impl JournalState {
                 }
                 Err(error) => {
                     let error = describe(&error);
-                    tracing::warn!(error, "leases from before the start are unknown");
+                    tracing::warn!(
+                        error,
+                        "cannot read the lease journal; leases granted before this start are \
+                         unknown"
+                    );
                 }
             }
         }
-        let doing = "cannot begin a journal of leases";
+        let doing = "cannot create the lease journal";
         marker::remove(disk)
             .and_then(|()| clear(disk))
             .map_err(OpenError::io(doing))?;

@@ -236,10 +236,8 @@ impl Leases {
         let mut marked = self.state.marked();
         self.close();
         *marked = false;
-        marker::remove(&*self.volume.disk).map_err(|error| {
-            self.volume
-                .fence("cannot remove the marker of leases", &error)
-        })
+        marker::remove(&*self.volume.disk)
+            .map_err(|error| self.volume.fence("cannot remove the lease marker", &error))
     }
 
     /// Prepares the journal for a checkpoint. Call this before reading the index. All later
@@ -249,9 +247,9 @@ impl Leases {
         self.state.overflowed.store(false, Relaxed);
         if self.state.journal.lock().is_none() {
             clear(&*volume.disk)
-                .map_err(|error| volume.failed("cannot clear the journal of leases", &error))?;
+                .map_err(|error| volume.failed("cannot clear the lease journal", &error))?;
             if let Err(error) = self.state.begin(volume, self.segment_bytes, &mut |_| {}) {
-                let doing = "cannot begin a journal of leases";
+                let doing = "cannot create the lease journal";
                 return Err(match shortage(&error) {
                     Some(error) => volume.failed(doing, error),
                     None => volume.fence(doing, &io::Error::other(describe(&error))),
@@ -275,10 +273,8 @@ impl Leases {
         let (Some(file), Some(journal)) = (checkpointed.file, journal) else {
             return Ok(());
         };
-        marker::write(&*self.volume.disk, checkpointed.number).map_err(|error| {
-            self.volume
-                .failed("cannot write the marker of leases", &error)
-        })?;
+        marker::write(&*self.volume.disk, checkpointed.number)
+            .map_err(|error| self.volume.failed("cannot write the lease marker", &error))?;
         *marked = true;
         self.state.written.store(0, Relaxed);
         // If the removal fails, the old files are merely replayed needlessly at the next start.

@@ -177,7 +177,7 @@ impl LocalStore {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "closed without a checkpoint; the next start reads more");
+                tracing::warn!(%error, "closed without a checkpoint; the next start will take longer");
             }
         }
         self.leases.close();

@@ -55,7 +55,7 @@ impl OpenFile {
                 return Err(if reader.index.contains(digest) {
                     reader
                         .quarantine
-                        .large(digest, None, &Defect::Bytes("its file is gone"))
+                        .large(digest, None, &Defect::Bytes("its file is missing"))
                 } else {
                     Error::NotFound(*digest)
                 });

@@ -84,7 +84,7 @@ impl Reader {
             };
         }
         Err(Error::Internal(format!(
-            "{digest} is in a segment that is gone"
+            "{digest} is in a segment that no longer exists"
         )))
     }
 

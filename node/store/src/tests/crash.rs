@@ -197,7 +197,7 @@ mod slow {
                     );
                 }
                 let idle = store.index.contains(&blobs[3]);
-                assert!(!idle, "nobody asked for it, cut after {at} {keep:?}");
+                assert!(!idle, "the blob has no lease, cut after {at} {keep:?}");
             }
         }
     }

@@ -82,14 +82,14 @@ async fn a_full_volume_refuses_and_is_not_fenced() {
     let mut rejected = 0;
     for seed in 0..40 {
         match put_bytes(&*store, sample(seed, 50_000)).await {
-            Ok(_) => assert_eq!(rejected, 0, "room came from nowhere"),
+            Ok(_) => assert_eq!(rejected, 0, "space appeared from nowhere"),
             Err(Error::Exhausted(_)) => rejected += 1,
             Err(error) => panic!("{error}"),
         }
     }
     assert!(
         (20..40).contains(&rejected),
-        "{rejected} of 40 were refused"
+        "{rejected} of 40 were rejected"
     );
     let large = put_bytes(&*store, sample(50, 2 << 20)).await.unwrap_err();
     assert!(matches!(large, Error::Exhausted(_)), "{large}");

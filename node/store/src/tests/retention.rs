@@ -49,7 +49,7 @@ async fn push_until_rejected(push: impl AsyncFn(u64) -> Result<Digest, Error>) -
             return error;
         }
     }
-    panic!("nothing is ever refused");
+    panic!("no push was rejected");
 }
 
 mod slow {

@@ -81,7 +81,11 @@ mod slow {
         found.sort_unstable();
         damaged.sort_unstable();
         assert_eq!(found, damaged);
-        assert_ne!(store.version(), version, "what is gone is asked for anew");
+        assert_ne!(
+            store.version(),
+            version,
+            "removing damaged blobs changes the version"
+        );
         let report = store.report().scrub;
         assert!(!report.running);
         assert_eq!(report.damaged as usize, damaged.len());

@@ -363,7 +363,7 @@ impl Year {
                     let was_whole = self.whole.contains(&found.revision);
                     assert!(
                         !was_whole,
-                        "day {day}: {} lacks {blob}, {verdict:?}",
+                        "day {day}: {} is missing {blob}, {verdict:?}",
                         key.uri
                     );
                 }
@@ -432,12 +432,12 @@ mod long {
         }
         let pushed = DAYS * ARTIFACTS - year.rejected;
         println!(
-            "{pushed} pushed, {} refused, refs: {counts:?}",
+            "{pushed} pushed, {} rejected, refs: {counts:?}",
             year.rejected
         );
         assert!(kept > 5_000, "{kept} are too few to say anything");
         assert!(year.images.len() > 50, "{} images", year.images.len());
-        assert!(year.rejected < pushed / 20, "{} refused", year.rejected);
+        assert!(year.rejected < pushed / 20, "{} rejected", year.rejected);
         assert!(
             year.stores
                 .values()

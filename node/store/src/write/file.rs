@@ -229,7 +229,7 @@ impl FilePublisher {
             return Ok(());
         }
         if self.purged.take_voided(&temporary.path) {
-            let cause = io::Error::other("it was purged for a part of its upload; upload it again");
+            let cause = io::Error::other("it was purged during the upload; upload it again");
             return Err(Error::io(format!("cannot store blob {digest}"), cause));
         }
         let now = self.clock.now();
@@ -239,7 +239,7 @@ impl FilePublisher {
             return self.leases.persist_blocking(here.renewal().as_slice());
         }
         files::publish(&*volume.disk, &temporary.path, staged, &mut name)
-            .map_err(|error| volume.failed("cannot name a file", &error))?;
+            .map_err(|error| volume.failed("cannot rename an uploaded file", &error))?;
         if let Some(mut new) = temporary.new.take() {
             new.reservation.commit(extent.stored_len());
         }
