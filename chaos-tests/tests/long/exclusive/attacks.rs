@@ -251,7 +251,7 @@ fn floods_and_half_requests_keep_nobody_else_out() {
         TcpStream::connect(address)?.write_all(CLIENT_HELLO)?;
         until("a line about TLS on a plain port", IDLE_LIMIT, || {
             let log = fs::read_to_string(node.log())?;
-            let says = log.contains("it speaks TLS, and this port plain text");
+            let says = log.contains("it speaks TLS, but this port uses plain text");
             Ok(says.then_some(()))
         })
     });

@@ -94,8 +94,9 @@ impl ListenConfig {
                     true => "",
                     false => "; [::] alone listens on IPv4 and IPv6",
                 };
-                let message =
-                    format!("{address}: expected another port than that of {taken}{hint}");
+                let message = format!(
+                    "{address}: expected another port, because {taken} already uses this one{hint}"
+                );
                 Some((*key, message))
             });
         let is_for_clients = |port: u16| {

@@ -31,8 +31,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The end of the message for a client that aborts the handshake, usually because it does not trust
 /// the certificate.
-const TRUST: &str = "trust this node's certificate: name the CA in its configuration, and the host \
-                     as the certificate does";
+const TRUST: &str = "trust this node's certificate: configure the client with the CA, and use a \
+    host name that the certificate covers";
 
 /// The first byte of a TLS connection, which is the record type of a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -53,20 +53,20 @@ pub(super) struct Handshake {
 /// The reason why a client's connection is not accepted.
 #[derive(Debug, thiserror::Error)]
 enum HandshakeError {
-    #[error("it speaks TLS, and this port plain text; use http://, or set tls.certificate")]
+    #[error("it speaks TLS, but this port uses plain text; use http://, or set tls.certificate")]
     TlsOnPlainPort,
-    #[error("it speaks plain text, and this port TLS; use https://")]
+    #[error("it speaks plain text, but this port requires TLS; use https://")]
     PlainOnTlsPort,
     #[error(
-        "too many connections are open, of all clients, or of this address or certificate \
+        "too many connections are open, either in total or from this address or certificate \
          (listen.connections, node.memory_limit)"
     )]
     TooMany,
     #[error(
-        "it sends a PROXY header, and listen.trusted_proxies has no proxy-protocol entry for it"
+        "it sends a PROXY header, but listen.trusted_proxies has no proxy-protocol entry for it"
     )]
     UnexpectedProxyHeader,
-    #[error("it sends no PROXY header, and listen.trusted_proxies lists it with proxy-protocol")]
+    #[error("it sends no PROXY header, but listen.trusted_proxies lists it with proxy-protocol")]
     MissingProxyHeader,
     #[error("its PROXY header is malformed: {0}")]
     MalformedProxyHeader(io::Error),
@@ -172,7 +172,7 @@ impl Handshake {
         let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
         let mut stream = stream.await.map_err(|error| self.rejection(&error))?;
         if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE_PROTOCOL) {
-            return Err(io::Error::other("it was a CA that validates a name").into());
+            return Err(io::Error::other("the connection was an ACME validation by a CA").into());
         }
         stream
             .get_mut()
@@ -214,7 +214,7 @@ impl Handshake {
             }
             (PortTls::BetweenNodes(tls), own) => match own.and_then(|own| tls.node(own)).zip(own) {
                 Some((node, own)) => (Identity::Node(node), Some(tls.watch(node, own))),
-                None => (Identity::Rejected("it has no certificate of a node"), None),
+                None => (Identity::Rejected("it has no node certificate"), None),
             },
             (PortTls::None | PortTls::Outside(_), _) => (Identity::Anonymous, None),
         }
@@ -255,16 +255,15 @@ impl Handshake {
             // happens while a port is bound but not served yet.
             None if is_between_nodes => return HandshakeError::Silent(error.kind().into()),
             // Not all clients send an alert with the reason.
-            None => format!("the client ended it; it may not {TRUST}"),
+            None => format!("the client closed the connection; it may not {TRUST}"),
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 match is_between_nodes {
                     true => {
-                        "it has no certificate of this cluster; clients use listen.client, and a node \
-                         with a ca.pem from before a rotation needs the current one".into()
+                        "it has no certificate from this cluster's CA; clients use listen.client, \
+                         and a node with a ca.pem from before a rotation needs the current one"
+                            .into()
                     }
-                    false => {
-                        "the client's certificate is not from a CA in tls.client_ca".into()
-                    }
+                    false => "the client's certificate is not from a CA in tls.client_ca".into(),
                 }
             }
             Some(error) => error.to_string(),

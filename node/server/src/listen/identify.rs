@@ -81,7 +81,9 @@ fn identify<B>(
     // request forgery). Browsers send `Origin` in every request that may change something.
     let is_from_web_page = !request.method().is_safe() && headers.contains_key(ORIGIN);
     let identity = match is_from_web_page {
-        true => Identity::Rejected("the request has the header Origin: web pages may only GET"),
+        true => Identity::Rejected(
+            "the request has an Origin header, and web pages may only send GET requests",
+        ),
         false => access.rules.identify(known, headers, uri),
     };
     if may_wait

@@ -30,7 +30,7 @@ pub enum InstanceError {
     Unprintable,
     #[error("instance name has an empty segment")]
     EmptySegment,
-    #[error("instance name has a segment of dots")]
+    #[error("instance name has a . or .. segment")]
     Dots,
     #[error("instance name has the reserved segment {0:?}")]
     Reserved(&'static str),

@@ -85,8 +85,8 @@ impl Metrics {
         );
         page.register(
             "cache_lookups",
-            "Lookups by result: hit, absent, incomplete (a blob of it is gone) or unreachable \
-             (too few nodes respond)",
+            "Lookups by result: hit, absent, incomplete (one of its blobs is missing) or \
+             unreachable (too few nodes respond)",
             self.lookups.results.clone(),
         );
         page.register(

@@ -121,13 +121,13 @@ pub struct CallPermit {
 #[derive(Debug, thiserror::Error)]
 pub enum TooManyCalls {
     #[error(
-        "this identity or address has {0} calls in progress, its limit (api.calls_per_caller); try \
-         again in a second, or on another node"
+        "this identity or address has {0} calls in progress, which is its limit \
+         (api.calls_per_caller); try again in a second, or on another node"
     )]
     Configured(usize),
     #[error(
-        "this identity or address has {0} calls in progress, its share of this node's memory limit \
-         (node.memory_limit); try again in a second, or on another node"
+        "this identity or address has {0} calls in progress, which is its share of this node's \
+         memory limit (node.memory_limit); try again in a second, or on another node"
     )]
     Memory(usize),
 }
