@@ -187,8 +187,8 @@ impl Call {
     /// Receives the next bytes of the blob, and checks that their total matches its size.
     async fn receive(&mut self, remote: &RemoteInstance) -> Result<Bytes, Failure> {
         let data = self.next_plain(remote).await?;
-        let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest has"))?;
-        let too_long = || Failure::malformed("more bytes than the digest has");
+        let data = data.ok_or_else(|| Failure::malformed("fewer bytes than the digest's size"))?;
+        let too_long = || Failure::malformed("more bytes than the digest's size");
         self.remaining = self
             .remaining
             .checked_sub(data.len() as u64)

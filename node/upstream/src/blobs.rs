@@ -116,7 +116,7 @@ impl RemoteInstance {
         tracing::warn!(
             upstream = self.client.name,
             cause,
-            "an upstream has not delivered a blob"
+            "cannot read a blob from an upstream"
         );
         SourceError::Failed(cause)
     }
