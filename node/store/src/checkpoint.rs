@@ -1,7 +1,7 @@
 //! Writes checkpoints of the index, in the [format](crate::layout::checkpoint) that recovery reads.
 //!
-//! Space for a second checkpoint is kept free of blobs ([`Volume::refresh_limit`]), so a full store
-//! can still write one.
+//! Space for a second checkpoint is reserved ([`Volume::refresh_limit`]), so a full store can still
+//! write one.
 
 use std::{io, path::Path, sync::Arc};
 

@@ -42,7 +42,6 @@ impl Clock {
             .min(TIME_MAX)
     }
 
-    /// Advances the clock.
     #[cfg(test)]
     pub(crate) fn advance(&self, seconds: u32) {
         self.base.fetch_add(seconds, Ordering::Relaxed);

@@ -113,7 +113,7 @@ impl CompressorControl {
     pub(crate) fn release_writes(&self, free: u64) -> bool {
         let (waiting, now) = (&mut self.requests.lock().waiting, Instant::now());
         for write in waiting.extract_if(.., |write| write.bytes <= free) {
-            // The writer may be gone.
+            // The writer may have been cancelled.
             let _ = write.has_space.send(());
         }
         waiting.retain(|write| now < write.until);

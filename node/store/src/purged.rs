@@ -16,7 +16,7 @@ use crate::layout::record::NewRecord;
 /// The hashes of purged blobs, regardless of their digest function.
 pub(crate) type PurgedHashes = BTreeSet<[u8; 32]>;
 
-/// The purges in force in a store.
+/// The set of purged hashes that a store currently enforces.
 #[derive(Default)]
 pub(crate) struct Purged {
     purges: ArcSwap<PurgedHashes>,

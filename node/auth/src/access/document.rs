@@ -33,7 +33,8 @@ pub struct Access {
     pub(super) instances: Vec<Instance>,
     /// Whether this node denies anonymous callers regardless of the rules.
     pub(super) denies_anonymous: bool,
-    /// The first key or spelling that nodes before cluster version 6 would reject.
+    /// A description of the first key or spelling in the document that nodes before cluster version
+    /// 6 would reject.
     #[doc(hidden)]
     pub newer_syntax: Option<String>,
 }

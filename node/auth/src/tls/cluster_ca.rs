@@ -44,7 +44,7 @@ pub struct ClusterCa {
 struct Section(String);
 
 impl ClusterCa {
-    /// Creates a new CA.
+    /// Generates a new self-signed CA with a fresh key.
     pub fn create() -> anyhow::Result<Self> {
         let params = authority::ca("Weir CA of a cluster");
         let key = KeyPair::generate()?;

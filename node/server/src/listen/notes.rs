@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use parking_lot::Mutex;
 use weir_proto::cluster::{BuildEntry, Rebuild};
 
-/// The notes of one call, which are read when it ends.
+/// What a handler reports about one call. The notes are read when the call ends.
 #[derive(Default, Debug)]
 pub struct CallNotes {
     received_bytes: AtomicU64,
     noted: Mutex<Noted>,
 }
 
-/// The content of [`CallNotes`].
+/// The facts that a handler has recorded in its [`CallNotes`].
 #[derive(Default, Debug)]
 pub struct Noted {
     pub instance: Option<String>,

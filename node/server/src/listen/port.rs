@@ -61,7 +61,7 @@ pub(super) enum PortTls {
 #[derive(Clone, Copy)]
 pub struct GzipOffered;
 
-/// Settings of one port.
+/// The address, protocols, TLS configuration and limits of one port.
 #[derive(Clone)]
 pub struct PortSettings {
     pub(super) port: Port,

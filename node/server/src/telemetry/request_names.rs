@@ -41,7 +41,7 @@ const CODES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// A service: its package, its name, and its methods.
+/// A gRPC service, as its package, its name and its methods.
 type Service = (&'static str, &'static str, &'static [&'static str]);
 
 /// The gRPC services that clients use.

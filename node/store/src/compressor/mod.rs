@@ -46,7 +46,7 @@ const LEVEL: i32 = 3;
 /// A rewrite must save at least 1/`MIN_SAVING` of the examined bytes.
 const MIN_SAVING: u64 = 64;
 
-/// Interval between two checks for a backlog.
+/// The interval at which the compressor checks for a backlog.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a backlog accumulates before a round starts, unless the store is nearly full. This is

@@ -46,7 +46,7 @@ type Encoded = (NewRecord, Bytes);
 struct NewSegment<'a> {
     output: Output<'a>,
     contents: Contents,
-    /// Each blob with its old location and its new extent.
+    /// The blobs copied into this segment, each with its old location and its new extent.
     moves: Vec<(Digest, Location, Extent)>,
     replaces: Vec<Arc<Segment>>,
 }

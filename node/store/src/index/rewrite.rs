@@ -80,7 +80,8 @@ impl Index {
         }
     }
 
-    /// Points an entry to another record, whose segment is ranked by `lease_state`.
+    /// Points an entry to another record, and updates the counters. `lease_state` determines the
+    /// eviction rank of the new record's segment.
     pub(super) fn set_extent(&self, entry: &mut SmallEntry, to: Extent, lease_state: LeaseState) {
         let (from, old) = (entry.extent.location.segment, entry.footprint());
         entry.extent = to;

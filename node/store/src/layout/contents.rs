@@ -73,7 +73,7 @@ impl Contents {
         (GROUP + self.entries.len() + more * ENTRY + FOOTER) as u64
     }
 
-    /// Encodes the table.
+    /// Encodes the table of contents with its footer and checksum.
     pub(crate) fn finish(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.len_with(0) as usize);
         out.extend_from_slice(&Keyspace::SHARED.pack());

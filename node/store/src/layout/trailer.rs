@@ -48,7 +48,7 @@ pub(crate) struct Trailer {
     pub(crate) time: u32,
     /// The blob's last use and lease when the file was written.
     pub(crate) lease_state: LeaseState,
-    /// Checksum of each block.
+    /// The CRC-32C of each stored block.
     crcs: Vec<u32>,
     /// The file offset of each frame, followed by the end of the last frame. Empty for a plain
     /// file.

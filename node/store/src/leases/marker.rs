@@ -1,5 +1,5 @@
-//! Marker file `leases.kept`: names the checkpoint that the journal of leases
-//! continues. It exists only while leases would survive a crash.
+//! The marker file `leases.kept`, which names the checkpoint that the lease journal continues from.
+//! It exists only while leases would survive a crash.
 //!
 //! ```text
 //! version u32, number of a checkpoint u64, CRC-32C of both u32

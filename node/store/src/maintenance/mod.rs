@@ -65,7 +65,7 @@ impl Maintenance {
             self.decoded.trim();
             for request in waiting {
                 let (bytes, evictor) = (request.bytes, &mut self.evictor);
-                // The writer may be gone.
+                // The writer may have been cancelled.
                 let _ = request.response.send(match request.scope {
                     EvictionScope::Any => evictor.free_for_upload(bytes),
                     EvictionScope::UsedBefore(last_use) => {

@@ -26,7 +26,7 @@ use crate::{
     volume::Volume,
 };
 
-/// Interval between two saves of the progress.
+/// The interval at which the progress of a pass is saved to disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The total size of the blobs that are decompressed and hashed in one batch.
@@ -139,7 +139,7 @@ impl<'a> Pass<'a> {
         bytes
     }
 
-    /// Saves the progress.
+    /// Saves the progress of the pass to disk, if it has changed and the volume is writable.
     pub(super) fn save(&mut self) {
         let volume = &self.replicas.volume;
         if !self.dirty || volume.fenced().is_some() || volume.check_root().is_err() {

@@ -37,7 +37,7 @@ use crate::{
 /// The directory of segments.
 pub(crate) const DIR: &str = "segments";
 
-/// One segment. [`Segments::file`] opens its file.
+/// An append-only file of small blobs. [`Segments::file`] opens its file.
 pub(crate) struct Segment {
     pub(crate) number: u32,
     cached: CachedFile,

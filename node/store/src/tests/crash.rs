@@ -386,7 +386,8 @@ mod long {
         }
     }
 
-    /// The marks are only in the checkpoint, which lists the blobs as they were before.
+    /// Retention marks are stored only in the checkpoint, which lists the blobs as they were before
+    /// the rewrite.
     #[tokio::test]
     async fn leases_and_marks_survive_a_cut_anywhere_in_a_rewrite() {
         let disk = SimDisk::new();

@@ -38,7 +38,7 @@ async fn read_all(store: &LocalStore, blobs: &[Bytes], times: usize) {
 async fn blobs_that_are_read_repeatedly_are_served_from_memory() {
     let disk = SimDisk::new();
     let (store, blobs) = store(&disk).await;
-    // Two keys may share a slot, and then enter only if one is read twice in a row.
+    // Two keys may share a slot, and then one enters the cache only if it is read twice in a row.
     read_all(&store, &blobs[..1], 1).await;
     assert_eq!(store.reader.decoded.bytes(), 0);
     read_all(&store, &blobs[..1], 1).await;

@@ -220,7 +220,7 @@ async fn a_copy_that_cannot_be_read_is_set_aside_and_brought_again() {
         let path_now = Path::new(&path).to_owned();
         put_bytes(&*store, bytes.clone()).await.unwrap();
         if len < 1 << 20 {
-            // In the same segment, which is readable again up to its end.
+            // The new copy is in the same segment, so make that readable again.
             disk.fail_reads(&path_now, u64::MAX).unwrap();
         }
         let stream = store.get(digest, ByteRange::ALL).await.unwrap();

@@ -15,7 +15,7 @@ pub struct AcmeConfig {
     /// The host names that clients use in their URLs. Port 443 of each must lead to a client port.
     /// If the list is empty, no CA is contacted.
     pub domains: Vec<String>,
-    /// Accepts the CA's terms of service.
+    /// Whether the operator accepts the CA's terms of service.
     pub accept_terms: bool,
     /// The URL of the CA's ACME directory.
     pub directory: String,

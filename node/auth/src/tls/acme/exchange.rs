@@ -27,7 +27,8 @@ pub(super) struct Survey {
     /// `true` if one of the partners is currently ordering the certificate.
     pub(super) is_partner_ordering: bool,
     pub(super) has_unreachable_members: bool,
-    /// `true` if a member has responded without its record, as release 1.2.0 does in another scope.
+    /// `true` if a member responded without its record, which release 1.2.0 does if its scope
+    /// differs.
     has_unknown_records: bool,
     /// The PEM text of the certificates that the members serve.
     served: HashSet<String>,

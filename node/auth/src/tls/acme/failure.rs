@@ -67,7 +67,7 @@ const ERROR_TYPES: [(&str, Recovery, &str); 25] = [
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(super) struct Failure {
-    /// The cause and the advice, safe to print.
+    /// The error message with its cause and advice, safe to print to a terminal.
     pub(super) text: String,
     pub(super) recovery: Recovery,
     /// The domains that the CA rejected. An order without them may succeed.

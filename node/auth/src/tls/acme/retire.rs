@@ -118,9 +118,9 @@ async fn deactivate(transport: &Transport, credentials: &str) -> anyhow::Result<
     Ok(transport.check_last()?)
 }
 
-/// Signs the request with the certificate's own key (RFC 8555, section 7.6). The library can sign
-/// only with an account, and the old account would then have to stay usable until every node has
-/// the new certificate.
+/// Revokes a certificate with a request signed by the certificate's own key (RFC 8555, section
+/// 7.6). The library can sign only with an account, and the old account would then have to stay
+/// usable until every node has the new certificate.
 async fn revoke(
     transport: &Transport,
     directory: &str,
