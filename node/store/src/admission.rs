@@ -1,5 +1,5 @@
-//! Admission of writes: space is reserved before anything is written, and what
-//! is in the way is evicted first.
+//! Admission of writes: reserves space before anything is written, evicting blobs first if
+//! necessary.
 
 use std::{
     sync::Arc,
@@ -32,10 +32,11 @@ use crate::{
     volume::{DiskSpace, Reservation, Volume},
 };
 
-/// Attempts of a write whose freed space others take before it.
-const ADMISSION_TRIES: u32 = 16;
+/// Maximum number of times that a write frees space. It must try again whenever another write takes
+/// that space first.
+const MAX_ADMISSION_ATTEMPTS: u32 = 16;
 
-/// Longest time that a write waits for the compressor before it is rejected.
+/// Maximum time that a write waits for the compressor to free space before it is rejected.
 const COMPRESSION_WAIT: Duration = Duration::from_secs(5);
 
 /// Decides which writes the store accepts, and explains rejections.
@@ -51,15 +52,15 @@ pub(crate) struct Admission {
     pub(crate) shares: Arc<Shares>,
     pub(crate) permit: Arc<EvictionPermit>,
     pub(crate) compressor: Arc<CompressorControl>,
-    /// Summary of what retention keeps, for error messages. A blocking mutex: held to copy it.
-    pub(crate) kept: Mutex<String>,
+    /// A summary of what retention rules and pins retain, for error messages. The blocking mutex is
+    /// held only to copy it.
+    pub(crate) retention_summary: Mutex<String>,
 }
 
 impl Admission {
-    /// Reserves space for a blob; waits for an eviction if there is none. A replica
-    /// that is not leased is admitted below the high-water mark only, and evicts
-    /// only blobs used earlier than it. If nothing can be evicted, any other blob waits for the
-    /// compressor.
+    /// Reserves space for a blob, waiting for an eviction if necessary. An unleased replica is
+    /// admitted only below the high-water mark, and evicts only blobs that were used less recently.
+    /// Any other blob waits for the compressor if nothing can be evicted.
     pub(crate) async fn admit(&self, bytes: u64, source: Source) -> Result<Reservation, Error> {
         let moment = self.index.moment(self.clock.now());
         let scope = match source {
@@ -70,7 +71,7 @@ impl Admission {
         };
         self.compressor.note_upload(bytes);
         let mut deadline = None;
-        for _ in 0..ADMISSION_TRIES {
+        for _ in 0..MAX_ADMISSION_ATTEMPTS {
             self.volume.check_writable()?;
             let limit = match scope {
                 EvictionScope::UsedBefore(_) => self.volume.high_water(),
@@ -100,8 +101,8 @@ impl Admission {
         Err(self.no_space(bytes))
     }
 
-    /// Checks that the index and the volume's inodes suffice for so many more blobs; waits for an
-    /// eviction if they do not. A replica that is not leased evicts nothing.
+    /// Checks that the index and the volume's inodes have capacity for `blobs` more blobs, and
+    /// waits for an eviction if not. An unleased replica never triggers an eviction.
     pub(crate) async fn admit_blobs(&self, blobs: u64, source: Source) -> Result<(), Error> {
         for resource in Resource::ALL {
             if let Source::Adopted(replica) = source
@@ -110,8 +111,8 @@ impl Admission {
             {
                 self.horizon.raise(replica.last_use());
                 self.maintenance.wake();
-                let why = "no room for a copy without evicting more recently used blobs";
-                return Err(Error::Exhausted(why.into()));
+                let reason = "no free space for a copy without evicting more recently used blobs";
+                return Err(Error::Exhausted(reason.into()));
             }
             if !self.headroom.fits(resource, blobs) {
                 let permitted = self.permit.wait().await;
@@ -124,7 +125,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Bytes of the blobs that the compressor is going to examine.
+    /// Returns the total size of the blobs that the compressor has yet to examine, or 0 if it is
+    /// disabled.
     pub(crate) fn compressible_bytes(&self) -> u64 {
         match self.compressor.is_enabled() {
             true => self.index.counts().footprint().backlog,
@@ -132,8 +134,9 @@ impl Admission {
         }
     }
 
-    /// In a full store, makes an instance that is over its share free the space for its own upload.
-    /// Fails if all its blobs are kept or in use, or if those would take the share of another.
+    /// In a full store, makes an instance that is over its share evict its own blobs for its
+    /// upload. Fails if all its blobs are retained or leased, or if its protected blobs would take
+    /// up another instance's share.
     pub(crate) async fn admit_to_share(&self, namespace: u32, bytes: u64) -> Result<(), Error> {
         if self.shares.may_crowd_others(namespace, bytes) {
             if !self.shares.has_current_scan() {
@@ -150,15 +153,15 @@ impl Admission {
         self.volume.unless_stalled(freed).await
     }
 
-    /// `true` if the replica is purged, superseded or would be evicted again: see
+    /// Returns `true` if the replica is purged, is superseded, or would be evicted again. See
     /// [`weir_core::blob::Inventory::declines`].
     pub(crate) fn declines(&self, blob: &Held) -> bool {
         if self.purged.contains(&blob.digest) || self.index.is_superseded(&blob.digest) {
             return true;
         }
         let now = self.clock.now();
-        let is_kept = self.index.moment(now).keeps(blob.pass);
-        if blob.lease_seconds > 0 || is_kept || blob.digest.is_empty_blob() {
+        let is_retained = self.index.moment(now).is_valid_mark(blob.pass);
+        if blob.lease_seconds > 0 || is_retained || blob.digest.is_empty_blob() {
             return false;
         }
         let high_water = self.volume.high_water();
@@ -178,53 +181,54 @@ impl Admission {
             .declines(last_use, upload_len(blob.digest.size), fill)
     }
 
-    /// Rejects a write for which nothing can be evicted.
+    /// Returns the error for a write of `bytes` for which nothing can be evicted, and records the
+    /// rejection.
     pub(crate) fn no_space(&self, bytes: u64) -> Error {
         let limit = self.volume.limit();
         let size = bytes_text(bytes);
-        let why = match self.volume.short_disk() {
+        let reason = match self.volume.short_disk() {
             Some(disk) => self.disk_is_full(&size, disk),
             None if bytes > limit => format!(
-                "{size} are more than this node may keep in all ({}); raise store.capacity",
+                "{size} exceeds this node's total capacity ({}); raise store.capacity",
                 bytes_text(limit)
             ),
             None => format!(
                 "no space for {size}: this node is full ({} of {}), and {}",
                 bytes_text(self.volume.used()),
                 bytes_text(limit),
-                self.why_nothing_is_evicted("raise store.capacity")
+                self.explain_no_eviction("raise store.capacity")
             ),
         };
-        self.volume.refuse(Some(bytes), why)
+        self.volume.reject_write(Some(bytes), reason)
     }
 
-    /// Rejects a write for lack of another resource than space.
+    /// Returns the error for a write that is rejected because index memory or inodes are exhausted,
+    /// and records the rejection.
     pub(crate) fn exhausted(&self, resource: Resource) -> Error {
-        let why = match resource {
+        let reason = match resource {
             Resource::Index => format!(
-                "no memory for more blobs: the index of this node has its limit of {}, and {}",
+                "no memory for more blobs: this node's index has reached its limit of {} blobs, \
+                 and {}",
                 self.headroom.blob_limit(),
-                self.why_nothing_is_evicted("raise its memory limit (node.memory_limit)")
+                self.explain_no_eviction("raise its memory limit (node.memory_limit)")
             ),
             Resource::Inodes => format!(
                 "no inodes for more files: the volume has {} left, and {}",
                 self.volume.free_inodes(),
-                self.why_nothing_is_evicted("remove other files, use a volume with more inodes")
+                self.explain_no_eviction("remove other files, use a volume with more inodes")
             ),
         };
-        self.volume.refuse(Some(u64::MAX), why)
+        self.volume.reject_write(Some(u64::MAX), reason)
     }
 
-    /// Explains a rejection that a larger `store.capacity` would not prevent.
+    /// Returns the message for a rejection caused by a full disk, which a larger `store.capacity`
+    /// would not prevent.
     fn disk_is_full(&self, size: &str, DiskSpace { total, free }: DiskSpace) -> String {
         let own = self.volume.used();
         let others = total.saturating_sub(free).saturating_sub(own);
         let advice = match others >= own {
             true => "; remove other files or enlarge the volume".to_owned(),
-            false => format!(
-                ", and {}",
-                self.why_nothing_is_evicted("enlarge the volume")
-            ),
+            false => format!(", and {}", self.explain_no_eviction("enlarge the volume")),
         };
         format!(
             "no space on the disk: {size} do not fit; of its {}, other files take {} and this \
@@ -235,27 +239,29 @@ impl Admission {
         )
     }
 
-    /// The cause and the remedies, of which `grow` is the first.
-    fn why_nothing_is_evicted(&self, grow: &str) -> String {
+    /// Explains why nothing can be evicted, and lists the remedies. `grow` is the first remedy to
+    /// suggest.
+    fn explain_no_eviction(&self, grow: &str) -> String {
         if !self.permit.holds() {
             return "it may have missed a pin, so it evicts nothing until it has reached a leader \
                     and caught up; see `weir status`"
                 .into();
         }
-        if self.index.lacks_marks() {
-            return "it lost its record of kept blobs in a crash, so it evicts nothing until the \
-                    next retention pass has ended"
+        if self.index.has_lost_marks() {
+            return "it lost its record of retained blobs in a crash, so it evicts nothing until \
+                    the next retention pass has ended"
                 .into();
         }
-        let kept = self.kept.lock().clone();
-        let (kept, less) = match &*kept {
+        let retention_summary = self.retention_summary.lock().clone();
+        let (retained, less) = match &*retention_summary {
             "" => (String::new(), ""),
-            kept => (
-                format!(", or is kept (in the cluster: {kept})"),
-                "keep less (`weir retention plan`), ",
+            summary => (
+                format!(", or is retained (in the cluster: {summary})"),
+                "retain less (`weir retention plan`), ",
             ),
         };
-        // A lease is a promise to a running build, so a shorter setting does not cut it.
+        // A running build relies on its leases, so lowering the setting does not shorten existing
+        // ones.
         let now = self.clock.now();
         let end = self
             .candidates
@@ -266,9 +272,9 @@ impl Admission {
             seconds => format!("; the next ends in {}", duration_text(seconds.into())),
         };
         format!(
-            "all that it has was uploaded, looked up or read within the setting `lease`{kept}; \
-             {grow}, add a node, {less}or shorten the lease (leases already granted keep their \
-             length{next})"
+            "every blob on it was uploaded, looked up or read within the period of the setting \
+             `lease`{retained}; {grow}, add a node, {less}or shorten the lease (leases already \
+             granted keep their length{next})"
         )
     }
 }

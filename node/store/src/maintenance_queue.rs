@@ -8,14 +8,14 @@ use weir_core::Error;
 
 use crate::{error::closed, headroom::Resource};
 
-/// Interval between two checks of an idle store: a volume that vanished, or has
-/// space again, goes unnoticed for no longer.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+/// The interval between maintenance rounds in an idle store. It bounds the time to notice that the
+/// volume has vanished or has free space again.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Requests to the maintenance thread.
+/// The queue of requests to the maintenance thread.
 #[derive(Default)]
 pub(crate) struct MaintenanceQueue {
-    // A blocking mutex: held to leave and take requests, never across an await.
+    // A blocking mutex, held only to add or take requests and never across an await.
     requests: Mutex<Requests>,
     changed: Condvar,
 }
@@ -27,9 +27,10 @@ struct Requests {
     segments_begun: u64,
     /// Segments that blobs were dropped from.
     dropped: BTreeSet<u32>,
-    /// Writes that wait for space; as many as may be submitted or uploaded at once.
+    /// The writes that are waiting for space. Their number is bounded by the limits on concurrent
+    /// uploads.
     waiting: Vec<SpaceRequest>,
-    /// Segments to rewrite; one for each erasure under way.
+    /// The segments to rewrite, at most one for each erasure in progress.
     rewrites: Vec<RewriteRequest>,
 }
 
@@ -39,13 +40,15 @@ type RewriteRequest = (u32, oneshot::Sender<Result<(), Error>>);
 /// The blobs that may be evicted for a write that waits for free space.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum EvictionScope {
-    /// Any that are neither in use nor kept: for uploads.
+    /// Any blob that is neither leased nor retained. Used for uploads.
     Any,
-    /// Those of them that were used before this store time: for a replica used then.
+    /// Unprotected blobs that were last used before this store time. Used for a replica with that
+    /// last use.
     UsedBefore(u32),
-    /// Those of instances that are over their share: for uploads of one of these.
+    /// Blobs of instances that are over their share. Used for uploads of such an instance.
     OverShare,
-    /// Any whose eviction frees this resource. The amount is a number of blobs.
+    /// Any blob whose eviction frees this resource. The requested amount is a number of blobs, not
+    /// bytes.
     Resource(Resource),
 }
 
@@ -53,13 +56,14 @@ pub(crate) enum EvictionScope {
 pub(crate) struct SpaceRequest {
     pub(crate) bytes: u64,
     pub(crate) scope: EvictionScope,
-    pub(crate) answer: oneshot::Sender<Result<(), Error>>,
+    pub(crate) response: oneshot::Sender<Result<(), Error>>,
 }
 
 impl MaintenanceQueue {
-    /// Waits until `bytes` were free, if they can be.
+    /// Requests an eviction that frees `bytes`, and waits for the result. Another write may take
+    /// the freed space first.
     pub(crate) async fn free_space(&self, bytes: u64, scope: EvictionScope) -> Result<(), Error> {
-        let (answer, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
             if requests.stopped {
@@ -68,17 +72,17 @@ impl MaintenanceQueue {
             requests.waiting.push(SpaceRequest {
                 bytes,
                 scope,
-                answer,
+                response,
             });
             self.changed.notify_one();
         }
-        answered.await.map_err(|_| closed())?
+        receiver.await.map_err(|_| closed())?
     }
 
-    /// Has a sealed segment rewritten; blocks until it is gone. On this thread that cannot race
-    /// with an eviction or a checkpoint.
+    /// Rewrites a sealed segment on the maintenance thread, where it cannot race with an eviction
+    /// or a checkpoint. Blocks until the old segment is deleted.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
-        let (response, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
             if requests.stopped {
@@ -88,10 +92,10 @@ impl MaintenanceQueue {
             requests.due = true;
             self.changed.notify_one();
         }
-        answered.blocking_recv().map_err(|_| closed())?
+        receiver.blocking_recv().map_err(|_| closed())?
     }
 
-    /// Reports a new segment.
+    /// Notifies the maintenance thread that a new segment was created.
     pub(crate) fn segment_began(&self) {
         let mut requests = self.requests.lock();
         requests.segments_begun += 1;
@@ -105,7 +109,7 @@ impl MaintenanceQueue {
         self.changed.notify_one();
     }
 
-    /// Reports segments that blobs were dropped from.
+    /// Notifies the maintenance thread that blobs were dropped from these segments.
     pub(crate) fn dropped(&self, segments: &[u32]) {
         if segments.is_empty() {
             return;
@@ -124,7 +128,8 @@ impl MaintenanceQueue {
         self.changed.notify_one();
     }
 
-    /// Waits for work, at most [`CHECK_EVERY`]; `None` at the end.
+    /// Waits up to [`CHECK_INTERVAL`] for work, and returns the waiting space requests. Returns `None`
+    /// once the queue is stopped.
     pub(crate) fn take(&self) -> Option<Vec<SpaceRequest>> {
         let mut requests = self.requests.lock();
         loop {
@@ -135,7 +140,7 @@ impl MaintenanceQueue {
                 requests.due = false;
                 return Some(std::mem::take(&mut requests.waiting));
             }
-            let waited = self.changed.wait_for(&mut requests, CHECK_EVERY);
+            let waited = self.changed.wait_for(&mut requests, CHECK_INTERVAL);
             requests.due |= waited.timed_out();
         }
     }
@@ -144,20 +149,21 @@ impl MaintenanceQueue {
         std::mem::take(&mut self.requests.lock().rewrites)
     }
 
-    /// Takes the segments that blobs were dropped from.
+    /// Returns and clears the set of segments that blobs were dropped from.
     pub(crate) fn take_dropped(&self) -> BTreeSet<u32> {
         std::mem::take(&mut self.requests.lock().dropped)
     }
 
-    /// Returns segments from [`Self::take_dropped`] for a later round, without requesting one.
+    /// Puts back segments from [`Self::take_dropped`] for a later round, without triggering one.
     pub(crate) fn defer_dropped(&self, segments: Vec<u32>) {
         self.requests.lock().dropped.extend(segments);
     }
 
-    /// Resets the count of new segments and returns `true` if it has reached `least`.
-    pub(crate) fn take_segments_begun(&self, least: u64) -> bool {
+    /// Returns `true` and resets the count if at least `min_count` segments were created since the last
+    /// reset.
+    pub(crate) fn take_segments_begun(&self, min_count: u64) -> bool {
         let mut requests = self.requests.lock();
-        let is_reached = requests.segments_begun >= least;
+        let is_reached = requests.segments_begun >= min_count;
         if is_reached {
             requests.segments_begun = 0;
         }

@@ -1,9 +1,8 @@
-//! Recovery at the start: rebuilds the index from checkpoint, segments and files.
+//! Recovery at startup: rebuilds the index from the checkpoint, the segments and the files.
 //!
-//! The disk is the truth. A write that was cut off is dropped, a damaged record
-//! is set aside and costs itself only. Whatever becomes visible here is synced
-//! first: after the death of the process alone, the kernel may still hold it
-//! in memory only.
+//! The data on disk is authoritative. A torn write is dropped. A damaged record is quarantined and
+//! affects no other record. Everything that recovery makes visible is synced first, because if only
+//! the process crashed, the data may still be only in the kernel's page cache.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -39,21 +38,22 @@ use crate::{
     volume::Volume,
 };
 
-/// Findings of a recovery besides the blobs.
+/// The information that recovery collects in addition to the index.
 #[derive(Debug, Default)]
 struct Findings {
-    /// Newest store time that was written down.
+    /// The latest store time found on disk.
     time: u32,
-    /// Records and files that are damaged.
+    /// The number of damaged records and files.
     bad: u64,
-    /// Extent and lease of large blobs, from the checkpoint. The files decide
-    /// which blobs exist.
+    /// The extents and leases of the large blobs in the checkpoint. The files on disk decide which
+    /// blobs exist.
     large: HashMap<Digest, (FileExtent, LeaseState)>,
-    /// Leases of small blobs whose segment is gone, from the checkpoint. A rewritten blob's record
-    /// may have an older one, and has no mark.
+    /// The checkpoint's leases for small blobs whose segment no longer exists. If such a blob was
+    /// rewritten, its new record may have an older lease, and has no retention mark.
     displaced: Vec<(SmallKey, LeaseState)>,
-    /// Records whose times a client may have made up, with these.
-    doubtful: Vec<(Digest, u32, LeaseState)>,
+    /// Records whose timestamps a client may have forged, each with its claimed write time and
+    /// lease state.
+    untrusted: Vec<(Digest, u32, LeaseState)>,
 }
 
 /// The parts of a store that recovery restores from the disk.
@@ -156,10 +156,10 @@ impl Recovery<'_> {
         let number = head.as_ref().map(|head| head.number);
         let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
         findings.time = findings.time.max(restored.time);
-        if self.index.counts().totals().0 == 0 || !findings.doubtful.is_empty() {
+        if self.index.counts().totals().0 == 0 || !findings.untrusted.is_empty() {
             findings.time = findings.time.max(INITIAL_TIME);
         }
-        self.restore_doubtful(&findings);
+        self.restore_untrusted(&findings);
         match head {
             _ if !restored.complete => self.index.set_crashed(findings.time),
             Some(head) => self.index.restore_lease_floor(head.lease_floor, head.time),
@@ -171,11 +171,11 @@ impl Recovery<'_> {
         Ok(findings.time)
     }
 
-    /// Gives doubtful records their last use and lease. They do not move the store time: one
-    /// that claims to be from later counts as written now.
-    fn restore_doubtful(&self, findings: &Findings) {
+    /// Restores the last use and lease of records with untrusted timestamps. They do not advance
+    /// the store time: a record that claims a later time counts as written now.
+    fn restore_untrusted(&self, findings: &Findings) {
         let now = findings.time;
-        for (digest, time, claimed) in &findings.doubtful {
+        for (digest, time, claimed) in &findings.untrusted {
             let ahead = time.saturating_sub(now);
             let lease_state = LeaseState {
                 access: claimed.last_use().min(now),
@@ -187,7 +187,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Removes files of uploads that never ended.
+    /// Removes the temporary files of unfinished uploads.
     fn sweep_uploads(&self) -> Result<(), OpenError> {
         let disk = &*self.volume.disk;
         let dir = Path::new(files::TEMP_DIR);
@@ -201,7 +201,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The lengths of the segments, by number.
+    /// Returns the length of each segment on disk, keyed by segment number.
     fn find_segments(&self) -> Result<BTreeMap<u32, u64>, OpenError> {
         let disk = &*self.volume.disk;
         let listed = disk
@@ -210,7 +210,7 @@ impl Recovery<'_> {
         let mut found = BTreeMap::new();
         for entry in listed {
             let Some(number) = segments::number_of(&entry.name) else {
-                tracing::warn!(name = entry.name, "foreign file in the store");
+                tracing::warn!(name = entry.name, "ignoring an unknown file in the store");
                 continue;
             };
             let file = disk
@@ -226,7 +226,8 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Fills the index from the checkpoint; `None` if all segments must be scanned.
+    /// Fills the index from the checkpoint and returns its header. Returns `None` if all segments
+    /// must be scanned.
     fn load_checkpoint(
         &self,
         found: &BTreeMap<u32, u64>,
@@ -259,8 +260,9 @@ impl Recovery<'_> {
             }
         }
         findings.time = reader.head.time;
-        // Numbers up to its position were given, also if that segment is gone. One that is
-        // given again would have records that the checkpoint seems to cover.
+        // Segment numbers up to the checkpoint's position have been used, even if that segment no
+        // longer exists. If a number were reused, the checkpoint would seem to cover the new
+        // records.
         let Location { segment, offset } = reader.head.position;
         let next = segment.saturating_add(u32::from(offset > 0));
         self.segments.skip_to(next);
@@ -301,12 +303,11 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Indexes the records from `start`; returns where the segment ends.
+    /// Indexes the records from `start`, and returns the offset at which the segment ends.
     ///
-    /// A write that was cut off can only be at the end of the newest segment, as
-    /// each was synced before the next began. Anything else that is no record is
-    /// damage: it is reported and left where it is, and what cannot be read now is
-    /// never cut off, since it may hold records.
+    /// A torn write can only be at the end of the newest segment, because each segment was synced
+    /// before the next began. Any other invalid data is damage, which is reported and left in
+    /// place. Data that is currently unreadable is never truncated, since it may hold records.
     fn scan_segment(
         &self,
         number: u32,
@@ -323,10 +324,10 @@ impl Recovery<'_> {
                 digest,
                 time,
                 lease_state,
-                is_doubtful,
+                is_untrusted,
             } => {
-                if is_doubtful {
-                    findings.doubtful.push((digest, time, lease_state));
+                if is_untrusted {
+                    findings.untrusted.push((digest, time, lease_state));
                     found.push((digest, extent, LeaseState::default()));
                 } else {
                     findings.time = findings.time.max(time);
@@ -338,7 +339,7 @@ impl Recovery<'_> {
         .map_err(OpenError::io("cannot read a segment"))?;
         if newest {
             damage.retain(|item| match item {
-                ScanItem::Damaged { offset, .. } => !scanned.may_be_cut(*offset),
+                ScanItem::Damaged { offset, .. } => !scanned.may_be_torn(*offset),
                 ScanItem::Record { .. } => false,
             });
         }
@@ -355,7 +356,7 @@ impl Recovery<'_> {
             end = len;
         } else if len > end {
             file.set_len(end)
-                .map_err(OpenError::io("cannot cut a segment off"))?;
+                .map_err(OpenError::io("cannot truncate a segment"))?;
         }
         file.sync()
             .map_err(OpenError::io("cannot sync a segment"))?;
@@ -387,7 +388,7 @@ impl Recovery<'_> {
                 .map_err(OpenError::io("cannot sync a blob directory"))?;
             for entry in listed {
                 let Some(digest) = files::digest_of(&entry.name)? else {
-                    tracing::warn!(name = entry.name, "foreign file in the store");
+                    tracing::warn!(name = entry.name, "ignoring an unknown file in the store");
                     continue;
                 };
                 self.recover_file(digest, entry.len, findings)?;
@@ -420,7 +421,7 @@ impl Recovery<'_> {
                 findings.time = findings.time.max(trailer.time);
                 self.index
                     .put_large(digest, trailer.extent, trailer.lease_state);
-                // It was compressed since the checkpoint. The trailer has no mark.
+                // The file was compressed after the checkpoint. Its trailer has no retention mark.
                 if let Some((_, lease_state)) = listed {
                     self.index.restore_lease_of(&digest, lease_state);
                 }

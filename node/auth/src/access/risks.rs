@@ -1,4 +1,5 @@
-//! Finds the changes of access rules that open the cluster to strangers, or that retain less.
+//! Detects changes to the access rules that open the cluster to the public or reduce what it
+//! retains.
 
 use std::collections::BTreeSet;
 
@@ -57,10 +58,10 @@ impl Access {
         if after.may.is_some() && is_any_raised(before.limits, after.limits) {
             return Some("anonymous callers get higher limits".into());
         }
-        self.strangers().find_map(|(url, _, stranger)| {
-            let known = old.strangers().filter(|(known, ..)| *known == url);
-            let had = known.map(|(.., stranger)| old.decide(&stranger, port, instance).may);
-            let may = self.decide(&stranger, port, instance).may?;
+        self.public_issuers().find_map(|(url, _, outsider)| {
+            let known = old.public_issuers().filter(|(known, ..)| *known == url);
+            let had = known.map(|(.., outsider)| old.decide(&outsider, port, instance).may);
+            let may = self.decide(&outsider, port, instance).may?;
             (Some(may) > had.fold(before.may, Ord::max))
                 .then(|| format!("every project of {url} may {}", may.name()))
         })
@@ -72,7 +73,7 @@ impl Access {
         if before.namespace != 0 && after.namespace == 0 {
             Some("is no longer isolated, and loses access to the blobs that it has stored")
         } else if before != after {
-            Some("changes its isolation or digest function, so what it has stored becomes a miss")
+            Some("changes its isolation or digest function, so its stored data becomes unreachable")
         } else if is_lower(share(self), share(old)) {
             Some("gets a smaller share of the stores")
         } else if is_lower(self.max_age(instance), old.max_age(instance)) {

@@ -1,5 +1,5 @@
-//! Protects: the first rule that fits decides, in the right instance and on the right port;
-//! rejections say what to do; no credentials pass that are not the cluster's.
+//! Protects: the first matching rule applies, in the right instance and on the right port;
+//! rejections explain what to do; only the cluster's own credentials are accepted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,7 +68,7 @@ fn the_first_rule_that_fits_decides() {
         (other_port.may, other_port.rule),
         (Some(Permission::Push), Some(4))
     );
-    // Nothing is allowed by nobody's silence.
+    // A caller that no rule matches has no access.
     let only_ci = r#"rule = [{ who = "certificate:ci", may = "admin" }]"#;
     assert_eq!(may(only_ci, &Identity::Anonymous, ""), None);
     assert_eq!(may("", &Identity::Anonymous, ""), Some(Permission::Admin));
@@ -83,20 +83,20 @@ fn a_refusal_says_who_may_do_what_and_why() {
         ]
     "#;
     let access = Access::parse(rules).unwrap();
-    let check = |identity: &Identity, right| {
+    let check = |identity: &Identity, permission| {
         let verdict = access.decide(identity, PORT, "main");
-        verdict.check(right, identity, "main")
+        verdict.check(permission, identity, "main")
     };
-    let Err(Denied::Forbidden(why)) = check(&certificate("ci"), Permission::Push) else {
+    let Err(Denied::Forbidden(reason)) = check(&certificate("ci"), Permission::Push) else {
         panic!("it may push");
     };
     assert_eq!(
-        why,
+        reason,
         "certificate:ci may not push in instance \"main\", only pull: access rule 1 says so"
     );
     assert_eq!(check(&certificate("x"), Permission::Push), Ok(Permit::Skip));
     assert_eq!(check(&certificate("x"), Permission::Pull), Ok(Permit::Keep));
-    // A change of the cluster is never passed over: it is rejected.
+    // An unauthorized cluster change is always rejected, never silently skipped.
     let admin = check(&certificate("x"), Permission::Admin);
     assert!(matches!(admin, Err(Denied::Forbidden(_))), "{admin:?}");
     let anonymous = check(&Identity::Anonymous, Permission::Pull);
@@ -158,9 +158,11 @@ fn an_expired_token_reads_what_anybody_may_and_writes_nothing() {
     ] {
         let access = Access::parse(&format!("rule = [{{ {rule} }}]")).unwrap();
         let verdict = access.decide(&Identity::Expired, PORT, "");
-        for (right, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
-            match (verdict.check(right, &Identity::Expired, ""), expected) {
-                (Err(Denied::Unauthenticated(why)), None) => assert!(why.contains("has expired")),
+        for (permission, expected) in [(Permission::Pull, pull), (Permission::Push, push)] {
+            match (verdict.check(permission, &Identity::Expired, ""), expected) {
+                (Err(Denied::Unauthenticated(reason)), None) => {
+                    assert!(reason.contains("has expired"))
+                }
                 (found, _) => assert_eq!(found, Ok(expected.unwrap()), "{rule}"),
             }
         }
@@ -218,7 +220,7 @@ fn tokens_are_found_in_every_place_where_clients_put_them() {
     }
 }
 
-/// A proxy in front may have asked for them, and passes them on.
+/// A reverse proxy may have required the credentials and forwarded them.
 #[test]
 fn without_rules_credentials_of_others_are_no_obstacle() {
     let mut headers = HeaderMap::new();
@@ -234,7 +236,7 @@ fn without_rules_credentials_of_others_are_no_obstacle() {
 
 #[test]
 fn a_document_that_makes_no_sense_is_refused() {
-    for (text, why) in [
+    for (text, reason) in [
         ("rul = []", "unknown field"),
         (r#"rule = [{ who = "anyone", may = "all" }]"#, "may"),
         (
@@ -249,7 +251,10 @@ fn a_document_that_makes_no_sense_is_refused() {
             r#"rule = [{ who = "ca:*a*", may = "pull" }]"#,
             "one * at most",
         ),
-        (r#"rule = [{ who = [], may = "pull" }]"#, "names nobody"),
+        (
+            r#"rule = [{ who = [], may = "pull" }]"#,
+            "who is an empty list",
+        ),
         (
             r#"rule = [{ who = "token:x", may = "pull" }]"#,
             "weir client-token create x",
@@ -264,11 +269,11 @@ fn a_document_that_makes_no_sense_is_refused() {
         ),
     ] {
         let error = Access::parse(text).unwrap_err().to_string();
-        assert!(error.contains(why), "{text}: {error}");
+        assert!(error.contains(reason), "{text}: {error}");
     }
     let twice = format!(r#"{{ name = "a", sha256 = "{}" }}"#, token_hash("t"));
     let error = Access::parse(&format!("token = [{twice}, {twice}]")).unwrap_err();
-    assert!(error.to_string().contains("two of this name"), "{error}");
+    assert!(error.to_string().contains("defined twice"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
-//! Reload of TLS files that have changed.
+//! Reloads the TLS files when they change.
 //!
-//! The bytes are compared, not times or inodes: so every way to replace a file is noticed,
-//! by renaming, by writing, and by switching a symbolic link, on every file system.
+//! File contents are compared, not timestamps or inodes. This detects every way of replacing a file
+//! (renaming, overwriting or switching a symbolic link) on every file system.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -17,13 +17,14 @@ use weir_core::{
 
 use super::{Tls, TlsError, pem_files::PemFiles};
 
-/// Interval at which the files are compared. What two looks in a row have found alike is
-/// loaded: certificate and key are often replaced one after the other.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which the files are polled. A change is loaded only after two consecutive polls
+/// have read the same content, because the certificate and the key are often replaced one after the
+/// other.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 type Read = Result<Option<PemFiles>, TlsError>;
 
-/// Memory of the files from look to look.
+/// The file contents remembered between polls.
 struct Watch {
     /// The files that were loaded or rejected last.
     decided: Read,
@@ -31,12 +32,12 @@ struct Watch {
 }
 
 impl Tls {
-    /// Follows the files for ever: looks for changes, and reads them at once on SIGHUP. Each look
-    /// also closes the connections of clients whose certificate has expired since the last.
+    /// Polls the files for changes forever, and reloads them immediately on SIGHUP. Each poll also
+    /// closes the connections of clients whose certificate has expired since the previous poll.
     #[doc(hidden)]
     pub async fn follow(self: Arc<Self>, task: Task) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
-            tracing::error!("cannot listen for SIGHUP; changed TLS files are not read");
+            tracing::error!("cannot listen for SIGHUP; changed TLS files will not be reloaded");
             return;
         };
         let loaded = Ok(Some(self.current.load().files.clone()));
@@ -44,14 +45,14 @@ impl Tls {
             decided: loaded.clone(),
             last: loaded,
         };
-        let mut looked = 0;
+        let mut polled_at = 0;
         loop {
             let is_forced = tokio::select! {
-                () = tokio::time::sleep(LOOK_INTERVAL) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
                 _ = hangup.recv() => true,
             };
             let now = unix_now();
-            self.close_expired(std::mem::replace(&mut looked, now)..now);
+            self.close_expired(std::mem::replace(&mut polled_at, now)..now);
             let read = self.read().await;
             if watch.is_due(&read) || is_forced {
                 task.begin().end(self.take(&read).err());
@@ -67,7 +68,7 @@ impl Tls {
         reading.await.unwrap_or(Ok(None))
     }
 
-    /// Loads the files if they are valid, or else keeps what there is.
+    /// Installs the files if they are valid. Otherwise the current configuration stays in use.
     pub(super) fn take(&self, read: &Read) -> anyhow::Result<()> {
         let loaded = match read {
             Ok(Some(files)) => files.clone().load(&self.acme),
@@ -92,8 +93,8 @@ impl Tls {
 }
 
 impl Watch {
-    /// `true` if the files have changed since the last decision, and not since the last
-    /// look.
+    /// Returns `true` if the files differ from those last loaded or rejected, and have not changed
+    /// since the previous poll.
     fn is_due(&mut self, read: &Read) -> bool {
         let is_stable = is_same(read, &self.last);
         self.last = read.clone();

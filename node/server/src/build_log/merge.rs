@@ -1,18 +1,19 @@
-//! Joins the parts of builds that different nodes have recorded.
+//! Merges the parts of builds that different nodes have recorded.
 
 use std::collections::HashMap;
 
 use weir_proto::cluster::{Build, BuildClient};
 
 use super::{
-    is_over,
+    has_timed_out,
     recorded::{Recorded, add_project, add_rejected},
 };
 
-/// The probes of one start may reach several nodes within this time.
+/// The time in milliseconds within which the probes of one BuildStream start may reach different
+/// nodes.
 const START_MS: u64 = 2_000;
 
-/// The builds, by the time at which they began.
+/// Merges partial builds into whole builds, and returns them in order of start time.
 pub fn merge(mut parts: Vec<Build>) -> Vec<Build> {
     parts.sort_by_key(|part| part.first_ms);
     let mut builds: Vec<Build> = Vec::new();
@@ -22,7 +23,7 @@ pub fn merge(mut parts: Vec<Build>) -> Vec<Build> {
         let continues = |build: &Build| {
             let is_later = part.first_ms > build.last_ms.min(build.first_ms + START_MS);
             let is_new_run = part.is_new_run && is_later;
-            !client.invocation.is_empty() || !(is_new_run || is_over(build, part.first_ms))
+            !client.invocation.is_empty() || !(is_new_run || has_timed_out(build, part.first_ms))
         };
         let key = (part.instance.clone(), client.clone());
         match latest.get(&key) {

@@ -1,4 +1,4 @@
-//! Accepted connections, each with what is known of its other end.
+//! Accepts connections, and attaches what is known about the remote end to each.
 
 use std::{
     future::{poll_fn, ready},
@@ -28,26 +28,27 @@ use weir_net::http2::{ClientLink, ReadAhead};
 
 use super::{
     caller::Connection,
-    connections::Place,
+    connections::ConnectionSlot,
     flood::{self, FloodMeter},
     handshake::Handshake,
     port::Port,
 };
 
-/// Pause after an error that is not of one connection, as when no file can be opened.
+/// The delay after an accept error that is not specific to one connection, such as running out of
+/// file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The first bytes of an HTTP/2 connection (RFC 9113, section 3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Deadline for the bytes that show the protocol of a connection. What follows has its own: for
-/// the headers of HTTP/1.1, and for the responses to pings of HTTP/2.
+/// The timeout for the first bytes, which reveal a connection's protocol. Later stages have their
+/// own timeouts, for HTTP/1.1 headers and for responses to HTTP/2 pings.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
-/// Accepts the connections of a port. Greetings go on side by side, so that no client
-/// waits for another one. At `stop` the socket is closed, and those under way may finish.
+/// Accepts the connections of a port. Handshakes run concurrently, so that no client waits for
+/// another. When `stop` is cancelled, the socket is closed, and handshakes in progress may finish.
 pub(super) fn accept(
     socket: TcpListener,
     handshake: Handshake,
@@ -58,26 +59,27 @@ pub(super) fn accept(
         let stream = stop.run_until_cancelled(next(&socket)).await?;
         Some((stream, (socket, stop)))
     });
-    let greeted = sockets.map(move |stream| {
-        let mut greeted = Box::pin(Arc::clone(&handshake).greet(stream));
-        // The first poll closes a connection that is one too many. Left to a task, a burst of
-        // them could take all open files before any was rejected.
-        if let Some(outcome) = (&mut greeted).now_or_never() {
+    let handshakes = sockets.map(move |stream| {
+        let mut pending = Box::pin(Arc::clone(&handshake).establish(stream));
+        // The first poll closes a connection that exceeds the limit. If that were left to a task, a
+        // burst of connections could use up all file descriptors before any was rejected.
+        if let Some(outcome) = (&mut pending).now_or_never() {
             return ready(outcome).left_future();
         }
-        // A handshake takes a millisecond of CPU: not on the thread that accepts.
-        let greeted = spawn(greeted);
-        greeted.map(|outcome| outcome.ok().flatten()).right_future()
+        // A handshake takes a millisecond of CPU, so run it outside the accepting task.
+        let task = spawn(pending);
+        task.map(|outcome| outcome.ok().flatten()).right_future()
     });
-    // The port's limit of connections bounds them.
-    let greeted = greeted.buffer_unordered(usize::MAX);
-    greeted
+    // The port's connection limit bounds the number of handshakes.
+    let handshakes = handshakes.buffer_unordered(usize::MAX);
+    handshakes
         .filter_map(ready)
         .take_until(first_request_deadline(stop))
 }
 
-/// Ends when a stopping node gives up on connections that have sent no request. A proxy sends one as
-/// soon as it has connected, and cannot retry it once it has.
+/// Completes when a stopping node should close the connections that have sent no request. The grace
+/// period is for proxies, which send a request as soon as they have connected, and cannot retry it
+/// once it is sent.
 pub(super) async fn first_request_deadline(stop: CancellationToken) {
     stop.cancelled().await;
     sleep(FIRST_REQUEST_GRACE).await;
@@ -87,7 +89,7 @@ async fn next(socket: &TcpListener) -> TcpStream {
     loop {
         match socket.accept().await {
             Ok((stream, _)) => return stream,
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 if is_open_file_limit(&error) {
                     shortage::note(Resource::OpenFiles);
@@ -99,7 +101,7 @@ async fn next(socket: &TcpListener) -> TcpStream {
     }
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused
@@ -108,7 +110,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-/// The bytes of a connection, which may come by TLS.
+/// The byte stream of a connection, either plaintext or TLS.
 pub(super) type Transport = Either<ReadAhead<TcpStream>, Box<TlsStream<ReadAhead<TcpStream>>>>;
 
 /// An accepted connection. Every request on it carries the [`Connection`] as an
@@ -119,12 +121,13 @@ pub(super) struct Accepted {
     /// Bytes that were read to detect the protocol, and are read again.
     peeked: Bytes,
     connection: Connection,
-    /// None if the other end has no certificate.
+    /// Completes when the remote end's certificate is no longer accepted. It is `None` if there is
+    /// no certificate.
     revocation: Option<Revocation>,
     meter: FloodMeter,
-    /// Nothing is read until it ends.
+    /// The pause imposed by flood protection. Nothing is read until it ends.
     pause: Option<Pin<Box<Sleep>>>,
-    _place: Place,
+    _slot: ConnectionSlot,
 }
 
 impl Accepted {
@@ -133,7 +136,7 @@ impl Accepted {
         link: ClientLink,
         connection: Connection,
         revocation: Option<Revocation>,
-        place: Place,
+        slot: ConnectionSlot,
     ) -> Self {
         Self {
             stream,
@@ -143,7 +146,7 @@ impl Accepted {
             revocation,
             meter: FloodMeter::new(),
             pause: None,
-            _place: place,
+            _slot: slot,
         }
     }
 
@@ -151,7 +154,7 @@ impl Accepted {
         &self.connection
     }
 
-    /// Waits for the first bytes, and returns `true` if they are those of HTTP/2.
+    /// Waits for the first bytes, and returns `true` if they are the HTTP/2 preface.
     pub(super) async fn is_http2(&mut self) -> io::Result<bool> {
         let mut first = Vec::with_capacity(PREFACE.len());
         let reading = async {
@@ -174,14 +177,19 @@ impl AsyncRead for Accepted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The server always waits for more to read, also while it answers.
+        // Checking here is enough, because the server always has a read pending, even while it
+        // responds.
         if let Some(revocation) = &mut self.revocation
             && Pin::new(revocation).poll(context).is_ready()
         {
-            // It may be asked again.
+            // A completed future must not be polled again, so replace it with one that is always
+            // ready.
             self.revocation = Some(poll_fn(|_| Poll::Ready(())).boxed());
-            let why = "the peer's certificate is no longer accepted";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
+            let reason = "the peer's certificate is no longer accepted";
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                reason,
+            )));
         }
         if !self.peeked.is_empty() {
             let len = self.peeked.len().min(buffer.remaining());
@@ -194,7 +202,8 @@ impl AsyncRead for Accepted {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        // Peers have no limit of streams that the meter could go by.
+        // Peers are exempt, because they have no stream limit on which the meter could base its
+        // credits.
         let is_flood =
             self.connection.port != Port::Peer && self.meter.receive(&buffer.filled()[before..]);
         self.pause = is_flood.then(|| Box::pin(sleep(flood::PAUSE)));

@@ -1,5 +1,5 @@
-//! First bytes of a connection: the PROXY header, the TLS handshake, and clients that speak another
-//! protocol than the port.
+//! Handles the first bytes of a connection: the PROXY header, the TLS handshake, and clients that
+//! use the wrong protocol for the port.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,28 +19,29 @@ use weir_net::http2::{self, ClientLink, TLS_BUFFER_BYTES, WindowBudget};
 use super::{
     accept::Accepted,
     caller::Connection,
-    connections::{Connections, Place},
+    connections::{ConnectionSlot, Connections},
     port::{Port, PortTls},
     proxies::{Proxies, Route, is_local},
     proxy_protocol, wrong_protocol,
 };
 use crate::config::ProxyMechanism;
 
-/// Deadline for the first byte of a connection, and for its TLS handshake.
+/// The timeout for a connection's first byte and its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The usual reason of a client to end a handshake.
-const TRUST: &str = "trust this node's certificate: name the CA in its configuration, and the host \
-                     as the certificate does";
+/// The end of the message for a client that aborts the handshake, usually because it does not trust
+/// the certificate.
+const TRUST: &str = "trust this node's certificate: configure the client with the CA, and use a \
+    host name that the certificate covers";
 
-/// First byte of a TLS connection: the type of a handshake record.
+/// The first byte of a TLS connection, which is the record type of a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Greets the clients of one port.
+/// Performs the connection setup for the clients of one port.
 pub(super) struct Handshake {
     pub(super) port: Port,
     pub(super) tls: PortTls,
-    /// Plain text is accepted beside TLS.
+    /// `true` if plaintext connections are accepted in addition to TLS.
     pub(super) plain: bool,
     pub(super) proxies: Proxies,
     pub(super) public_admin: bool,
@@ -49,36 +50,36 @@ pub(super) struct Handshake {
     pub(super) unread: Option<WindowBudget>,
 }
 
-/// A client that is not let in.
+/// The reason why a client's connection is not accepted.
 #[derive(Debug, thiserror::Error)]
 enum HandshakeError {
-    #[error("it speaks TLS, and this port plain text; use http://, or set tls.certificate")]
+    #[error("it speaks TLS, but this port uses plain text; use http://, or set tls.certificate")]
     TlsOnPlainPort,
-    #[error("it speaks plain text, and this port TLS; use https://")]
+    #[error("it speaks plain text, but this port requires TLS; use https://")]
     PlainOnTlsPort,
     #[error(
-        "too many connections are open, of all clients, or of this address or certificate \
+        "too many connections are open, either in total or from this address or certificate \
          (listen.connections, node.memory_limit)"
     )]
     TooMany,
     #[error(
-        "it sends a PROXY header, and listen.trusted_proxies has no proxy-protocol entry for it"
+        "it sends a PROXY header, but listen.trusted_proxies has no proxy-protocol entry for it"
     )]
     UnexpectedProxyHeader,
-    #[error("it sends no PROXY header, and listen.trusted_proxies lists it with proxy-protocol")]
+    #[error("it sends no PROXY header, but listen.trusted_proxies lists it with proxy-protocol")]
     MissingProxyHeader,
     #[error("its PROXY header is malformed: {0}")]
     MalformedProxyHeader(io::Error),
     #[error("TLS handshake failed: {0}")]
     Handshake(String),
-    /// It is gone, or has said nothing. Health checks do that.
+    /// The client disconnected or sent nothing, as health checks do.
     #[error(transparent)]
     Silent(#[from] io::Error),
 }
 
 impl Handshake {
-    /// Lets a client in; none if it cannot be served, which is logged.
-    pub(super) async fn greet(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
+    /// Sets up a new connection. Returns `None`, and logs the reason, if it cannot be served.
+    pub(super) async fn establish(self: Arc<Self>, stream: TcpStream) -> Option<Accepted> {
         let address = stream.peer_addr().ok()?;
         match timeout(HANDSHAKE_TIMEOUT, self.connect(stream, address)).await {
             Ok(Ok(accepted)) => return Some(accepted),
@@ -98,7 +99,7 @@ impl Handshake {
         mut stream: TcpStream,
         address: SocketAddr,
     ) -> Result<Accepted, HandshakeError> {
-        let mut place = self.connections.admit().ok_or(HandshakeError::TooMany)?;
+        let mut slot = self.connections.admit().ok_or(HandshakeError::TooMany)?;
         let mut connection = self.connection(&stream, address);
         let client = match connection.route.trusted {
             None => Some(address),
@@ -109,33 +110,35 @@ impl Handshake {
             }
         };
         if let Some(client) = client {
-            place = place.at(client.ip()).ok_or(HandshakeError::TooMany)?;
+            slot = slot.at(client.ip()).ok_or(HandshakeError::TooMany)?;
         }
         let mut first = [0; 8];
         let length = stream.peek(&mut first).await?;
         match (&first[..length], &self.tls) {
             ([], _) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            ([TLS_HANDSHAKE, ..], _) => self.shake_hands(stream, connection, place).await,
+            ([TLS_HANDSHAKE, ..], _) => self.accept_tls(stream, connection, slot).await,
             (first, _) if proxy_protocol::begins(first) => {
                 Err(HandshakeError::UnexpectedProxyHeader)
             }
             (_, PortTls::Outside(_) | PortTls::BetweenNodes(_)) if !self.plain => {
-                wrong_protocol::answer(stream).await;
+                wrong_protocol::respond(stream).await;
                 Err(HandshakeError::PlainOnTlsPort)
             }
             _ => {
-                // A sidecar grants no local rights, but its hop to this node stays on this machine.
+                // A sidecar's connection gets no local privileges, but it is secure because it
+                // stays on this machine.
                 let is_local = address.ip().to_canonical().is_loopback();
                 connection.is_secure = is_local || self.proxies.allow_insecure_push;
-                let link = self.link(&place);
+                let link = self.link(&slot);
                 let stream = Either::Left(http2::prepare_for_client(stream, link.clone())?);
-                Ok(Accepted::new(stream, link, connection, None, place))
+                Ok(Accepted::new(stream, link, connection, None, slot))
             }
         }
     }
 
-    /// On a client port the header is required: if a proxy could omit it, its clients could send
-    /// their own. Balancers differ in whether their health checks have one, so the admin port skips it.
+    /// Reads the PROXY header. On a client port the header is required, because if a proxy could
+    /// omit it, its clients could send their own. Load balancers differ in whether their health
+    /// checks send one, so on the admin port it is optional and ignored.
     async fn read_proxy_header(
         &self,
         stream: &mut TcpStream,
@@ -153,23 +156,23 @@ impl Handshake {
         Ok(())
     }
 
-    async fn shake_hands(
+    async fn accept_tls(
         &self,
         stream: TcpStream,
         connection: Connection,
-        place: Place,
+        slot: ConnectionSlot,
     ) -> Result<Accepted, HandshakeError> {
         let server = match &self.tls {
             PortTls::None => return Err(HandshakeError::TlsOnPlainPort),
             PortTls::Outside(tls) => tls.server(),
             PortTls::BetweenNodes(tls) => tls.server(),
         };
-        let link = self.link(&place);
+        let link = self.link(&slot);
         let stream = http2::prepare_for_client(stream, link.clone())?;
         let stream = TlsAcceptor::from(Arc::clone(&server)).accept(stream);
-        let mut stream = stream.await.map_err(|error| self.refusal(&error))?;
+        let mut stream = stream.await.map_err(|error| self.rejection(&error))?;
         if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE_PROTOCOL) {
-            return Err(io::Error::other("it was a CA that validates a name").into());
+            return Err(io::Error::other("the connection was an ACME validation by a CA").into());
         }
         stream
             .get_mut()
@@ -177,7 +180,7 @@ impl Handshake {
             .set_buffer_limit(Some(link.buffer_bytes(TLS_BUFFER_BYTES)));
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let (identity, revocation) = self.identify(chain, &server);
-        let place = place.identified(&identity).ok_or(HandshakeError::TooMany)?;
+        let slot = slot.identified(&identity).ok_or(HandshakeError::TooMany)?;
         let connection = Connection {
             identity,
             is_secure: true,
@@ -185,19 +188,20 @@ impl Handshake {
             ..connection
         };
         let stream = Either::Right(Box::new(stream));
-        Ok(Accepted::new(stream, link, connection, revocation, place))
+        Ok(Accepted::new(stream, link, connection, revocation, slot))
     }
 
-    fn link(&self, place: &Place) -> ClientLink {
+    fn link(&self, slot: &ConnectionSlot) -> ClientLink {
         ClientLink {
             stall: self.stall,
-            is_lean: place.is_lean(),
+            is_lean: slot.is_lean(),
             unread: self.unread.clone(),
             socket: Arc::default(),
         }
     }
 
-    /// The identity behind a verified certificate, if there is one.
+    /// Returns the identity in a verified client certificate, if there is one, and a future that
+    /// completes when the certificate is revoked.
     fn identify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -210,7 +214,7 @@ impl Handshake {
             }
             (PortTls::BetweenNodes(tls), own) => match own.and_then(|own| tls.node(own)).zip(own) {
                 Some((node, own)) => (Identity::Node(node), Some(tls.watch(node, own))),
-                None => (Identity::Rejected("it has no certificate of a node"), None),
+                None => (Identity::Rejected("it has no node certificate"), None),
             },
             (PortTls::None | PortTls::Outside(_), _) => (Identity::Anonymous, None),
         }
@@ -238,8 +242,8 @@ impl Handshake {
         }
     }
 
-    /// The reason of a failed handshake, with what to do about the usual ones.
-    fn refusal(&self, error: &io::Error) -> HandshakeError {
+    /// Converts the error of a failed TLS handshake, adding advice for the common causes.
+    fn rejection(&self, error: &io::Error) -> HandshakeError {
         use AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let is_between_nodes = matches!(self.tls, PortTls::BetweenNodes(_));
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -247,20 +251,19 @@ impl Handshake {
             Some(RustlsError::AlertReceived(UnknownCA | BadCertificate | CertificateUnknown)) => {
                 format!("the client does not {TRUST}")
             }
-            // A node says so if it distrusts. This one has ceased to wait, as for a port that is
-            // bound and not served yet.
+            // A node that distrusts the certificate sends an alert. This one just timed out, as
+            // happens while a port is bound but not served yet.
             None if is_between_nodes => return HandshakeError::Silent(error.kind().into()),
-            // Not all clients say why.
-            None => format!("the client ended it; it may not {TRUST}"),
+            // Not all clients send an alert with the reason.
+            None => format!("the client closed the connection; it may not {TRUST}"),
             Some(RustlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 match is_between_nodes {
                     true => {
-                        "it has no certificate of this cluster; clients use listen.client, and a node \
-                         with a ca.pem from before a rotation needs the current one".into()
+                        "it has no certificate from this cluster's CA; clients use listen.client, \
+                         and a node with a ca.pem from before a rotation needs the current one"
+                            .into()
                     }
-                    false => {
-                        "the client's certificate is not from a CA in tls.client_ca".into()
-                    }
+                    false => "the client's certificate is not from a CA in tls.client_ca".into(),
                 }
             }
             Some(error) => error.to_string(),
@@ -297,11 +300,11 @@ mod tests {
             unread: None,
         };
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset] {
-            let left = handshake.refusal(&kind.into());
+            let left = handshake.rejection(&kind.into());
             assert!(matches!(left, HandshakeError::Silent(_)), "{left}");
         }
         let alert = RustlsError::AlertReceived(AlertDescription::UnknownCA);
-        let stranger = handshake.refusal(&io::Error::other(alert));
+        let stranger = handshake.rejection(&io::Error::other(alert));
         assert!(
             matches!(stranger, HandshakeError::Handshake(_)),
             "{stranger}"

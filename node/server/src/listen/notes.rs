@@ -1,22 +1,22 @@
-//! What a handler finds out about its call, for `weir tail` and the log of builds.
+//! What a handler reports about its call, for `weir tail` and the build log.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use weir_proto::cluster::{BuildEntry, Rebuild};
 
-/// The notes of one call, which are read when it ends.
+/// What a handler reports about one call. The notes are read when the call ends.
 #[derive(Default, Debug)]
 pub struct CallNotes {
     received_bytes: AtomicU64,
     noted: Mutex<Noted>,
 }
 
-/// The content of [`CallNotes`].
+/// The facts that a handler has recorded in its [`CallNotes`].
 #[derive(Default, Debug)]
 pub struct Noted {
     pub instance: Option<String>,
-    /// Its last lookup, or its push.
+    /// The call's last lookup, or its push.
     pub entry: Option<BuildEntry>,
     /// `true` for the empty request with which BuildStream tests a server when it starts.
     pub is_probe: bool,

@@ -28,12 +28,12 @@ use crate::{
     volume::Volume,
 };
 
-/// Result of an eviction.
+/// The result of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Evicted {
-    /// Bytes that were freed.
+    /// The number of bytes that were freed.
     pub(crate) freed: u64,
-    /// Bytes that could have been freed, at most.
+    /// The upper bound of the bytes that the eviction could have freed.
     pub(crate) evictable: u64,
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct Eviction {
 }
 
 impl Eviction {
-    /// Frees as many bytes as `demand` asks for, or as many as possible; none at all if
-    /// that is less than `need`, since then it would help nobody.
+    /// Frees the number of bytes in `demand`, or as many as possible. Evicts nothing if fewer than
+    /// `need` bytes can be freed, since that would not help the waiting write.
     pub(crate) fn evict(&self, need: u64, demand: Demand) -> Result<Evicted, Error> {
         self.volume.check_writable()?;
         self.permit.check()?;
@@ -92,22 +92,23 @@ impl Eviction {
             }
             is_cold
         };
-        // On a full disk no blob can be moved. What goes as a whole makes the space for that.
-        let (mut refused, mut is_any_gone) = (None, false);
+        // On a full disk, surviving blobs cannot be moved. Evicting candidates without survivors
+        // frees the space for that.
+        let (mut disk_full_error, mut is_any_removed) = (None, false);
         for rank in victims {
-            let gone = match rank.1 {
+            let is_removed = match rank.1 {
                 CandidateId::Segment(number)
-                    if refused.is_some() && self.has_survivors(number, now) =>
+                    if disk_full_error.is_some() && self.has_survivors(number, now) =>
                 {
                     false
                 }
                 CandidateId::Segment(number) => {
                     match self.remover.evict_segment(number, now, &is_cold) {
                         Err(error @ Error::Exhausted(_)) => {
-                            refused = Some(error);
+                            disk_full_error = Some(error);
                             false
                         }
-                        gone => gone?,
+                        is_removed => is_removed?,
                     }
                 }
                 CandidateId::File(prefix, namespace) => match self.index.file(&prefix, namespace) {
@@ -115,12 +116,12 @@ impl Eviction {
                     None => true,
                 },
             };
-            if gone {
+            if is_removed {
                 order.remove(&rank);
-                is_any_gone = true;
+                is_any_removed = true;
             }
         }
-        if let Some(error) = refused.filter(|_| !is_any_gone) {
+        if let Some(error) = disk_full_error.filter(|_| !is_any_removed) {
             return Err(error);
         }
         Ok(Evicted {
@@ -129,8 +130,8 @@ impl Eviction {
         })
     }
 
-    /// Frees so many bytes of instances that are over their share, or as many as possible.
-    /// Returns `true` if they have given enough: so many, or all that was over.
+    /// Frees up to `want` bytes from instances that are over their share. Returns `true` if it
+    /// freed that much, or if no instance is over its share any more.
     pub(crate) fn evict_over_shares(&self, want: u64) -> Result<bool, Error> {
         self.volume.check_writable()?;
         self.permit.check()?;
@@ -141,7 +142,7 @@ impl Eviction {
         }
     }
 
-    /// `true` if the eviction of a segment would move some of its blobs.
+    /// Returns `true` if evicting a segment would require moving some of its blobs.
     fn has_survivors(&self, number: u32, now: u32) -> bool {
         let moment = self.index.moment(now);
         self.segments.get(number).is_some_and(|segment| {

@@ -13,7 +13,7 @@ use weir_core::{
 use super::{compressible, small};
 use crate::{LocalStore, files, segments};
 
-/// A store with a small and a large compressed blob.
+/// Opens a store with one small and one large compressed blob.
 async fn store(disk: &SimDisk) -> (Arc<LocalStore>, [Bytes; 2]) {
     let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
     let blobs = [compressible(1, 300_000), compressible(2, (1 << 20) + 9_000)];
@@ -38,7 +38,7 @@ async fn read_all(store: &LocalStore, blobs: &[Bytes], times: usize) {
 async fn blobs_that_are_read_repeatedly_are_served_from_memory() {
     let disk = SimDisk::new();
     let (store, blobs) = store(&disk).await;
-    // Two keys may share a slot, and then enter only if one is read twice in a row.
+    // Two keys may share a slot, and then one enters the cache only if it is read twice in a row.
     read_all(&store, &blobs[..1], 1).await;
     assert_eq!(store.reader.decoded.bytes(), 0);
     read_all(&store, &blobs[..1], 1).await;

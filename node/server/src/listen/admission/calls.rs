@@ -1,6 +1,8 @@
-//! Calls in progress, and the account of their caller: an identity, or without credentials an address.
+//! Tracks the calls in progress in an account for each caller. A caller is an identity or, without
+//! credentials, an address.
 //!
-//! Calls beyond a limit are rejected and do not wait: waiting calls are what the limit bounds.
+//! Calls beyond a limit are rejected instead of queued, because the purpose of the limit is to
+//! bound the waiting calls.
 
 use std::{
     collections::HashMap,
@@ -26,36 +28,39 @@ use weir_core::shortage::{self, Resource};
 
 use super::{
     Limits, OWN_BYTES,
-    memory_budget::{KEPT_PER_FREE, MemoryPermit, Payer},
+    memory_budget::{CallerId, MAX_RESERVED_PER_FREE, MemoryPermit},
     rates::{Rates, RuleRates},
     usage::{Direction, Tally},
 };
 use crate::listen::{caller::Connection, deadline::deadline_of, quota::Holder};
 
-/// Memory of a call: its task and headers, and what it may hold without a permit.
+/// The memory budgeted for each call: its task and headers, and the bytes that it may hold without
+/// a permit.
 const CALL_BYTES: u64 = OWN_BYTES + (8 << 10);
 
-/// Calls that a caller may have in progress, or begin in a row, without taking turns. Short calls
-/// end before the next begins, however many wait in the run queue.
+/// The number of calls that a caller may have in progress, or start consecutively, before it has to
+/// yield to other callers. Consecutive calls count because short calls end before the next begins,
+/// however many are waiting in the run queue.
 const LIGHT_CALLS: usize = 8;
 
-/// Bytes that count as much as a request, for turns.
-pub(super) const TURN_BYTES: u64 = 64 << 10;
+/// A heavy caller yields to other tasks once for each request, and once for each this many bytes
+/// transferred.
+pub(super) const BYTES_PER_YIELD: u64 = 64 << 10;
 
-/// Time after a call of another caller in which the node still counts as shared.
+/// How long the node still counts as shared after a call from a different caller.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 
-/// Longest single pause for a rate limit: half the usual timeout of proxies.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum length of a single rate limit delay. It is half the usual timeout of proxies.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
-/// The accounts of a port.
+/// The accounts of all callers on a port.
 pub(super) struct Callers {
     per_caller: usize,
     limit: usize,
     pub(super) cores: usize,
     /// `true` while several callers use the node.
     is_shared: AtomicBool,
-    // A blocking mutex: held to count a call.
+    // A blocking mutex, held only to count a call.
     table: Mutex<Table>,
 }
 
@@ -63,61 +68,66 @@ struct Table {
     accounts: HashMap<Holder, Arc<Account>>,
     opened: u64,
     calls: usize,
-    /// Accounts with calls in progress.
+    /// The number of accounts with calls in progress.
     active: usize,
-    /// The account of the last call, and when that last changed.
+    /// The number of the account that made the latest call, and the time at which that account last
+    /// changed.
     latest: (u64, Option<Instant>),
-    /// Its calls since then.
-    in_a_row: usize,
+    /// The number of consecutive calls from that account.
+    consecutive_calls: usize,
 }
 
 struct Account {
     number: u64,
-    /// Changed under the lock of the table.
+    /// The number of calls in progress. It is changed only while the table is locked.
     calls: AtomicUsize,
     is_heavy: AtomicBool,
-    turns: Semaphore,
+    yields: Semaphore,
     rates: Rates,
 }
 
-/// One call, as its [`Connection`] carries it.
+/// The admission state of one call, which its [`Connection`] carries.
 pub struct Call {
-    pub(super) payer: Payer,
+    pub(super) caller_id: CallerId,
     account: Arc<Account>,
     limits: Weak<Limits>,
-    /// Time from which on a rate limit no longer delays it, so that it does not fail at its deadline.
+    /// The time after which rate limits no longer delay the call, so that it does not miss its
+    /// deadline.
     unpaced_from: Option<Instant>,
-    /// Set when it names its instance.
-    terms: OnceLock<Terms>,
-    /// Bytes and microseconds of waiting from before that.
+    /// The usage counters and rate limits of the call. They are set once the call names its
+    /// instance.
+    accounting: OnceLock<InstanceAccounting>,
+    /// The bytes received before the instance was known. `early_wait` is the waiting time until
+    /// then, in microseconds.
     early_bytes: AtomicU64,
     early_wait: AtomicU64,
-    /// Memory of its message, until it is answered. A blocking mutex: held to replace it.
+    /// The permit for the memory of the current request message, held until the response. The
+    /// blocking mutex is held only to replace it.
     message: Mutex<Option<MemoryPermit>>,
 }
 
-struct Terms {
+struct InstanceAccounting {
     tally: Arc<Tally>,
     rates: Option<Arc<RuleRates>>,
 }
 
-/// Counts a call as in progress until it is dropped.
+/// A guard that counts a call as in progress until it is dropped.
 pub struct CallPermit {
     pub(super) limits: Arc<Limits>,
     pub(super) call: Arc<Call>,
 }
 
-/// The error of a call that is one too many.
+/// The error for a call that exceeds its caller's limit on concurrent calls.
 #[derive(Debug, thiserror::Error)]
 pub enum TooManyCalls {
     #[error(
-        "this identity or address has {0} calls in progress, its limit (api.calls_per_caller); try \
-         again in a second, or on another node"
+        "this identity or address has {0} calls in progress, which is its limit \
+         (api.calls_per_caller); try again in a second, or on another node"
     )]
     Configured(usize),
     #[error(
-        "this identity or address has {0} calls in progress, its share of this node's memory limit \
-         (node.memory_limit); try again in a second, or on another node"
+        "this identity or address has {0} calls in progress, which is its share of this node's \
+         memory limit (node.memory_limit); try again in a second, or on another node"
     )]
     Memory(usize),
 }
@@ -135,7 +145,7 @@ impl Callers {
                 calls: 0,
                 active: 0,
                 latest: (0, None),
-                in_a_row: 0,
+                consecutive_calls: 0,
             }),
         }
     }
@@ -151,11 +161,12 @@ impl Callers {
         if own >= self.per_caller {
             return Err(TooManyCalls::Configured(own));
         }
-        // Many callers together must not lock out those who have credentials, or few calls.
+        // Reserve some capacity, so that many callers together cannot lock out those that have
+        // credentials or few calls.
         let reserved = usize::from(is_guest) * (self.limit / 4)
             + usize::from(own >= LIGHT_CALLS) * (self.limit / 8);
         let free = self.limit.saturating_sub(table.calls + reserved);
-        if own >= free * KEPT_PER_FREE as usize {
+        if own >= free * MAX_RESERVED_PER_FREE as usize {
             if free == 0 {
                 shortage::note(Resource::Memory);
             }
@@ -166,12 +177,12 @@ impl Callers {
         table.active += usize::from(own == 0);
         if table.latest.0 != account.number {
             table.latest = (account.number, (table.latest.0 > 0).then(Instant::now));
-            table.in_a_row = 0;
+            table.consecutive_calls = 0;
         }
-        table.in_a_row += 1;
+        table.consecutive_calls += 1;
         account
             .is_heavy
-            .store(table.in_a_row.max(own + 1) > LIGHT_CALLS, Relaxed);
+            .store(table.consecutive_calls.max(own + 1) > LIGHT_CALLS, Relaxed);
         table.latest.1.take_if(|at| at.elapsed() >= SHARED_FOR);
         let is_shared = table.active > 1 || table.latest.1.is_some();
         self.is_shared.store(is_shared, Relaxed);
@@ -190,7 +201,7 @@ impl Table {
         if let Some(account) = self.accounts.get(&holder) {
             return Arc::clone(account);
         }
-        // As rarely as the table grows.
+        // Prune unused accounts only when the table would have to grow, to amortize the cost.
         if self.accounts.len() == self.accounts.capacity() {
             let is_needed = |it: &Arc<Account>| Arc::strong_count(it) > 1 || it.rates.is_in_use();
             self.accounts.retain(|_, account| is_needed(account));
@@ -200,7 +211,7 @@ impl Table {
             number: self.opened,
             calls: AtomicUsize::new(0),
             is_heavy: AtomicBool::new(false),
-            turns: Semaphore::new(cores),
+            yields: Semaphore::new(cores),
             rates: Rates::default(),
         });
         self.accounts.insert(holder, Arc::clone(&account));
@@ -209,7 +220,7 @@ impl Table {
 }
 
 impl Limits {
-    /// Counts a request as a call, and gives its [`Connection`] the [`Call`].
+    /// Admits a request as a new call, and stores the [`Call`] in the request's [`Connection`].
     pub fn admit(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -220,16 +231,16 @@ impl Limits {
         let account = self
             .callers
             .enter(holder_of(connection.as_deref()), is_guest)?;
-        let patience = |deadline: Duration| (deadline / 2).max(Duration::from_secs(1));
+        let max_delay = |deadline: Duration| (deadline / 2).max(Duration::from_secs(1));
         let call = Arc::new(Call {
-            payer: Payer {
+            caller_id: CallerId {
                 account: account.number,
                 is_guest,
             },
             account,
             limits: Arc::downgrade(self),
-            unpaced_from: deadline_of(headers).map(|it| Instant::now() + patience(it)),
-            terms: OnceLock::new(),
+            unpaced_from: deadline_of(headers).map(|it| Instant::now() + max_delay(it)),
+            accounting: OnceLock::new(),
             early_bytes: AtomicU64::new(0),
             early_wait: AtomicU64::new(0),
             message: Mutex::default(),
@@ -255,9 +266,9 @@ impl CallPermit {
         &self.call
     }
 
-    /// Waits for the caller's turn to begin a request.
+    /// Waits until rate limits and fair scheduling allow the caller to start a request.
     pub async fn begin(&self) {
-        if let Some(pause) = self.call.pause(&self.limits, TURN_BYTES) {
+        if let Some(pause) = self.call.pause(&self.limits, BYTES_PER_YIELD) {
             pause.await;
         }
     }
@@ -271,12 +282,13 @@ impl Drop for CallPermit {
 }
 
 impl Call {
-    /// Applies the limits of the instance that the call names first, and counts it there.
+    /// Applies the rate limits of `instance` to the call, and counts the call's usage there. Only
+    /// the first instance that a call names has an effect.
     pub(crate) fn enter_instance(&self, connection: &Connection, instance: &str) {
         let Some(limits) = self.limits.upgrade() else {
             return;
         };
-        self.terms.get_or_init(|| {
+        self.accounting.get_or_init(|| {
             let verdict = connection.verdict(instance).ok();
             let is_allowed = verdict.is_some_and(|it| it.may.is_some());
             let tally = limits
@@ -290,26 +302,27 @@ impl Call {
             if let Some(rates) = &rates {
                 rates.charge(1, bytes);
             }
-            Terms { tally, rates }
+            InstanceAccounting { tally, rates }
         });
     }
 
-    /// Holds the memory of the call's message in the place of the one before.
+    /// Holds the permit for the call's current message, releasing the permit of the previous
+    /// message.
     pub fn hold_message(&self, permit: Option<MemoryPermit>) {
         let before = std::mem::replace(&mut *self.message.lock(), permit);
         drop(before);
     }
 
     pub(super) fn add_wait(&self, time: Duration) {
-        match self.terms.get() {
-            Some(terms) => terms.tally.add_wait(time),
+        match self.accounting.get() {
+            Some(accounting) => accounting.tally.add_wait(time),
             None => _ = self.early_wait.fetch_add(time.as_micros() as u64, Relaxed),
         }
     }
 
     pub(super) fn add_bytes(&self, direction: Direction, bytes: u64) {
-        match (self.terms.get(), direction) {
-            (Some(Terms { tally, rates }), _) => {
+        match (self.accounting.get(), direction) {
+            (Some(InstanceAccounting { tally, rates }), _) => {
                 tally.add_bytes(direction, bytes);
                 rates.iter().for_each(|rates| rates.charge(0, bytes));
             }
@@ -318,32 +331,32 @@ impl Call {
         }
     }
 
-    /// The wait before the call may go on with so many bytes, if there is one: for its rate limits,
-    /// and for its turns on the processors.
+    /// Returns a future to await before the call transfers `bytes` more, or `None` if it need not
+    /// wait. The wait enforces rate limits and a fair share of CPU time.
     ///
-    /// The runtime is fair to tasks, so it would give a caller as much as it has calls. In a turn, a
-    /// caller instead has one task for each core wait behind all others. That costs nothing while
-    /// processors are idle.
+    /// The runtime schedules tasks fairly, so a caller would get CPU time in proportion to its
+    /// number of calls. To prevent that, a heavy caller's tasks yield to all other tasks, and only
+    /// one of them per core does so at a time. This costs nothing while processors are idle.
     pub(super) fn pause(
         self: &Arc<Self>,
         limits: &Limits,
         bytes: u64,
     ) -> Option<futures::future::BoxFuture<'static, ()>> {
         let is_heavy = self.account.is_heavy.load(Relaxed);
-        let turns = match is_heavy && limits.callers.is_shared.load(Relaxed) {
-            true => bytes / TURN_BYTES,
+        let yields = match is_heavy && limits.callers.is_shared.load(Relaxed) {
+            true => bytes / BYTES_PER_YIELD,
             false => 0,
         };
         let delay = self.delay();
-        let call = (turns > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
+        let call = (yields > 0 || !delay.is_zero()).then(|| Arc::clone(self))?;
         Some(Box::pin(async move {
             let since = Instant::now();
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            if turns > 0 {
-                let _turn = call.account.turns.acquire().await;
-                for _ in 0..turns {
+            if yields > 0 {
+                let _permit = call.account.yields.acquire().await;
+                for _ in 0..yields {
                     yield_now().await;
                 }
             }
@@ -352,17 +365,17 @@ impl Call {
     }
 
     fn delay(&self) -> Duration {
-        let Some(rates) = self.terms.get().and_then(|it| it.rates.as_ref()) else {
+        let Some(rates) = self.accounting.get().and_then(|it| it.rates.as_ref()) else {
             return Duration::ZERO;
         };
         let until = rates.paid_at();
         let until = self.unpaced_from.map_or(until, |latest| until.min(latest));
-        (until - Instant::now()).min(LONGEST_PAUSE)
+        (until - Instant::now()).min(MAX_PAUSE)
     }
 }
 
 impl fmt::Debug for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.payer.fmt(f)
+        self.caller_id.fmt(f)
     }
 }

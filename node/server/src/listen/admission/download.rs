@@ -1,8 +1,9 @@
 //! Downloads within the memory budget.
 //!
-//! One that can keep memory streams its blob without copying it. Any other reads in *turns*: it opens
-//! the blob at its offset, hands out what the client takes in a moment, and drops the rest.
-//! So a client that has stopped reading holds neither memory nor a file.
+//! A download that can reserve memory streams its blob without copying it. Any other download reads
+//! in *bursts*: it opens the blob at its current offset, hands out what the client reads within a
+//! short time, and drops the rest. A client that has stopped reading therefore holds neither memory
+//! nor a file.
 
 use std::{ops::Range, sync::Arc};
 
@@ -21,20 +22,21 @@ use super::{
     response::{GRACE, ResponsePermit, SLICE_BYTES},
 };
 
-/// Memory of a turn: a buffer, and what its source reads ahead.
-const TURN_BYTES: u64 = 2 * STREAM_BUFFER_BYTES as u64;
+/// The memory of one burst: a buffer, and another that the source reads ahead.
+const BURST_BYTES: u64 = 2 * STREAM_BUFFER_BYTES as u64;
 
-/// Memory of a stream: also two buffers that wait in the connection.
-const STREAM_BYTES: u64 = 2 * TURN_BYTES;
+/// The memory of a continuous stream: that of a burst, plus two buffers queued in the connection.
+const STREAM_BYTES: u64 = 2 * BURST_BYTES;
 
-/// Bytes that a turn reads at least. It reads twice as many as the client took in the one before.
-const LEAST_READ_BYTES: u64 = 256 << 10;
+/// Minimum number of bytes that a burst reads. Otherwise it reads twice as many as the client
+/// consumed in the previous burst.
+const MIN_READ_BYTES: u64 = 256 << 10;
 
-/// Opens a range of the blob, or of whatever else is downloaded.
+/// A function that opens a byte range of the blob, or of whatever else is being downloaded.
 pub type Opener =
     Box<dyn Fn(ByteRange) -> BoxFuture<'static, Result<BlobStream, Error>> + Send + Sync>;
 
-/// The bytes of a download, with the memory that its response has to hold.
+/// The byte stream of a download, with the memory permit that its response has to hold.
 pub struct Download {
     stream: BlobStream,
     permit: Option<MemoryPermit>,
@@ -46,7 +48,7 @@ impl Download {
         Self { stream, permit }
     }
 
-    /// For a stream from [`Turns::read`].
+    /// Wraps a stream from [`Turns::read`], which manages its own memory.
     pub fn sliced(stream: BlobStream) -> Self {
         Self {
             stream,
@@ -54,7 +56,7 @@ impl Download {
         }
     }
 
-    /// Makes it the body of a response, in the form that `encode` gives its bytes.
+    /// Turns the download into the body of `response`, using `encode` to convert the byte stream.
     pub fn into_body_of<A, B>(
         self,
         mut response: Response<A>,
@@ -69,26 +71,26 @@ impl Download {
     }
 }
 
-/// How a download gets its memory.
+/// The way in which an admitted download gets its memory.
 pub enum Admitted {
-    /// It may be read as one stream, whose response takes this permit.
+    /// The blob may be read as one continuous stream, whose response holds this permit.
     Stream(MemoryPermit),
     Turns(Turns),
 }
 
-/// A download that has the memory for its first turn.
+/// A download that has to read in bursts, and holds the memory for its first burst.
 pub struct Turns {
     share: Share,
     permit: MemoryPermit,
 }
 
 impl Share {
-    /// Waits for the memory to begin a download from a blob of this size.
+    /// Waits for the memory to start a download from a blob of `size` bytes.
     pub async fn admit_download(&self, size: u64) -> Result<Admitted, Overloaded> {
         if let Some(permit) = self.keep(size.min(STREAM_BYTES)) {
             return Ok(Admitted::Stream(permit));
         }
-        let permit = self.acquire(size.min(TURN_BYTES)).await?;
+        let permit = self.acquire(size.min(BURST_BYTES)).await?;
         Ok(match size <= SMALL_BYTES {
             true => Admitted::Stream(permit),
             false => Admitted::Turns(Turns {
@@ -99,10 +101,10 @@ impl Share {
     }
 }
 
-/// An open part of the blob.
-struct Turn {
+/// One burst of a download: an open range of the blob, and the permit for its memory.
+struct Burst {
     source: BlobStream,
-    /// The rest of the buffer that was taken from it last.
+    /// The unsent part of the latest buffer from `source`.
     buffer: Bytes,
     _permit: MemoryPermit,
 }
@@ -112,14 +114,15 @@ struct Reader {
     open: Opener,
     offset: u64,
     end: u64,
-    /// The offset at which the last turn began.
-    began: u64,
-    /// None once its time is up. An async mutex: held while its source is waited for.
-    turn: Arc<Mutex<Option<Turn>>>,
+    /// The offset at which the latest burst started.
+    burst_start: u64,
+    /// The current burst, or `None` once it has expired. This is an async mutex, because it is held
+    /// while waiting for the source.
+    burst: Arc<Mutex<Option<Burst>>>,
 }
 
 impl Turns {
-    /// Reads a range. Fails if its first bytes cannot be read.
+    /// Streams a byte range in bursts. Fails if its first bytes cannot be read.
     pub async fn read(self, open: Opener, range: Range<u64>) -> Result<BlobStream, Error> {
         let (offset, end) = (range.start, range.end);
         let mut reader = Reader {
@@ -127,10 +130,10 @@ impl Turns {
             open,
             offset,
             end,
-            began: offset,
-            turn: Arc::default(),
+            burst_start: offset,
+            burst: Arc::default(),
         };
-        reader.begin_turn(self.permit).await?;
+        reader.begin_burst(self.permit).await?;
         let slices = stream::try_unfold(reader, async |mut reader| {
             Ok(reader.next().await?.map(|slice| (slice, reader)))
         });
@@ -141,21 +144,21 @@ impl Turns {
 impl Reader {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while self.offset < self.end {
-            if let Some(slice) = self.next_of_turn().await? {
+            if let Some(slice) = self.next_from_burst().await? {
                 self.offset += slice.len() as u64;
                 return Ok(Some(slice));
             }
-            let permit = self.share.acquire(TURN_BYTES).await;
+            let permit = self.share.acquire(BURST_BYTES).await;
             let permit = permit.map_err(|error| Error::Exhausted(error.to_string()))?;
-            self.begin_turn(permit).await?;
+            self.begin_burst(permit).await?;
         }
-        self.turn.lock().await.take();
+        self.burst.lock().await.take();
         Ok(None)
     }
 
-    async fn next_of_turn(&self) -> Result<Option<Bytes>, Error> {
-        let mut current = self.turn.lock().await;
-        while let Some(Turn { source, buffer, .. }) = &mut *current {
+    async fn next_from_burst(&self) -> Result<Option<Bytes>, Error> {
+        let mut current = self.burst.lock().await;
+        while let Some(Burst { source, buffer, .. }) = &mut *current {
             if !buffer.is_empty() {
                 let slice = buffer.split_to(SLICE_BYTES.min(buffer.len()));
                 return Ok(Some(Bytes::copy_from_slice(&slice)));
@@ -168,31 +171,32 @@ impl Reader {
         Ok(None)
     }
 
-    async fn begin_turn(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
+    async fn begin_burst(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
         let (offset, is_kept) = (self.offset, permit.keep());
         let wanted = match is_kept {
             true => u64::MAX,
-            false => LEAST_READ_BYTES.max(2 * (offset - self.began)),
+            false => MIN_READ_BYTES.max(2 * (offset - self.burst_start)),
         };
         let length = wanted.min(self.end - offset);
         let mut source = (self.open)(ByteRange { offset, length }).await?;
-        // Before the time runs, so that each turn advances however slow its source is.
+        // Read the first buffer before starting the timer, so that each burst makes progress
+        // however slow the source is.
         let buffer = source.try_next().await?.unwrap_or_default();
         if buffer.is_empty() && length > 0 {
             return Err(Error::Internal("a download ended early".into()));
         }
-        self.began = offset;
-        self.turn = Arc::new(Mutex::new(Some(Turn {
+        self.burst_start = offset;
+        self.burst = Arc::new(Mutex::new(Some(Burst {
             source,
             buffer,
             _permit: permit,
         })));
         if !is_kept {
-            let turn = Arc::downgrade(&self.turn);
+            let burst = Arc::downgrade(&self.burst);
             spawn(async move {
                 sleep(GRACE).await;
-                if let Some(turn) = turn.upgrade() {
-                    turn.lock().await.take();
+                if let Some(burst) = burst.upgrade() {
+                    burst.lock().await.take();
                 }
             });
         }
