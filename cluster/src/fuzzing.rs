@@ -30,7 +30,7 @@ use weir_state::{
 
 use crate::raft::fuzzing as raft;
 
-/// The targets of this crate.
+/// The fuzz targets of this crate, by name.
 pub const TARGETS: &[Target] = &[
     ("chunk_list", chunk_list),
     ("journal", journal),
@@ -42,14 +42,14 @@ pub const TARGETS: &[Target] = &[
     ("snapshot", snapshot),
 ];
 
-/// Files of a disk that an input changes before they are read.
+/// A simulated disk whose files are corrupted by a fuzz input before they are read.
 pub struct Damage {
     disk: SimDisk,
     files: Vec<PathBuf>,
 }
 
 impl Damage {
-    /// Of the files in these directories.
+    /// Copies `disk`, and selects the files in the given directories for corruption.
     #[must_use]
     pub fn of(disk: &SimDisk, folders: &[&str]) -> Self {
         let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
@@ -62,9 +62,9 @@ impl Damage {
         Self { disk, files }
     }
 
-    /// A copy of the disk with the changes of an input: for each the number of a file (with
-    /// its highest bit, the offset counts from the end), an offset (u16), a number of bytes,
-    /// and these bytes.
+    /// Returns a copy of the disk with the writes that `input` describes. Each write consists of a
+    /// file number (if its highest bit is set, the offset counts from the end of the file), an
+    /// offset (`u16`), a length, and that many bytes.
     #[must_use]
     pub fn apply(&self, mut input: &[u8]) -> SimDisk {
         let disk = self.disk.after_power_cut(0, Keep::Everything);
@@ -84,7 +84,8 @@ impl Damage {
     }
 }
 
-/// The size of a chunked blob (u32), and the table of its chunks.
+/// Fuzzes chunk list decoding. The input is the size of a chunked blob (`u32`), followed by its
+/// chunk table.
 fn chunk_list(input: &[u8]) {
     let Some((size, table)) = input.split_first_chunk() else {
         return;
@@ -106,7 +107,7 @@ fn chunk_list(input: &[u8]) {
     }
 }
 
-/// Retention rules, in a file of any supported encoding.
+/// Fuzzes the parser of retention rules. The input is a rules file in any supported encoding.
 fn retention(input: &[u8]) {
     if let Ok(text) = text_file::decode(input)
         && let Ok(rules) = Rules::parse(&text)
@@ -141,11 +142,11 @@ fn journal(input: &[u8]) {
 
 const JOURNAL: &str = "log";
 
-/// Records, each with its kind.
+/// Journal records, as pairs of kind and payload.
 type Records = Vec<(u8, Vec<u8>)>;
 
-/// Opens the journal of a disk, and reads its records. Marks are left out: they may come more
-/// than once.
+/// Opens the journal on `disk` and reads its records. Mark records are omitted, because the journal
+/// may repeat them.
 fn open_journal(disk: &SimDisk) -> Result<(Journal, Records), JournalError> {
     let config = JournalConfig {
         dir: JOURNAL.into(),
@@ -168,8 +169,8 @@ fn manifest(input: &[u8]) {
     }
 }
 
-/// The fields of messages between nodes that Protobuf does not describe; the first byte says
-/// which.
+/// Fuzzes the fields of peer messages that have a custom encoding instead of Protobuf. The first
+/// byte of the input selects the field.
 fn peer_message(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else {
         return;
@@ -194,7 +195,7 @@ fn peer_message(input: &[u8]) {
             let SummariesResponse {
                 filled, summaries, ..
             } = SummariesResponse::decode(bytes).unwrap_or_default();
-            // What counts is that it ends without a panic.
+            // The result does not matter, only that decoding does not panic.
             drop(inventory::unpack_summaries(
                 Version::default(),
                 &filled,
@@ -237,7 +238,7 @@ fn snapshot(input: &[u8]) {
         Damage::of(&disk, &["snapshots"])
     });
     let disk: Arc<dyn Disk> = Arc::new(WRITTEN.apply(input));
-    // What counts is that it ends without a panic.
+    // The result does not matter, only that reading does not panic.
     drop(raft::read_snapshot(disk));
 }
 

@@ -1,4 +1,4 @@
-//! Offline check of Raft's journal and snapshot, for `weir fsck`. It changes nothing.
+//! Read-only offline check of the Raft journal and snapshot, for `weir fsck`.
 
 use std::{io, sync::Arc};
 
@@ -10,10 +10,10 @@ use weir_core::{
 
 use super::{LogConfig, LogStore, snapshot::Snapshots};
 
-/// Reads the Raft files of a stopped node, and returns one line for each damage. What a crash
-/// leaves behind is none. `has_run` is `true` if the node must have a journal. Blocks.
+/// Checks the Raft files of a stopped node, and returns one line for each problem. The normal
+/// leftovers of a crash are not reported. Set `has_run` if the node must have a journal. Blocks.
 ///
-/// Fails if the check is impossible, as with files of another version.
+/// Fails if the files cannot be checked, for example because another version wrote them.
 pub fn check_files(disk: Arc<dyn Disk>, has_run: bool) -> io::Result<Vec<String>> {
     let disk: Arc<dyn Disk> = Arc::new(DryRun(disk));
     let config = LogConfig::default();
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
     use crate::raft::types::Vote;
 
-    /// A journal with some votes, each in a batch of its own.
+    /// Returns a disk whose journal contains several votes, each written in its own batch.
     async fn voted() -> SimDisk {
         let disk = SimDisk::new();
         let mut config = LogConfig::default();

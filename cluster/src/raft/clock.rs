@@ -1,12 +1,12 @@
 //! Cluster time: the median of the voters' wall clocks.
 //!
-//! Every response between Raft nodes carries the responder's clock, so a leader knows a majority
-//! of them from its election on. It writes the median into each command that depends on the
-//! time, and tells it to its followers.
+//! Every response between Raft nodes carries the responder's clock, so a leader knows the clocks of
+//! a majority as soon as it is elected. It writes the median into each time-dependent command, and
+//! reports it to its followers.
 //!
-//! The tempting alternative, the leader's own clock, lets one machine with the wrong year end
-//! every timed pin as soon as it is elected. Cluster time is not forced to be monotonic either:
-//! one jump into the future could then never be corrected.
+//! The tempting alternative is to use the leader's own clock. Then one machine set to the wrong
+//! year would expire every timed pin as soon as it was elected. Cluster time is not forced to be
+//! monotonic either, because a single jump into the future could then never be corrected.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use weir_core::clock::WallClock;
 use weir_state::ClusterTime;
 
-/// Difference up to which this node's own clock is used. Readings of other clocks are rounded and
-/// late, so a good own clock is the more exact one.
+/// Maximum difference from another node's clock, in seconds, at which the local clock is used
+/// instead. Remote readings are rounded and delayed, so a correct local clock is more precise.
 const TOLERANCE_SECONDS: u64 = 5;
 
-/// This node's clock, and the latest readings of others. Clones share them.
+/// The local wall clock and the latest readings of other nodes' clocks. Clones share the readings.
 #[derive(Clone)]
 pub(crate) struct Clocks {
     me: u64,
@@ -30,9 +30,10 @@ pub(crate) struct Clocks {
 
 #[derive(Default)]
 struct Readings {
-    /// A node that has died still counts: its last reading runs on.
+    /// The latest clock reading of each node. A dead node still counts, because its last reading
+    /// keeps advancing.
     nodes: BTreeMap<u64, Reading>,
-    /// Cluster time as a leader reported it.
+    /// The cluster time that a leader last reported.
     leader: Option<Reading>,
 }
 
@@ -79,13 +80,14 @@ impl Clocks {
         self.readings.lock().leader = Some(Reading::new(cluster_time));
     }
 
-    /// Cluster time on a follower; none before a leader has reported it.
+    /// Returns the cluster time as a follower sees it, or `None` if no leader has reported it yet.
     pub(crate) fn as_follower(&self) -> Option<u64> {
         let leader = self.readings.lock().leader;
         leader.map(|reading| reading.now(self.own()))
     }
 
-    /// Cluster time on the leader of these voters.
+    /// Returns the cluster time as the leader computes it: the lower and upper median of the clocks
+    /// of `voters`.
     pub(crate) fn as_leader(&self, voters: impl Iterator<Item = u64>) -> ClusterTime {
         let own = self.own();
         let readings = self.readings.lock();
@@ -113,7 +115,7 @@ mod tests {
         for (id, clock) in (1..).zip(others) {
             clocks.record(id, *clock);
         }
-        // No voter.
+        // Node 9 is not a voter.
         clocks.record(9, 0);
         let time = clocks.as_leader(0..5);
         (time.earliest, time.latest)

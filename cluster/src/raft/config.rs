@@ -1,29 +1,29 @@
-//! Raft settings: `[raft]` of `weir.toml`.
+//! Raft settings: the `[raft]` section of `weir.toml`.
 
 use serde::{Deserialize, Serialize};
 use weir_core::{NodeId, types::units::deserialize::milliseconds};
 
 use crate::raft::consensus::QUEUE_LIMIT;
 
-/// Timing and snapshots of Raft. Use the same values on all nodes.
+/// Timing and snapshot settings for Raft. Use the same values on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftConfig {
     /// Milliseconds between the leader's heartbeats.
     #[serde(deserialize_with = "milliseconds")]
     pub heartbeat_ms: u64,
-    /// Milliseconds of silence after which a node may call an election, at least
-    /// and at most; each node draws its own between them. Shorter finds a dead
-    /// leader sooner; too short, and a disk that stalls costs an election. At
-    /// least three heartbeats, and ten times what an fsync takes here.
+    /// Lower bound of the election timeout, in milliseconds. Each node picks a random timeout
+    /// between this and `election_max_ms`, and may start an election after hearing nothing for that
+    /// long. A shorter timeout detects a dead leader sooner, but if it is too short, a stalled disk
+    /// causes an election. Use at least three heartbeats, and ten times the duration of an fsync.
     #[serde(deserialize_with = "milliseconds")]
     pub election_min_ms: u64,
     #[serde(deserialize_with = "milliseconds")]
     pub election_max_ms: u64,
-    /// Log entries after which a snapshot is made and the log cut; each node adds
-    /// up to half of it, so that they do not write all refs at the same time.
-    /// Fewer make a restart quicker; more let a node that was away catch up
-    /// without a snapshot.
+    /// Number of log entries after which a snapshot is taken and the log is compacted. Each node
+    /// adds up to 50%, so that the nodes do not all write their refs at the same time. A lower
+    /// value makes restarts faster. A higher value lets a node that was down catch up without a
+    /// snapshot.
     pub snapshot_entries: u64,
 }
 
@@ -39,7 +39,7 @@ impl Default for RaftConfig {
 }
 
 impl RaftConfig {
-    /// Invalid values, as key and message.
+    /// Validates the settings, and returns the key and an error message for each invalid value.
     #[must_use]
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let mut faults = Vec::new();
@@ -72,8 +72,9 @@ impl RaftConfig {
         faults
     }
 
-    /// Entries between two snapshots of one node. Its share follows from its id:
-    /// ids are drawn, so shares differ, and intervals that differ drift apart.
+    /// Returns the number of log entries between two snapshots on node `me`. The amount added to
+    /// `snapshot_entries` is derived from the node id. Ids are random, so the intervals differ and
+    /// the nodes' snapshots drift apart.
     fn entries_between(&self, me: NodeId) -> u64 {
         const SHARES: u64 = 1_024;
         self.snapshot_entries + self.snapshot_entries * (me.0 % SHARES) / (2 * SHARES)
@@ -86,29 +87,30 @@ impl RaftConfig {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.entries_between(me)),
-            // Left to `super::log::compaction`.
+            // `super::log::compaction` purges the log instead of openraft.
             max_in_snapshot_log_to_keep: u64::MAX,
-            // Until the gate opens. A founder that catches up passes the time when it voted alone.
+            // Elections are disabled until the gate opens. While the founding node catches up, it
+            // replays memberships in which it was the only voter.
             enable_elect: false,
-            // A node that comes back must not unseat a leader that others follow.
+            // A returning node must not depose a leader that the others still follow.
             enable_pre_vote: Some(true),
-            // A leader without a majority would keep nodes that its heartbeats
-            // reach from electing another: it pauses them for as long as a lease
-            // and an election take, now and then.
+            // The heartbeats of a leader without a majority would prevent the nodes that receive
+            // them from electing a new one. So it periodically suspends them for the duration of a
+            // lease plus an election.
             quorum_loss_probe_interval: Some(2 * self.election_max_ms),
-            // A log that has become shorter passes the check-in only where no
-            // leader knew better. Then the leader sends it again what it lacks;
-            // the alternative, to stop the leader, harms the others too.
+            // A node whose log has shrunk only passes the check-in if no leader could detect that.
+            // The leader then resends the missing entries. The alternative, stopping the leader,
+            // would harm the other nodes too.
             allow_log_reversion: Some(true),
-            // A leader that starts again may have lost entries that others hold:
-            // it would give their places in its old term to other entries.
+            // A restarted leader may have lost entries that other nodes hold. If it resumed its old
+            // term, it would reuse their log ids for different entries.
             enable_leader_restore: Some(false),
-            // Our own deadlines bound it (`super::transport`).
+            // Snapshot transfers are bounded by the deadlines in `super::transport` instead.
             install_snapshot_timeout: 600_000,
             max_payload_entries: 1_024,
-            // Each advance of the commit index takes a place until it is applied,
-            // and where there is none left Raft itself stands still. No more
-            // proposals than this wait on one node.
+            // Each advance of the commit index occupies a slot in this channel until it is applied,
+            // and Raft stalls when the channel is full. At most this many proposals are queued on
+            // one node.
             state_machine_channel_size: Some(QUEUE_LIMIT as u64),
             ..openraft::Config::default()
         }

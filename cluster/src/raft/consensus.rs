@@ -1,11 +1,13 @@
-//! [`Consensus`] over Raft.
+//! Implementation of [`Consensus`] on top of Raft.
 //!
-//! Proposals go by [`proposals`](crate::raft::proposals), read barriers by its
+//! Proposals are handled by [`proposals`](crate::raft::proposals), and read barriers by
 //! [`read_index`](crate::raft::proposals::read_index).
 //!
-//! Invariants: a proposal keeps its request id however often it is sent, so it
-//! is applied once; a caller is answered when its entry is applied here; a
-//! barrier is answered by a round that began after it was asked for.
+//! Invariants:
+//!
+//! - A proposal keeps its request id when it is resent, so it is applied only once.
+//! - A caller gets its response once the entry has been applied on this node.
+//! - A read barrier is only completed by a round that started after the barrier was requested.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -44,24 +46,24 @@ use crate::raft::{
     types::{LogId, Proposal, TypeConfig},
 };
 
-/// Most proposals that are queued; beyond it callers wait.
+/// Maximum number of queued proposals. Further callers wait.
 pub(crate) const QUEUE_LIMIT: usize = 8_192;
-/// Most bytes of text in one proposal. The log, messages and batches of the rows are
-/// bounded by multiples of it; the services' own limits are below it.
+/// Maximum number of bytes of text in one proposal. The size limits of the log, of messages and of
+/// row batches are multiples of this value, and the services' own limits are lower.
 pub(crate) const PROPOSAL_BYTES: usize = 4 << 20;
 
-/// Deadline of one message to the leader. Less than the patience of callers, so that
-/// another node can be asked if the leader is silent.
+/// Deadline of one request to the leader. It is shorter than the callers' timeout, which leaves
+/// time to try another node if the leader does not respond.
 pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Shortest wait of a call. With less than a round takes nothing would be agreed any more, not
-/// even a longer patience.
+/// Lower bound of the timeout for proposals and read barriers. With a timeout shorter than one Raft
+/// round nothing could be committed, not even a change that raises the timeout.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The next step when a majority does not respond.
+/// Advice appended to messages about an unresponsive majority.
 pub(crate) const IF_LOST: &str = "if the majority is permanently lost, see `weir recover --help`";
 
-/// Raft on this node.
+/// This node's running Raft instance.
 pub struct RaftConsensus {
     pub(crate) me: NodeId,
     pub(crate) raft: Raft,
@@ -74,27 +76,28 @@ pub struct RaftConsensus {
     pub(crate) clocks: Clocks,
     pub(crate) unknown_voter: UnknownVoter,
     pub(crate) removal_notice: RemovalNotice,
-    /// Shortest election timeout: no other node is elected sooner after this leader was
-    /// answered.
+    /// Minimum election timeout. After a majority has responded to this leader, no other node can
+    /// be elected for this long.
     pub(crate) election_min: Duration,
     pub(super) liveness: LeaderLiveness,
-    /// Time without a majority after which a leader is not reported any more.
+    /// How long a leader is still reported after a majority last acknowledged it.
     pub(super) liveness_limit: Duration,
     pub(super) proposals: mpsc::Sender<Pending>,
     pub(super) barriers: mpsc::Sender<Waiter<()>>,
-    /// Permits for snapshots that are being received.
+    /// Permits that limit how many snapshots are received concurrently.
     pub(super) receiving: Arc<Semaphore>,
     pub(super) appending: Arc<RwLock<()>>,
     pub(super) in_flight: InFlight,
-    /// Taken when Raft stops. A blocking mutex: held for one `take`.
+    /// Raft's threads, which are taken out on shutdown. A blocking mutex, held only for that
+    /// `take`.
     pub(super) threads: Mutex<Option<Threads>>,
 }
 
-/// Channel to a caller that waits for an answer.
+/// Channel that delivers a result to a waiting caller.
 pub(crate) type Waiter<T> = oneshot::Sender<Result<T, Error>>;
 
 impl RaftConsensus {
-    /// Calls `told` with each term in which this node leads, until Raft stops.
+    /// Calls `told` with each term in which this node is the leader, until Raft stops.
     #[cfg(all(test, tokio_unstable))]
     pub(crate) async fn tell_terms_led(&self, told: impl Fn(u64)) {
         let mut changes = self.raft.metrics();
@@ -109,12 +112,12 @@ impl RaftConsensus {
         }
     }
 
-    /// Raft's gRPC service, for the peer listener.
+    /// Returns Raft's gRPC service, to be served on the peer listener.
     pub fn service(&self) -> RaftServer<Service> {
         into_server(self.handler())
     }
 
-    /// Handler of Raft's messages from other nodes.
+    /// Returns the handler for Raft messages from other nodes.
     pub(crate) fn handler(&self) -> Service {
         Service {
             cluster: self.cluster,
@@ -147,18 +150,18 @@ impl RaftConsensus {
         drop(self.threads().take());
     }
 
-    /// Stops Raft, and waits until none of its threads writes a file any more.
+    /// Stops Raft, and waits until its threads have finished writing files.
     pub async fn shutdown_and_join(&self) {
         let threads = self.threads().take();
         self.shutdown().await;
         if let Some(threads) = threads {
-            // An error only when the runtime shuts down.
+            // This only fails when the runtime is shutting down.
             let _ = blocking::run(move || threads.join()).await;
         }
     }
 
-    /// The reason why this node does not vote, or cannot have anything agreed although there is a
-    /// leader; none if neither is the case.
+    /// Returns the reason why this node does not vote, or cannot commit changes although there is a
+    /// leader. Returns `None` if it can do both.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         if let Err(error) = self.metrics().running_state {
@@ -168,17 +171,17 @@ impl RaftConsensus {
         restriction.or_else(|| self.contact.fault().map(|(_, fault)| fault.to_string()))
     }
 
-    /// Fails while this node's refs are missing, or may not be those of the cluster.
+    /// Fails while this node's refs are missing or may differ from the cluster's.
     pub(crate) fn check_refs(&self) -> Result<(), Error> {
         self.network.require(Stage::serves_refs)
     }
 
-    /// The last entry that is on this node's disk.
+    /// Returns the id of the last log entry that has been flushed to this node's disk.
     pub(crate) fn last_flushed(&self) -> Option<LogId> {
         self.raft.watch_log_progress().get()?.last_log_id
     }
 
-    /// A copy of Raft's metrics, so that nothing is locked while they are read.
+    /// Returns a copy of Raft's metrics, so that the caller holds no lock while reading them.
     pub(crate) fn metrics(&self) -> openraft::RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
@@ -188,8 +191,9 @@ impl RaftConsensus {
         Duration::from_millis(patience_ms.into()).max(MIN_TIMEOUT)
     }
 
-    /// The leader, or else any other node, which may know it. A node whose address
-    /// changed gets no message from a leader until it has announced the new one.
+    /// Returns the known leader, or else a random other node, which may know the leader. The
+    /// fallback is needed because a node whose address has changed hears from no leader until it
+    /// has announced the new address.
     pub(crate) fn probable_leader(&self) -> Option<u64> {
         self.leader().or_else(|| {
             let nodes = self.addresses.nodes(&self.machine.state().borrow());
@@ -202,12 +206,12 @@ impl RaftConsensus {
         *self.machine.applied().borrow()
     }
 
-    /// The last known leader, whether or not a majority still follows it.
+    /// Returns the last known leader, whether or not a majority still follows it.
     pub(crate) fn leader(&self) -> Option<u64> {
         leader_of(&self.raft.metrics().borrow_watched())
     }
 
-    /// Queues a request and waits for its answer, for as long as the settings allow.
+    /// Queues a request and waits for its response, up to the timeout in the cluster settings.
     async fn ask<T, W>(
         &self,
         doing: &'static str,
@@ -220,7 +224,7 @@ impl RaftConsensus {
             node: self.me,
             cause: "raft on this node has stopped; restart the node, or use another".into(),
         };
-        // Nothing is applied here any more, so there is nothing to wait for.
+        // This node no longer applies entries, so waiting would be pointless.
         if self.metrics().running_state.is_err() {
             return Err(stopped());
         }
@@ -358,8 +362,8 @@ impl Consensus for RaftConsensus {
     }
 }
 
-/// The last known leader; none if Raft has stopped on this node, since that is
-/// outdated then.
+/// Returns the last known leader, or `None` if Raft has stopped on this node and its information is
+/// therefore stale.
 fn leader_of(metrics: &openraft::RaftMetrics<TypeConfig>) -> Option<u64> {
     match &metrics.running_state {
         Ok(()) => metrics.current_leader,

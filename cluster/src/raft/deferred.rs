@@ -1,10 +1,10 @@
-//! [`Consensus`] of a process whose Raft may still be starting.
+//! A [`Consensus`] implementation that is usable while Raft is still starting.
 //!
-//! Opening refs takes as long as there are refs, and minutes where a power cut took
-//! them. Blobs need none of it: from the first moment on they are served by the
-//! cached cluster state ([`StateCache`]). Calls that need refs or a majority wait
-//! for Raft, for as long as callers wait through an election, and then end in an
-//! error that sends the caller to another node.
+//! The time to open the ref store grows with the number of refs, and reaches minutes if it must be
+//! rebuilt after a power failure. Blob requests do not need it: they are served from the start,
+//! using the cached cluster state ([`StateCache`]). Calls that need refs or a majority wait for
+//! Raft, with the same timeout as during an election. They then fail with an error that directs the
+//! caller to another node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ pub struct DeferredConsensus {
 impl DeferredConsensus {
     pub(crate) const OPENING: &str = "this node has just started and is still opening its refs";
 
-    /// Creates it for a node on which Raft is then started with the same `state_cache`.
+    /// Creates the handle. Raft must later be started with the same `state_cache`.
     #[must_use]
     pub fn new(me: NodeId, state_cache: StateCache) -> Arc<Self> {
         let raft = watch::Sender::new(None);
@@ -46,30 +46,31 @@ impl DeferredConsensus {
         })
     }
 
-    /// Sets Raft, once it has started or started again: waiting calls go on.
+    /// Installs the Raft instance after a start or restart, which resumes the waiting calls.
     pub fn started(&self, raft: Arc<RaftConsensus>) {
         self.raft.send_replace(Some(raft));
     }
 
-    /// The reason why this node takes no part in Raft; none if it does.
+    /// Returns the reason why this node does not participate in Raft, or `None` if it does.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let raft = self.raft();
         raft.map_or_else(|| Some(Self::OPENING.into()), |raft| raft.trouble())
     }
 
-    /// Raft, once it has started.
+    /// Returns the Raft instance, or `None` while it is still starting.
     #[must_use]
     pub fn raft(&self) -> Option<Arc<RaftConsensus>> {
         self.raft.borrow().clone()
     }
 
-    /// Raft's gRPC service, for the peer listener.
+    /// Returns Raft's gRPC service, to be served on the peer listener.
     pub fn service(self: &Arc<Self>) -> RaftServer<DeferredService> {
         into_server(DeferredService(Arc::clone(self)))
     }
 
-    /// Answers the check-in of another node; none while Raft is still starting here.
+    /// Responds to another node's check-in. Returns `None` while Raft is still starting on this
+    /// node.
     #[must_use]
     pub fn answer_check_in(&self, node: NodeId, start: &Start) -> Option<CheckIn> {
         self.raft()?.answer_check_in(node, start)
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
     use crate::raft::ref_store::tests::key;
 
-    /// A node whose refs take longer to open than callers wait.
+    /// Opening the ref store takes longer than the callers' timeout.
     #[tokio::test(start_paused = true)]
     async fn the_last_known_state_is_there_before_refs_are() {
         let disk = SimDisk::new();

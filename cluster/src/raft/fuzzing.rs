@@ -15,7 +15,7 @@ use super::{
     types::{Entry, Proposal, SnapshotMeta, TypeConfig, Vote},
 };
 
-/// Reads a value of Raft; the first byte says of which type.
+/// Fuzzes the decoding of Raft values. The first byte of the input selects the type.
 pub(crate) fn value(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else {
         return;
@@ -39,7 +39,7 @@ pub(crate) fn value(input: &[u8]) {
     check(bytes);
 }
 
-/// A value that can be read is written and read again as the same.
+/// Checks that a value that decodes successfully survives another encoding round trip.
 fn check<T: Codec>(bytes: &[u8]) {
     if let Ok(value) = decode::<T>(bytes) {
         let written = encode(&value);
@@ -48,7 +48,7 @@ fn check<T: Codec>(bytes: &[u8]) {
     }
 }
 
-/// Reads the key of a ref. No two texts stand for one key.
+/// Fuzzes the decoding of ref keys, and checks that each key has exactly one encoding.
 pub(crate) fn ref_key(input: &[u8]) {
     if let Ok(key) = decode_key(input) {
         assert_eq!(encode_key(&key), input, "{key:?}");
@@ -64,7 +64,7 @@ pub(crate) fn write_snapshot(disk: Arc<dyn Disk>, key: RefKey, row: Ref) -> io::
     Ok(())
 }
 
-/// Reads the newest snapshot to its end; returns the number of its refs.
+/// Reads the whole of the newest snapshot, and returns the number of refs in it.
 pub(crate) fn read_snapshot(disk: Arc<dyn Disk>) -> io::Result<usize> {
     let snapshots = Snapshots::open(disk)?;
     let Some((file, _)) = snapshots.newest()? else {

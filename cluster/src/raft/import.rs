@@ -1,9 +1,9 @@
 //! Import of a Raft log and a snapshot that were stored in another format.
 //!
-//! Terms, indices, the vote and uncommitted entries are kept. To Raft an import is therefore an
-//! ordinary restart: nodes that stopped at different positions need not agree on anything first.
+//! Terms, indices, the vote and uncommitted entries are preserved. To Raft an import is therefore
+//! an ordinary restart: nodes that stopped at different positions need not agree on anything first.
 //!
-//! Everything written is read back with the code that a node starts with, and compared.
+//! Everything written is verified by reading it back with the code that a node uses at startup.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +32,7 @@ use super::{
     types,
 };
 
-/// Encoded bytes of entries that share one sync.
+/// Number of bytes of encoded entries that are written with one sync.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Position of an entry in the log.
@@ -42,25 +42,25 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// The vote of a node.
+/// A node's Raft vote.
 #[derive(Clone, Copy, Debug)]
 pub struct Vote {
     pub term: u64,
     pub node: u64,
-    /// `true` if a majority has granted it.
+    /// `true` if a majority has granted the vote.
     pub committed: bool,
 }
 
-/// Raft's membership.
+/// A Raft membership configuration.
 #[derive(Clone, Debug)]
 pub struct Membership {
-    /// One set of voters, or two during a change.
+    /// The voter sets: normally one, and two during a membership change.
     pub voters: Vec<BTreeSet<u64>>,
     /// Peer addresses of voters and learners.
     pub nodes: BTreeMap<u64, String>,
 }
 
-/// Content of a log entry.
+/// The payload of a log entry.
 #[derive(Clone, Debug)]
 pub enum Payload {
     Blank,
@@ -68,33 +68,34 @@ pub enum Payload {
     Membership(Membership),
 }
 
-/// What a log stores besides its entries.
+/// The metadata that a log stores in addition to its entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Marks {
     pub vote: Option<Vote>,
-    /// The last entry that was removed after a snapshot.
+    /// The last entry that was purged from the log after a snapshot.
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
 }
 
-/// What a snapshot stores besides its refs.
+/// The data that a snapshot stores in addition to its refs.
 #[derive(Clone, Debug)]
 pub struct Header {
     pub last: Option<LogId>,
-    /// The entry that set the membership.
+    /// The log entry that set `membership`.
     pub membership_entry: Option<LogId>,
     pub membership: Membership,
     pub state: ClusterState,
-    /// Recently applied requests with their indices, in batches by their last index.
+    /// Recently applied requests with their log indices, grouped into batches. Each batch is paired
+    /// with its last index.
     pub recent: Vec<(u64, Vec<(u64, RequestId)>)>,
 }
 
-/// Opens the journal of a Raft log and changes no file, not even a torn tail. Blocks.
+/// Opens the journal of a Raft log read-only: not even a torn tail is truncated. Blocks.
 pub fn read_journal(disk: Arc<dyn Disk>, replay: Replay<'_>) -> Result<Journal, JournalError> {
     Journal::open(Arc::new(DryRun(disk)), JournalConfig::new("log"), replay)
 }
 
-/// Writes a log to a disk that has none, and verifies it. Blocks.
+/// Writes a Raft log to a disk that does not have one yet, and verifies it. Blocks.
 pub async fn write_log(
     disk: Arc<dyn Disk>,
     marks: Marks,
@@ -134,7 +135,7 @@ pub async fn write_log(
     if !batch.is_empty() {
         log.blocking_append(batch).await.map_err(io::Error::other)?;
     }
-    // Before the vote, whose sync covers it.
+    // Saved before the vote, so that the vote's sync makes both durable.
     log.save_committed(committed).await?;
     if let Some(vote) = &vote {
         log.save_vote(vote).await?;
@@ -158,8 +159,8 @@ pub async fn write_log(
     verified(is_same, "Raft log")
 }
 
-/// Writes a snapshot, verifies it, and returns the number of its refs. They have to be in
-/// ascending order of their keys. Blocks.
+/// Writes and verifies a snapshot, and returns the number of refs in it. `refs` must be sorted by
+/// key in ascending order. Blocks.
 pub fn write_snapshot(
     disk: Arc<dyn Disk>,
     header: Header,
@@ -219,7 +220,7 @@ struct Checksum {
 }
 
 impl Checksum {
-    /// Returns the encoded length of the value.
+    /// Adds a value to the checksum, and returns its encoded length.
     fn add(&mut self, value: &impl Codec) -> usize {
         let bytes = codec::encode(value);
         self.values += 1;

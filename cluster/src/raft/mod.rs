@@ -1,20 +1,20 @@
-//! [`Consensus`] over openraft, which no other module names.
+//! Implementation of [`Consensus`] with openraft. No other module uses that crate.
 //!
 //! ```text
 //!   consensus        Consensus over Raft: proposals, read barriers, state
 //!   startup          starts Raft, and a cluster on its first node
 //!   deferred         Consensus of a process whose Raft is still starting
-//!   proposals/       ways of a proposal and of a read barrier to the leader
-//!   membership/      who takes part and where: check-in, addresses, comparison with the leader, voters, leadership
+//!   proposals/       sends proposals and read barriers to the leader
+//!   membership/      check-in, addresses, comparison with the leader, voters, leadership
 //!   clock            cluster time, from the voters' clocks
 //!   log/             log and vote on disk; log compaction
 //!   state_machine/   applies committed entries
-//!   rows/            the applied state in a database
+//!   ref_store/       the applied state in a database
 //!   snapshot/        the applied state as a file: built, received, repaired
-//!   recovery/        the state of a stopped node, and a new cluster that begins with it
+//!   recovery/        the state of a stopped node, and a new cluster that starts from it
 //!   transport/       Raft's messages over gRPC
 //!   import           writes a log and a snapshot that were stored in another format
-//!   codec/           values of Raft as bytes, on disk and between nodes
+//!   codec/           encoding of Raft's values, on disk and between nodes
 //! ```
 
 mod check;

@@ -1,5 +1,5 @@
-//! Seeded async runtime of openraft for tests: Tokio, with random numbers from
-//! [`weir_core::entropy`], so that a simulation's seed decides elections too.
+//! An async runtime for openraft in tests. It is Tokio with random numbers from
+//! [`weir_core::entropy`], so that a simulation's seed also determines the elections.
 
 use std::{future::Future, time::Duration};
 
@@ -11,7 +11,7 @@ use weir_core::entropy;
 
 type Seeded = DeterministicRng<TokioRuntime>;
 
-/// Tokio with random numbers from [`entropy`].
+/// The Tokio runtime, with random numbers from [`entropy`].
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

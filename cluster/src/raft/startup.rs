@@ -1,7 +1,6 @@
-//! Startup of Raft on a node, and creation of a cluster on its first node.
+//! Starts Raft on a node, and creates a cluster on its first node.
 //!
-//! Raft runs on threads of its own, so that no amount of blob traffic delays a
-//! heartbeat.
+//! Raft runs on dedicated threads, so that blob traffic cannot delay a heartbeat.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -39,14 +38,14 @@ use crate::raft::{
     types::{LogId, RaftNode, TypeConfig},
 };
 
-/// Longest election timeouts without a majority after which a leader is not reported
-/// any more: a majority has had the time to elect another.
+/// A leader is no longer reported after this many maximum election timeouts without an
+/// acknowledgement from a majority. By then a majority has had time to elect another leader.
 const LIVENESS_TIMEOUTS: u64 = 2;
 
-/// Most snapshots received at once: each takes as much room as all refs do, twice.
+/// Maximum number of snapshots received concurrently. Each needs twice the disk space of all refs.
 const SNAPSHOTS_RECEIVED: usize = 1;
 
-/// Failure to start Raft.
+/// An error that prevents Raft from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("the applied state cannot be opened")]
@@ -61,19 +60,20 @@ pub enum StartError {
     Threads(#[source] io::Error),
 }
 
-/// What is known at a start about whether the node may vote.
+/// Determines at startup whether the node must check in or catch up before it may vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standing(Stage);
 
 impl Standing {
-    /// The standing at the start of a process.
+    /// Returns the standing for a new process, which must first catch up if `catch_up` is set.
     #[must_use]
     pub fn new(catch_up: Option<CatchUp>) -> Self {
         Self(catch_up.map_or(Stage::CheckingIn, Stage::AwaitingLeader))
     }
 
-    /// The standing with an empty log after a divergence. The leader was confirmed when it found
-    /// that, and cannot be confirmed again if most voters have diverged from it.
+    /// Returns the standing for a restart with an empty log after a divergence. The leader is not
+    /// confirmed again: it was confirmed when it found the divergence, and a second confirmation is
+    /// impossible if most voters have diverged from it.
     #[must_use]
     pub fn after(divergence: &Divergence) -> Self {
         let term = divergence.term;
@@ -81,7 +81,7 @@ impl Standing {
     }
 }
 
-/// Everything that Raft on a node is made of, but the log.
+/// Everything needed to start Raft on a node, except the log.
 #[derive(Clone)]
 pub struct Setup {
     pub cluster: ClusterId,
@@ -90,24 +90,24 @@ pub struct Setup {
     pub location: Location,
     pub standing: Standing,
     pub clock: WallClock,
-    /// Holds snapshots.
+    /// The disk that holds the snapshots.
     pub disk: Arc<dyn Disk>,
     /// Directory of the applied state.
     pub state_dir: PathBuf,
     pub dial: Dial,
-    /// Notified when another node answers that this one was removed.
+    /// Notified when another node responds that this one was removed.
     pub removal_notice: RemovalNotice,
-    /// Last known cluster state; kept up to date from now on.
+    /// The last known cluster state. Raft keeps it up to date once it has started.
     pub state_cache: StateCache,
-    /// Told of refs that are removed.
+    /// Callback that is notified when refs are removed.
     pub removed_refs: RemovedRefsSink,
 }
 
-/// Raft's own threads. May be dropped anywhere: nobody waits for them to end.
+/// Raft's dedicated threads. Dropping this does not wait for them, so it is safe in async code.
 pub(super) struct Threads(Option<Runtime>);
 
 impl Threads {
-    /// Blocks until they have ended.
+    /// Blocks until the threads have exited.
     pub(super) fn join(mut self) {
         drop(self.0.take());
     }
@@ -128,10 +128,10 @@ async fn history(setup: &Setup, log: &mut LogStore) -> Result<LogHistory, StartE
 }
 
 impl RaftConsensus {
-    /// Starts Raft on this node. The peer listener has to serve [`Self::service`] for
-    /// others to reach it.
+    /// Starts Raft on this node. The peer listener must serve [`Self::service`] so that other nodes
+    /// can reach it.
     pub fn start(setup: Setup, log: LogStore) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
-        // An `async fn` is compiled in each crate that awaits it, and all of openraft with this one.
+        // An `async fn` would be compiled in each crate that awaits it, along with all of openraft.
         Self::start_on_own_threads(setup, log).boxed()
     }
 
@@ -163,7 +163,7 @@ impl RaftConsensus {
         self.threads.lock()
     }
 
-    /// Starts Raft on the runtime of the caller, with rows in memory.
+    /// Starts Raft on the caller's runtime, with an in-memory ref store.
     #[cfg(all(test, tokio_unstable))]
     pub(crate) async fn start_simulated(
         setup: Setup,
@@ -226,7 +226,7 @@ impl RaftConsensus {
         .await
         .map_err(Box::new)?;
         wait_for_log_metrics(&raft, ended.last_log_id).await;
-        // It may not have been read since it was written, perhaps for months.
+        // Verify the snapshot, which may not have been read since it was written months ago.
         machine.snapshots().request_check();
         background::spawn("snapshot-repair", |task| repair::run(machine.clone(), task));
         background::spawn("ref-compaction", |task| machine.clone().keep_compact(task));
@@ -273,9 +273,10 @@ impl RaftConsensus {
         Ok(this)
     }
 
-    /// Creates the cluster with this node alone and with these access rules, or goes on where
-    /// an earlier call was cut off. Only for the node that `weir init` made, and only if it
-    /// [may vote](Self::may_vote): one that has lost its log would found a second cluster.
+    /// Creates a cluster with this node as its only member and with the given access rules, or
+    /// resumes an interrupted earlier call. Call it only on the node that `weir init` created, and
+    /// only if it [may vote](Self::may_vote): a node that has lost its log would create a second
+    /// cluster.
     pub async fn init_cluster(
         &self,
         settings: Settings,
@@ -289,7 +290,7 @@ impl RaftConsensus {
         if !self.raft.is_initialized().await.map_err(fatal)? {
             let nodes = std::collections::BTreeMap::from([(self.me.0, address)]);
             if let Err(error) = self.raft.initialize(nodes).await {
-                // Another call was first, which is as good.
+                // Another call initialized Raft first, which has the same result.
                 tracing::debug!(%error, "raft is initialized already");
             }
         }
@@ -307,7 +308,7 @@ impl RaftConsensus {
             },
             Command::AddMember { id, member },
         ] {
-            // Rejected if it was done before: both are done once.
+            // Each command is rejected if it was applied before, so repeating it is harmless.
             if let Response::Refused { reason } = self.propose(command).await? {
                 tracing::debug!(reason, "this part of the cluster was created before");
             }
@@ -316,7 +317,7 @@ impl RaftConsensus {
     }
 }
 
-/// `true` if a node knows no other that it could check in with.
+/// Returns `true` if this node knows no other node that it could check in with.
 fn is_alone(raft: &Raft, machine: &StateMachine, me: NodeId) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -326,9 +327,9 @@ fn is_alone(raft: &Raft, machine: &StateMachine, me: NodeId) -> bool {
     membership.nodes().all(|(id, _)| *id == me.0) && state.members.keys().all(|id| *id == me)
 }
 
-/// Waits until Raft's metrics show the log that it was started with, which ends at
-/// `last`. They begin empty: a node that checked in with that would be taken for
-/// an older copy of itself.
+/// Waits until Raft's metrics reflect the log that it was started with, which ends at `last`. The
+/// metrics are initially empty, and a node that checked in with them would be mistaken for an older
+/// copy of itself.
 async fn wait_for_log_metrics(raft: &Raft, last: Option<LogId>) {
     let last = last.map(|last| last.index);
     let mut changes = raft.metrics();

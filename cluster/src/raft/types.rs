@@ -1,8 +1,8 @@
-//! openraft's type parameters, as Weir sets them.
+//! Weir's type parameters for openraft.
 //!
-//! One Raft entry carries one [`Proposal`]; batching is the log's business
-//! (group commit) and openraft's (`client_write_many`), so that each proposal
-//! has a log index, and thus a revision, of its own.
+//! Each Raft entry carries one [`Proposal`], so that every proposal has its own log index and
+//! therefore its own revision. Batching is left to the log (group commit) and to openraft
+//! (`client_write_many`).
 //!
 //! A term has at most one leader (`leader_id_std`), as in the Raft paper.
 
@@ -11,7 +11,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use weir_state::{Command, Response, command::RequestId};
 
-/// A command with a request id, so that it is applied once however often it is sent.
+/// A command with a request id, which ensures that it is applied only once even if it is resent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proposal {
     pub request: RequestId,
@@ -75,9 +75,9 @@ impl fmt::Display for Proposal {
 
 /// A node in Raft's membership.
 ///
-/// The node table has the current address. The one here is that of the node when it
-/// was added; it serves only until the node table is applied, for a node whose applied
-/// state is being rebuilt.
+/// This holds the address that the node had when it was added; the node table has the current one.
+/// It is only used until the node table has been applied, for example while the applied state is
+/// being rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RaftNode {
     pub peer_address: String,

@@ -1,4 +1,4 @@
-//! Scenarios: membership changes while members are in trouble.
+//! Scenarios in which the membership changes while members are failing.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use super::{
 
 /// Time after which a dead member is removed.
 const AUTO_REMOVE: Duration = Duration::from_secs(600);
-/// Deadline of a handoff that waits for nobody.
+/// Deadline of a handoff that is not blocked by an unavailable node.
 const HANDOFF: Duration = Duration::from_secs(60);
 
-/// Nodes join one that is alone, while clients upload quickly and slowly.
+/// Nodes join a single-node cluster while clients make both fast and slow uploads.
 pub(crate) fn growth(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(1).await;
@@ -43,8 +43,8 @@ pub(crate) fn growth(seed: u64) -> Outcome {
     })
 }
 
-/// A member dies for good while blobs move to a node that has just joined, and
-/// another joined and was never started. Nobody is there to remove either.
+/// A member dies permanently while blobs move to a new node, and another member has joined but was
+/// never started. No operator removes either of them.
 pub(crate) fn death_in_a_handoff(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(4).await;
@@ -72,8 +72,8 @@ pub(crate) fn death_in_a_handoff(seed: u64) -> Outcome {
     })
 }
 
-/// A write of one node's journal fails, which ends its part in Raft, and then
-/// others join: blobs move without waiting for its restart.
+/// A journal write fails on one node, which stops Raft there, and then other nodes join. Blobs must
+/// move without waiting for that node to restart.
 pub(crate) fn journal_error(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(4).await;
@@ -96,7 +96,7 @@ pub(crate) fn journal_error(seed: u64) -> Outcome {
     })
 }
 
-/// Checks that a node takes an upload, and reads every acknowledged blob.
+/// Checks that a node accepts an upload and can read every acknowledged blob.
 async fn blobs_go_through(cluster: &Cluster, number: usize) {
     let Some(process) = cluster.process(number) else {
         return cluster
@@ -121,7 +121,7 @@ async fn push_for_a_while(cluster: &Cluster) {
     clients.stop().await;
 }
 
-/// Waits until the node that joined last is an owner, and no older epoch is alive.
+/// Waits until the most recently joined node is an owner and all older epochs have ended.
 async fn handed_off(cluster: &Cluster, limit: Duration) {
     let newest = cluster.running().last().copied().unwrap_or_default();
     let id = cluster.nodes()[&newest].identity.id;

@@ -1,7 +1,7 @@
-//! Scenario: beside the usual clients, one uploads and reads large blobs that share chunks.
+//! A scenario with an additional client that uploads and reads large blobs that share chunks.
 //!
-//! Only these runs have the chunking layer. Its extra messages would change what the seeds of all
-//! other runs mean.
+//! Only these runs include the chunking layer, because its extra messages would change the
+//! behaviour of every seed in the other runs.
 
 use bytes::Bytes;
 use rand::{Rng, seq::IndexedRandom};
@@ -22,12 +22,14 @@ use super::{
     simulate, under_faults,
 };
 
-/// Size of the blob that all others are variants of. The longest are cut in two windows.
+/// Size of the original blob, of which all others are variants. The longest span two chunking
+/// windows.
 const ORIGINAL_BYTES: usize = 5 << 19;
-/// Most blobs that are acknowledged in a run. Each is read through every node at the end.
+/// Maximum number of large blobs acknowledged in a run. Each is read through every node at the end.
 const BLOBS: usize = 6;
 
-/// As [`run`](super::run), with chunked blobs. The large blobs of the usual clients stay whole.
+/// Like [`run`](super::run), but with chunked blobs. The ordinary clients' large blobs are not
+/// chunked.
 pub(super) fn near_duplicates(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let cluster = cluster.with_chunking(ChunkingConfig {
@@ -71,7 +73,7 @@ struct Client {
 }
 
 impl Client {
-    /// One call through any node. The first is an upload.
+    /// Makes one call through a random node. The first call is always an upload.
     async fn call(&mut self) {
         let Some((number, process)) = self.cluster.any() else {
             return;
@@ -85,8 +87,8 @@ impl Client {
         }
     }
 
-    /// Uploads a prefix of the original with a few bytes inserted, checks that each part has its
-    /// copies at this moment, and points a ref at it.
+    /// Uploads a prefix of the original with a few bytes inserted, checks that each part already
+    /// has enough copies, and sets a ref to the blob.
     async fn push(&mut self, process: &Process) -> Result<String, Error> {
         let end = entropy::rng().random_range(LARGE_BYTES..=ORIGINAL_BYTES);
         let at = entropy::rng().random_range(0..end);
@@ -113,7 +115,7 @@ impl Client {
     }
 }
 
-/// Reads a range of an acknowledged blob, and compares it.
+/// Reads a random range of an acknowledged blob, and compares it with the expected bytes.
 async fn range(process: &Process, (blob, bytes): (Digest, Bytes)) -> Result<String, Error> {
     let offset = entropy::rng().random_range(0..blob.size);
     let length = entropy::rng().random_range(1..=blob.size - offset);
@@ -127,7 +129,7 @@ async fn range(process: &Process, (blob, bytes): (Digest, Bytes)) -> Result<Stri
     Ok(format!("{length} bytes at {offset} of {blob}"))
 }
 
-/// The list of a blob as the stores hold it, without any gateway.
+/// Reads a blob's chunk list directly from the stores, bypassing the gateways.
 async fn stored_list(cluster: &Cluster, blob: Digest) -> Result<ChunkList, Error> {
     let key = ListRecord::key(blob);
     let record = ListRecord::decode(key, &stored(cluster, key).await?)?;

@@ -1,4 +1,4 @@
-//! Simulated clients that push, fetch and read, and record the answers.
+//! Simulated clients that push, fetch and read, and record the responses.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ use super::{
 
 pub(super) const CLIENTS: usize = 4;
 const KEYS: u64 = 6;
-/// Time after which a client gives up.
+/// Timeout of a client's call.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Size of large blobs; above 1 MiB a blob goes as a stream.
+/// Size of a large blob. Blobs above 1 MiB are streamed.
 pub(super) const LARGE_BYTES: usize = (1 << 20) + 1_000;
 
-/// The key of a ref.
+/// Returns the ref key with the given number.
 pub(super) fn ref_key(key: u64) -> RefKey {
     RefKey::new(RefKind::Blob, "", format!("urn:{key}"), vec![])
 }
@@ -53,7 +53,7 @@ pub(super) fn start(cluster: &Cluster) -> Clients {
 }
 
 impl Clients {
-    /// Lets the calls under way end.
+    /// Stops the clients, after letting their current calls finish.
     pub(super) async fn stop(mut self) {
         self.stop.cancel();
         while let Some(ended) = self.tasks.join_next().await {
@@ -64,7 +64,7 @@ impl Clients {
     }
 }
 
-/// One call through one node. The client goes away with the node.
+/// Makes one call through a random node. The call is abandoned if that node stops.
 async fn call(cluster: &Cluster, client: usize) {
     let Some((number, process)) = cluster.any() else {
         return;
@@ -109,7 +109,7 @@ pub(super) async fn attempt(
         Some(Err(error)) => {
             recorder.record().counts.indeterminate += 1;
             no_lie(recorder, number, what, &error);
-            // Its text names times of this machine nowhere.
+            // The message contains no real timestamps, so the trace stays deterministic.
             error.to_string()
         }
         None => {
@@ -120,7 +120,7 @@ pub(super) async fn attempt(
     recorder.trace(format_args!("client {client} at {number}: {what}: {told}"));
 }
 
-/// Reports a violation if a node denies what is true.
+/// Reports a violation if a node calls valid data missing, corrupt or invalid.
 fn no_lie(recorder: &Recorder, number: usize, what: &str, error: &Error) {
     if matches!(
         error,
@@ -130,7 +130,7 @@ fn no_lie(recorder: &Recorder, number: usize, what: &str, error: &Error) {
     }
 }
 
-/// Uploads a blob, and points a ref at it.
+/// Uploads a blob, and sets a ref to it.
 async fn push(cluster: &Cluster, process: &Process) -> Result<String, Error> {
     let len = match entropy::rng().random_ratio(1, 40) {
         true => LARGE_BYTES,
@@ -141,7 +141,7 @@ async fn push(cluster: &Cluster, process: &Process) -> Result<String, Error> {
     point(cluster.recorder(), process, digest).await
 }
 
-/// Records an acknowledged blob, and checks that W copies are there at this moment.
+/// Records an acknowledged blob, and checks that a write quorum of copies already exists.
 fn acknowledged(cluster: &Cluster, process: &Process, digest: Digest) {
     let copies = cluster.copies(digest);
     let needed = process.gateway.view().write_quorum();
@@ -152,7 +152,7 @@ fn acknowledged(cluster: &Cluster, process: &Process, digest: Digest) {
     cluster.recorder().record().blobs.push(digest);
 }
 
-/// Uploads a blob over some seconds.
+/// Uploads a blob slowly, over several seconds.
 pub(super) async fn upload_slowly(cluster: Cluster) {
     let Some((number, process)) = cluster.any() else {
         return;
@@ -176,7 +176,7 @@ pub(super) async fn upload_slowly(cluster: Cluster) {
         .trace(format_args!("a slow client at {number}: {response:?}"));
 }
 
-/// Points a ref at a blob that is there.
+/// Sets a ref to an existing blob.
 async fn set(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     let digest = {
         let record = recorder.record();
@@ -191,7 +191,7 @@ pub(super) async fn point(
     digest: Digest,
 ) -> Result<String, Error> {
     let key = entropy::rng().random_range(0..KEYS);
-    // Unlike all others, which the history needs.
+    // The linearizability check needs every written value to be unique.
     let value = entropy::random::<u64>();
     let begun = recorder.record().history.write_begins(key, value);
     let command = Command::SetRefs {
@@ -217,7 +217,7 @@ pub(super) async fn point(
     }
 }
 
-/// Reads a ref behind a barrier.
+/// Reads a ref after a read barrier.
 async fn look(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     let key = entropy::rng().random_range(0..KEYS);
     let begun = recorder.record().history.read_begins();
@@ -241,7 +241,7 @@ async fn fetch(recorder: &Recorder, process: &Process) -> Result<String, Error> 
     Ok(format!("{digest}"))
 }
 
-/// Calls `find_missing` for some blobs; on an error they count as missing.
+/// Calls `find_missing` for some blobs. After an error, they all count as missing.
 async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
     let asked: Vec<Digest> = {
         let record = recorder.record();

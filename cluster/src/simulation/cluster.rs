@@ -1,5 +1,4 @@
-//! Simulated cluster: its nodes, the phases of a run, and the state it must reach
-//! in the end.
+//! The simulated cluster: its nodes, the phases of a run, and the final state that it must reach.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,15 +29,15 @@ use super::{
 };
 use crate::raft::{Barred, RaftConfig};
 
-/// Deadline for a cluster without faults to be whole.
+/// Deadline for a cluster without faults to converge.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const ZONES: usize = 3;
 
-/// A cluster. Clones are the same.
+/// A simulated cluster. Clones refer to the same cluster.
 #[derive(Clone)]
 pub(super) struct Cluster {
     recorder: Recorder,
-    /// Configuration of Raft in nodes that are added.
+    /// The Raft configuration for newly added nodes.
     raft: RaftConfig,
     chunking: Option<ChunkingConfig>,
     pub(super) network: Network,
@@ -48,12 +47,12 @@ pub(super) struct Cluster {
 
 pub(super) struct Node {
     pub(super) identity: Arc<Identity>,
-    /// Its volume while no process runs.
+    /// The node's volume while its process is not running.
     volume: Option<Volume>,
     process: Option<Process>,
-    /// It was removed, or its volume is lost: it does not come back.
+    /// `true` if the node was removed or lost its volume, and will not restart.
     pub(super) gone: bool,
-    /// `true` if it may learn that it was removed.
+    /// `true` if the node is expected to learn that it was removed.
     may_go: bool,
 }
 
@@ -69,12 +68,12 @@ impl Cluster {
         }
     }
 
-    /// The same cluster, whose nodes configure Raft like this.
+    /// Sets the Raft configuration of the cluster's nodes.
     pub(super) fn with_raft(self, raft: RaftConfig) -> Self {
         Self { raft, ..self }
     }
 
-    /// The same cluster, whose nodes have the chunking layer.
+    /// Enables the chunking layer on the cluster's nodes.
     pub(super) fn with_chunking(self, config: ChunkingConfig) -> Self {
         let chunking = Some(config);
         Self { chunking, ..self }
@@ -88,7 +87,7 @@ impl Cluster {
         self.nodes.lock()
     }
 
-    /// Founds the cluster with so many nodes and waits until it is whole.
+    /// Creates a cluster of `count` nodes and waits until it has converged.
     pub(super) async fn begin(&self, count: usize) {
         let settings = Settings {
             replicas: 3,
@@ -98,7 +97,7 @@ impl Cluster {
         };
         let first = self.add(Some(settings));
         self.start(first).await;
-        // Before it is founded, nobody can be entered in the node table.
+        // No node can be added to the node table before the cluster has been created.
         let founded = || {
             self.process(first)
                 .is_some_and(|process| process.has_announced())
@@ -145,14 +144,14 @@ impl Cluster {
         Command::AddMember { id, member }
     }
 
-    /// Notes that a node is about to be removed.
+    /// Records that a node is about to be removed.
     pub(super) fn expect_to_go(&self, number: usize) {
         if let Some(node) = self.nodes().get_mut(&number) {
             node.may_go = true;
         }
     }
 
-    /// Starts a node's process, unless it runs or is gone.
+    /// Starts a node's process, unless it is already running or has been retired.
     pub(super) async fn start(&self, number: usize) {
         let (identity, volume) = {
             let mut nodes = self.nodes();
@@ -176,14 +175,14 @@ impl Cluster {
         }
     }
 
-    /// Starts a process of a node on another volume than its own.
+    /// Starts a process with a node's identity on a different volume.
     pub(super) async fn start_copy(&self, number: usize, volume: Volume) -> Option<Process> {
         let identity = Arc::clone(&self.nodes()[&number].identity);
         let started = node::start(&identity, volume, &self.network, &self.recorder).await;
         started.ok()
     }
 
-    /// Ends a node's process, with or without its power.
+    /// Stops a node's process, optionally by cutting its power.
     pub(super) fn end(&self, number: usize, power_cut: bool) {
         let mut nodes = self.nodes();
         let Some(node) = nodes.get_mut(&number) else {
@@ -205,14 +204,14 @@ impl Cluster {
         self.recorder.trace(format_args!("node {number} {how}"));
     }
 
-    /// Changes the volume of a node that does not run.
+    /// Modifies the volume of a stopped node.
     pub(super) fn change_volume(&self, number: usize, change: impl FnOnce(Volume) -> Volume) {
         if let Some(node) = self.nodes().get_mut(&number) {
             node.volume = node.volume.take().map(change);
         }
     }
 
-    /// Ends a node for ever.
+    /// Stops a node permanently.
     pub(super) fn retire(&self, number: usize) {
         self.end(number, false);
         if let Some(node) = self.nodes().get_mut(&number) {
@@ -221,14 +220,14 @@ impl Cluster {
         }
     }
 
-    /// Lets go of everything: processes know the network, and it knows them.
+    /// Drops all nodes, which breaks the reference cycle between the processes and the network.
     pub(super) fn forget(&self) {
         let nodes = std::mem::take(&mut *self.nodes());
         self.network.forget();
         drop(nodes);
     }
 
-    /// Removes a blob from every store, also of nodes that do not run.
+    /// Removes a blob from every store, including those of stopped nodes.
     pub(super) fn evict(&self, digest: Digest) {
         for node in self.nodes().values() {
             node.identity.store.remove(digest);
@@ -237,7 +236,7 @@ impl Cluster {
         self.recorder.trace(format_args!("{digest} is evicted"));
     }
 
-    /// Numbers of the nodes whose process runs.
+    /// Returns the numbers of the running nodes.
     pub(super) fn running(&self) -> Vec<usize> {
         let nodes = self.nodes();
         let running = nodes.iter().filter(|(_, node)| node.process.is_some());
@@ -256,20 +255,20 @@ impl Cluster {
         self.nodes().get(&number)?.process.clone()
     }
 
-    /// Copies of a blob, those on lost volumes included.
+    /// Returns the number of copies of a blob, including those on lost volumes.
     pub(super) fn copies(&self, digest: Digest) -> usize {
         let nodes = self.nodes();
         let holds = |node: &&Node| node.identity.store.contains(digest);
         nodes.values().filter(holds).count()
     }
 
-    /// Draws a running node.
+    /// Returns a random running node.
     pub(super) fn any(&self) -> Option<(usize, Process)> {
         let number = self.running().into_iter().choose(&mut entropy::rng())?;
         Some((number, self.process(number)?))
     }
 
-    /// Agreed state of the node that has applied most.
+    /// Returns the cluster state of the node that has applied the most entries.
     pub(super) fn state(&self) -> Arc<ClusterState> {
         let running = self.running();
         let processes = running.iter().filter_map(|number| self.process(*number));
@@ -278,8 +277,8 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Proposes a command through any node until it is answered; the error is a
-    /// rejection.
+    /// Proposes a command through random nodes until one responds. Returns the reason if it is
+    /// rejected.
     pub(super) async fn try_agree(&self, command: Command) -> Result<(), String> {
         loop {
             if let Some((_, process)) = self.any() {
@@ -306,7 +305,7 @@ impl Cluster {
         }
     }
 
-    /// Ends every fault, and starts what has ended.
+    /// Clears all faults and restarts the stopped nodes.
     pub(super) async fn heal(&self) {
         self.recorder.trace(format_args!("all is healed"));
         self.network.heal();
@@ -315,7 +314,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until all that was agreed is done, and each blob on its owners.
+    /// Waits until all committed changes are complete and each blob is on its owners.
     pub(super) async fn converge(&self) {
         let begun = Instant::now();
         loop {
@@ -336,7 +335,7 @@ impl Cluster {
         }
     }
 
-    /// Checks that every node which was barred had been removed.
+    /// Checks that only removed nodes were barred from Raft.
     pub(super) fn look_at_barred(&self) {
         for number in self.running() {
             let Some(barred) = self.process(number).and_then(|process| process.barred()) else {
@@ -400,7 +399,7 @@ impl Cluster {
         views.max_by_key(|view| view.epoch())
     }
 
-    /// Reads all that was acknowledged through every node.
+    /// Reads all acknowledged data through every node.
     pub(super) async fn read_all(&self) {
         let blobs = self.recorder.record().blobs.clone();
         let keys = self.recorder.record().history.keys();
@@ -444,7 +443,7 @@ pub(super) async fn read_blob(process: &Process, digest: Digest) -> Result<(), E
     Ok(())
 }
 
-/// Waits until `holds` is true; `false` if the limit was reached first.
+/// Waits until `holds` is true. Returns `false` if `limit` expires first.
 pub(super) async fn within(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
     let waiting = async {
         while !holds() {
@@ -454,7 +453,7 @@ pub(super) async fn within(limit: Duration, mut holds: impl FnMut() -> bool) -> 
     timeout(limit, waiting).await.is_ok()
 }
 
-/// A pause of about so many milliseconds.
+/// Sleeps for a random number of milliseconds in the given range.
 pub(super) async fn pause(millis: std::ops::Range<u64>) {
     let millis = entropy::rng().random_range(millis);
     sleep(Duration::from_millis(millis)).await;

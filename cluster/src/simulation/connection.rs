@@ -1,4 +1,4 @@
-//! Simulated connection: calls of one node at the services of another.
+//! A simulated connection, which carries one node's calls to another node's services.
 
 use std::{
     sync::Weak,
@@ -16,10 +16,10 @@ use tower::{Service, ServiceExt};
 
 use super::network::{Listener, Network};
 
-/// Messages of a stream that may wait between its two ends.
+/// Maximum number of stream messages buffered between the two ends.
 const AHEAD: usize = 4;
 
-/// A connection. Clones are the same.
+/// A simulated connection. Clones refer to the same connection.
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) network: Network,
@@ -47,7 +47,7 @@ impl Service<Request<Body>> for Connection {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (answer, answered) = oneshot::channel();
         if !self.broken.is_cancelled() {
-            // At the other side, which goes on for a while when the caller gives up.
+            // Serve the call in a separate task, which keeps running briefly if the caller cancels.
             tokio::spawn(self.clone().serve(request, answer));
         }
         async move { answered.await.map_err(|_| broke()) }.boxed()
@@ -55,10 +55,10 @@ impl Service<Request<Body>> for Connection {
 }
 
 impl Connection {
-    /// Runs a call at the other side, unless the connection breaks or the caller
-    /// gives up, which arrives as late as everything else.
+    /// Runs a call on the remote node, until it completes, the connection breaks or the caller
+    /// cancels. A cancellation is delayed like any other message.
     async fn serve(self, request: Request<Body>, mut answer: Answer) {
-        // All is over.
+        // The simulation has ended.
         let Some(far) = self.far.upgrade() else {
             return;
         };
@@ -72,7 +72,7 @@ impl Connection {
             let serving = far.services.clone().oneshot(request);
             let response = tokio::select! {
                 biased;
-                // Without power, nobody hears of it.
+                // A node that has lost power sends no error to the caller.
                 () = far.life.cancelled() => std::future::pending().await,
                 response = serving => response,
             };
@@ -92,11 +92,11 @@ impl Connection {
             response = serving => response,
         };
         let Ok(response) = response;
-        // Who has given up meanwhile does not hear it.
+        // The caller may have cancelled in the meantime.
         let _ = answer.send(response.map(|body| self.carry((to, from), what, body)));
     }
 
-    /// Carries what follows the first message of a call to the other side.
+    /// Forwards the remaining messages of a call to the other side, with simulated delays.
     fn carry(&self, (from, to): (usize, usize), what: String, mut body: Body) -> Body {
         let (sender, receiver) = mpsc::channel(AHEAD);
         let (network, broken) = (self.network.clone(), self.broken.clone());
@@ -121,7 +121,8 @@ impl Connection {
                 () = carrying => false,
             };
             if is_broken {
-                // Full or closed is as good: the end is seen either way.
+                // Even if the channel is full or closed, the receiver sees that the stream has
+                // ended.
                 let _ = sender.try_send(Err(broke()));
             }
         });

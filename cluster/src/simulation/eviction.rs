@@ -13,8 +13,8 @@ use super::{
     simulate,
 };
 
-/// While a node is down that may hold a blob, the refs to it stay; when it is back
-/// and has evicted it as well, they are removed on every node, and no others.
+/// The refs to a blob are retained while a node that may hold it is down. Once that node is back
+/// and has also evicted the blob, exactly those refs are removed on every node.
 pub(super) fn evicted(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let count = entropy::rng().random_range(3..=5);
@@ -48,7 +48,7 @@ pub(super) fn evicted(seed: u64) -> Outcome {
     })
 }
 
-/// The refs that a node has applied, and what they resolve to.
+/// Returns the refs that a node has applied, with the digest of each.
 fn refs(cluster: &Cluster, number: usize) -> Vec<(u64, Digest)> {
     let Some(process) = cluster.process(number) else {
         return Vec::new();

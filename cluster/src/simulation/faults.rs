@@ -1,16 +1,16 @@
-//! Random faults, one after the other and on top of each other.
+//! Injects random faults, which may overlap.
 
 use rand::{Rng, seq::IndexedRandom};
 use weir_core::entropy;
 
 use super::cluster::{Cluster, pause};
 
-/// Makes faults until it is dropped.
+/// Injects faults until the future is dropped.
 pub(super) async fn run(cluster: &Cluster) {
     loop {
         pause(200..3_000).await;
         one(cluster).await;
-        // More often than not the next comes to a cluster that has recovered.
+        // Usually let the cluster recover before the next fault.
         if entropy::rng().random_ratio(3, 5) {
             pause(500..5_000).await;
             cluster.heal().await;

@@ -1,14 +1,13 @@
-//! Linearizability check of refs, over the answers that clients got.
+//! Checks the responses that clients received for linearizability of refs.
 //!
-//! A revision is a place in the one order of all writes. So a key is
-//! linearizable if and only if revisions and values are one to one, nothing is
-//! read before it was written, and no call that began after another had ended
-//! got an older revision. A write without an answer may have happened at any
-//! time from its beginning on.
+//! A revision is a position in the total order of all writes. So a key is linearizable if and only
+//! if revisions and values correspond one to one, no value is read before it was written, and no
+//! call that started after another had finished returned an older revision. A write that got no
+//! response may have taken effect at any time after it started.
 
 use std::collections::BTreeMap;
 
-/// Calls of all clients, in the order of a counter that beginnings and ends share.
+/// The calls of all clients. A shared logical clock orders their starts and ends.
 #[derive(Default)]
 pub(super) struct History {
     now: u64,
@@ -17,17 +16,17 @@ pub(super) struct History {
 
 #[derive(Default)]
 struct Key {
-    /// Beginning of the write of each value.
+    /// The logical time at which the write of each value started.
     begun: BTreeMap<u64, u64>,
     calls: Vec<Call>,
 }
 
-/// A call that was answered.
+/// A call that received a response.
 struct Call {
     begun: u64,
     ended: u64,
     is_write: bool,
-    /// Revision and value; none if there was nothing to read.
+    /// The revision and value that the call observed, or `None` if the ref did not exist.
     seen: Option<(u64, u64)>,
 }
 
@@ -37,7 +36,7 @@ impl History {
         self.now
     }
 
-    /// A write of a value that nobody else writes begins.
+    /// Records the start of a write, whose value must be unique, and returns its logical time.
     pub(super) fn write_begins(&mut self, key: u64, value: u64) -> u64 {
         let now = self.tick();
         self.keys.entry(key).or_default().begun.insert(value, now);
@@ -70,12 +69,12 @@ impl History {
         self.keys.keys().copied().collect()
     }
 
-    /// Number of calls that were answered.
+    /// Returns the number of calls that received a response.
     pub(super) fn calls(&self) -> u64 {
         self.keys.values().map(|key| key.calls.len() as u64).sum()
     }
 
-    /// Answers that contradict each other.
+    /// Returns a description of each linearizability violation.
     pub(super) fn violations(&self) -> Vec<String> {
         let mut found = Vec::new();
         for (number, key) in &self.keys {
@@ -104,7 +103,7 @@ impl Key {
                 _ => found(format!("value {value} was read before it was written")),
             }
         }
-        // By end: the newest revision that was known when a call began.
+        // Sort the calls by end time, to find the newest revision known when each call started.
         let mut ended: Vec<(u64, u64)> = self
             .calls
             .iter()

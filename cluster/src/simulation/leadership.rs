@@ -1,4 +1,4 @@
-//! Scenarios: the leader that nodes report while some of them are cut off.
+//! Scenarios that check which leader the nodes report during a network partition.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,13 +16,13 @@ use super::{
 const NODES: usize = 5;
 /// Duration of the phase without faults.
 const QUIET: Duration = Duration::from_secs(5);
-/// Time until nodes that are cut off report no leader: two election timeouts.
+/// Time after which partitioned nodes must report no leader: two election timeouts.
 const SILENCE: Duration = Duration::from_millis(1_500);
-/// Time until another leader is elected.
+/// Time allowed for electing another leader.
 const ELECTION: Duration = Duration::from_secs(5);
 
-/// A minority is cut off, in turn with the leader and without: it reports no
-/// leader, and the majority reports one. Without faults all report the same.
+/// A minority is partitioned, alternately with and without the leader. It must report no leader,
+/// while the majority reports one. Without faults, all nodes report the same leader.
 pub(crate) fn minority(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let leader = begin(&cluster).await;
@@ -54,7 +54,8 @@ pub(crate) fn minority(seed: u64) -> Outcome {
     })
 }
 
-/// The leader reaches others, and no majority reaches it: another is elected.
+/// The leader can reach other nodes, but a majority cannot reach it, so another leader must be
+/// elected.
 pub(crate) fn leader_in_the_way(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let leader = begin(&cluster).await;
@@ -68,7 +69,7 @@ pub(crate) fn leader_in_the_way(seed: u64) -> Outcome {
                 cluster.network.cut(*other, leader);
             }
         } else {
-            // One goes on hearing it, and without that one there is no majority.
+            // One node still hears from the leader, and no majority is possible without that node.
             let ended = rest.pop_first().expect("there are five");
             cluster.end(ended, true);
             let between = rest.first().copied();
@@ -132,7 +133,7 @@ async fn elected(cluster: &Cluster, numbers: &BTreeSet<usize>) -> usize {
     leader().unwrap_or_default()
 }
 
-/// Number of the leader that a node reports.
+/// Returns the number of the node that node `number` reports as its leader.
 pub(super) fn known_leader(cluster: &Cluster, number: usize) -> Option<usize> {
     let leader: NodeId = cluster.process(number)?.consensus.roles().leader?;
     let nodes = cluster.nodes();

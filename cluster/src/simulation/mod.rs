@@ -1,30 +1,28 @@
 //! Deterministic simulation: whole clusters in one thread, on paused time, with one
 //! seed for everything.
 //!
-//! The code is the real one: openraft over our log and journal, the state
-//! machine, the upkeep of members, check-in, gateways and repair, the services
-//! with their encoded messages. The layers under it are simulated: the network
-//! (`network`: delays, cuts one way and both ways, connections that break), the disk
-//! of Raft (a [`SimDisk`](weir_core::testing::SimDisk) that loses power), the
-//! clock (Tokio's, paused), random numbers ([`weir_core::entropy`]) and threads
-//! ([`weir_core::blocking`]). The applied state's rows and the blobs are in memory: the
-//! store has tests of its own.
+//! The simulation runs the real code: openraft with Weir's log and journal, the state machine,
+//! membership reconciliation, check-in, gateways, repair, and the services with their encoded
+//! messages. The layers below are simulated: the network (`network`: delays, one-way and two-way
+//! partitions, broken connections), Raft's disk (a [`SimDisk`](weir_core::testing::SimDisk) that
+//! can lose power), the clock (Tokio's, paused), random numbers ([`weir_core::entropy`]) and
+//! threads ([`weir_core::blocking`]). The ref store and the blobs are held in memory, because the
+//! stores have their own tests.
 //!
-//! A run has three phases. While faults happen (`faults`) and an operator
-//! changes the cluster (`operator`), clients (`clients`) push, fetch and read.
-//! Then all is healed, and within a bounded time the cluster has to be led and
-//! each blob on its owners. At last all that was acknowledged is read through
-//! every node. Invariants are checked as the run goes on (`recorder`), and the
-//! answers to clients at the end (`history`).
+//! A run has three phases. First, clients (`clients`) push, fetch and read while faults are
+//! injected (`faults`) and an operator changes the cluster (`operator`). Then all faults are
+//! healed, and within a bounded time the cluster must have a leader and each blob must be on its
+//! owners. Finally, all acknowledged data is read through every node. Invariants are checked
+//! throughout the run (`recorder`), and the responses to clients at the end (`history`).
 //!
 //! The same run with the chunking layer and near-duplicate large blobs is in `chunks`.
 //!
-//! Scripts with a known course have these nodes as well; those about Raft are in `raft`.
+//! Scripted scenarios use the same simulated nodes. Those that test Raft are in `raft`.
 //!
-//! Every node also sweeps for refs whose blobs are gone. None may be removed in a
-//! run, since no store evicts, but where a script has them do so (`eviction`).
+//! Every node also sweeps for refs whose blobs are missing. Stores only evict in the `eviction`
+//! scenario, so no other run may remove a ref.
 //!
-//! The same seed gives the same run, with a trace that is equal byte by byte.
+//! The same seed always produces the same run, with a byte-identical trace.
 
 mod changes;
 mod chunks;
@@ -57,15 +55,15 @@ const FAULTS: std::ops::Range<u64> = 5_000..20_000;
 
 /// Result of a run.
 pub(crate) struct Outcome {
-    /// Each event, one a line, with its time in milliseconds.
+    /// One line for each event, with its time in milliseconds.
     pub(crate) trace: String,
-    /// Broken rules; none in a good run.
+    /// The invariants that were violated. Empty if the run passed.
     pub(crate) violations: Vec<String>,
     pub(crate) simulated: Duration,
     pub(crate) counts: recorder::Counts,
 }
 
-/// A run of a cluster under faults.
+/// Simulates a cluster under random faults.
 pub(crate) fn run(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         let count = entropy::rng().random_range(3..=5);
@@ -76,7 +74,7 @@ pub(crate) fn run(seed: u64) -> Outcome {
     })
 }
 
-/// Clients and an operator work while faults happen; then all faults are healed.
+/// Runs clients and an operator while faults are injected, and then heals all faults.
 async fn under_faults(cluster: &Cluster) {
     let clients = clients::start(cluster);
     let faults = Duration::from_millis(entropy::rng().random_range(FAULTS));
@@ -89,7 +87,7 @@ async fn under_faults(cluster: &Cluster) {
     clients.stop().await;
 }
 
-/// All nodes lose power at once, again and again, while clients work.
+/// All nodes repeatedly lose power at the same time while clients are active.
 pub(crate) fn power_cuts(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(3).await;
@@ -107,7 +105,7 @@ pub(crate) fn power_cuts(seed: u64) -> Outcome {
     })
 }
 
-/// Every connection breaks while nobody uses it.
+/// Every connection breaks while it is idle.
 pub(crate) fn broken_connections(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(4).await;
@@ -115,7 +113,7 @@ pub(crate) fn broken_connections(seed: u64) -> Outcome {
         cluster::pause(2_000..3_000).await;
         clients.stop().await;
         cluster.converge().await;
-        // Through every node, so that each has connections to all others.
+        // Read through every node, so that each has connections to all others.
         for _ in 0..3 {
             cluster.read_all().await;
             for number in cluster.running() {
@@ -125,8 +123,8 @@ pub(crate) fn broken_connections(seed: u64) -> Outcome {
     })
 }
 
-/// An older copy of a node's volume is started while it is cut off, and reaches the
-/// others later: it must not take part.
+/// An older copy of a node's volume starts during a partition, and reaches the other nodes later.
+/// It must not participate in Raft.
 pub(crate) fn older_copy(seed: u64) -> Outcome {
     simulate(seed, |cluster| async move {
         cluster.begin(3).await;
@@ -160,7 +158,7 @@ pub(crate) fn older_copy(seed: u64) -> Outcome {
     })
 }
 
-/// Runs a script on a cluster that has not begun.
+/// Runs a script on a cluster that has no nodes yet.
 fn simulate<F>(seed: u64, script: impl FnOnce(Cluster) -> F) -> Outcome
 where
     F: Future<Output = ()>,
@@ -187,7 +185,7 @@ where
         rest.forget();
         recorder.outcome()
     };
-    // What is dropped with it draws from the generator still.
+    // Drop the runtime first, because destructors of its tasks still use the random generator.
     drop(runtime);
     entropy::simulated::end();
     outcome

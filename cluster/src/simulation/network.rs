@@ -1,14 +1,13 @@
 //! Simulated network: calls over connections that can break.
 //!
-//! A call goes straight to the services of the other node, with its messages
-//! encoded, but late. Over a cut nothing arrives until it is healed, in one
-//! direction or both; nobody is told. A connection that breaks ends the calls
-//! on it at both sides. What one call says arrives whole and in order, as HTTP/2
-//! sees to that; calls may overtake each other.
+//! A call goes directly to the other node's services, with encoded messages and a delay. A
+//! partition silently holds messages, in one or both directions, until it is healed. A broken
+//! connection ends its calls on both sides. As with HTTP/2, the messages of one call arrive intact
+//! and in order, but calls may overtake each other.
 //!
-//! The tempting alternative, gRPC over pipes in memory, is ten times slower, and
-//! HTTP/2 reads the clock of the machine: no two runs are the same. The wire has
-//! tests of its own (`peer::tests`).
+//! The tempting alternative, gRPC over in-memory pipes, is ten times slower. HTTP/2 also reads the
+//! real clock, so runs would not be reproducible. The wire protocol has its own tests
+//! (`peer::tests`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +30,7 @@ use super::{connection::Connection, recorder::Recorder};
 /// Delay of a message, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 0..6;
 
-/// The network. Clones are the same.
+/// The simulated network. Clones refer to the same network.
 #[derive(Clone)]
 pub(super) struct Network {
     recorder: Recorder,
@@ -43,31 +42,31 @@ pub(super) struct Network {
 #[derive(Default)]
 struct State {
     listeners: BTreeMap<usize, Arc<Listener>>,
-    /// All listeners so far: messages are under way to those that have ended.
-    /// Connections do not own them, since they know connections.
+    /// Every listener created so far, because messages may still be in flight to stopped ones.
+    /// Connections cannot own them, since listeners refer to connections.
     kept: Vec<Arc<Listener>>,
     connections: Vec<(usize, usize, CancellationToken)>,
-    /// Directions in which nothing arrives.
+    /// Pairs of sender and receiver between which messages are blocked.
     cuts: BTreeSet<(usize, usize)>,
-    /// Nodes that reject connections, while their own calls go on.
+    /// Nodes that reject incoming connections, but can still make calls.
     firewalled: BTreeSet<usize>,
-    /// Nodes without power: silent until they are started again.
+    /// Nodes without power, which do not respond until they are restarted.
     dark: BTreeSet<usize>,
     /// Additional delay of messages from and to a node, in milliseconds.
     slow: BTreeMap<usize, u64>,
     /// Additional delay of every message, in milliseconds.
     latency: u64,
-    /// Attempts to open a connection.
+    /// Number of attempts to open a connection.
     dials: u64,
 }
 
-/// Services of a process until its life ends.
+/// The services of a running process.
 pub(super) struct Listener {
     pub(super) services: Routes,
     pub(super) life: CancellationToken,
 }
 
-/// The address of a node.
+/// Returns the simulated address of a node.
 pub(super) fn address(node: usize) -> String {
     format!("node{node}:1")
 }
@@ -105,17 +104,17 @@ impl Network {
         self.change(|state| state.slow.extend([(node, millis)]));
     }
 
-    /// Adds so much to the delay of every message, for good.
+    /// Adds a permanent delay, in milliseconds, to every message.
     pub(super) fn set_latency(&self, millis: u64) {
         self.change(|state| state.latency = millis);
     }
 
-    /// Number of attempts to open a connection so far.
+    /// Returns the number of attempts to open a connection so far.
     pub(super) fn dials(&self) -> u64 {
         self.state().dials
     }
 
-    /// Heals every cut and slow connection.
+    /// Removes all partitions, firewalls and per-node delays.
     pub(super) fn heal(&self) {
         self.change(|state| {
             state.cuts.clear();
@@ -124,7 +123,7 @@ impl Network {
         });
     }
 
-    /// Cuts a node's power: its peers notice nothing.
+    /// Cuts a node's power. Its peers are not notified.
     pub(super) fn darken(&self, node: usize) {
         self.change(|state| {
             state.dark.insert(node);
@@ -145,7 +144,7 @@ impl Network {
         });
     }
 
-    /// Ends a node's process: its connections break, new ones are rejected.
+    /// Simulates the exit of a node's process: its connections break, and new ones are rejected.
     pub(super) fn close(&self, node: usize) {
         self.change(|state| drop(state.listeners.remove(&node)));
         self.reset(node);
@@ -157,7 +156,7 @@ impl Network {
         drop(state);
     }
 
-    /// Starts to serve a node's process.
+    /// Registers the services of a node's process.
     pub(super) fn listen(&self, node: usize, listener: Listener) {
         self.reset(node);
         let listener = Arc::new(listener);
@@ -168,7 +167,7 @@ impl Network {
         });
     }
 
-    /// Function with which a process opens connections, until its life ends.
+    /// Returns the function with which a process opens connections, until `life` is cancelled.
     pub(super) fn dial(&self, from: usize, life: CancellationToken) -> Dial {
         let network = self.clone();
         Arc::new(move |address| {
@@ -216,7 +215,7 @@ impl Network {
         self.recorder.trace(format_args!("{from} > {to}: {what}"));
     }
 
-    /// Waits for the delay of a message, and longer while nothing arrives.
+    /// Waits for the simulated delay of a message, and for as long as its path is blocked.
     pub(super) async fn pass(&self, from: usize, to: usize) {
         let mut changed = self.changed.subscribe();
         let mut delay = self.state().latency + entropy::rng().random_range(DELAY_MS);
@@ -229,7 +228,7 @@ impl Network {
             sleep(Duration::from_millis(delay)).await;
         }
         while self.is_cut(from, to) {
-            // The sender is this network's.
+            // This cannot fail, because the network holds the sender.
             let _ = changed.changed().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Simulated node: its volume, which survives the process, and its process.
+//! A simulated node, which consists of a process and a volume that outlives it.
 
 use std::{
     path::Path,
@@ -49,25 +49,25 @@ use crate::raft::{
 
 const CLUSTER: ClusterId = ClusterId(42);
 
-/// Interval between rounds of repair. Shorter than in earnest, so that runs are
-/// short.
+/// Interval between repair rounds. It is shorter than in production, to keep runs short.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
-/// Unix second at which a cluster begins: late enough for a retention pass to be due.
+/// The Unix time at which a simulation starts. It is late enough for a retention pass to be due.
 pub(super) const BEGAN: u64 = 10 * 86_400;
-/// Interval between sweeps for refs whose blobs are gone: again and again in a run.
+/// Interval between sweeps for refs whose blobs are missing. It is short enough for many sweeps per
+/// run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
-/// Raft entries between snapshots. Few, so that snapshots are made and sent, and
-/// segments removed.
+/// Number of Raft entries between snapshots. It is low, so that runs build and send snapshots and
+/// remove log segments.
 const SNAPSHOT_ENTRIES: u64 = 80;
 const SEGMENT_BYTES: u64 = 16 << 10;
 const CACHE_BYTES: usize = 8 << 10;
 const SNAPSHOT_BYTES: u64 = 256 << 10;
 
-/// Content of a node's disk.
+/// The contents of a node's disk.
 #[derive(Clone)]
 pub(super) struct Volume {
     disk: SimDisk,
-    /// A cache: whole after a process has ended, gone after a power cut.
+    /// The ref store, which survives a process exit but is lost in a power cut.
     rows: Applied,
     boots: Vec<u64>,
     standing: Standing,
@@ -83,7 +83,7 @@ impl Volume {
         }
     }
 
-    /// The volume without its log and applied state.
+    /// Returns the volume without its log and applied state.
     pub(super) fn emptied(self) -> Self {
         Self {
             boots: self.boots,
@@ -92,7 +92,7 @@ impl Volume {
         }
     }
 
-    /// An independent copy of a volume on which no process runs.
+    /// Returns an independent copy of a volume that no process is using.
     pub(super) fn copy(&self) -> Self {
         Self {
             disk: self
@@ -106,7 +106,7 @@ impl Volume {
         Self { standing, ..self }
     }
 
-    /// The volume as it is now, or as a power cut leaves it.
+    /// Returns the volume's current contents, or what would remain of them after a power cut.
     fn left(&self, rows: &MemoryRefStore, power_cut: bool) -> Self {
         let keep = match power_cut {
             true => Keep::Sampled(entropy::random()),
@@ -131,14 +131,14 @@ pub(super) struct Identity {
     pub(super) member: Member,
     pub(super) founds: Option<Settings>,
     pub(super) raft: RaftConfig,
-    /// `None` leaves the chunking layer out.
+    /// The chunking configuration, or `None` to omit the chunking layer.
     pub(super) chunking: Option<ChunkingConfig>,
     pub(super) store: MemoryStore,
-    /// Seconds that its wall clock is ahead.
+    /// Number of seconds by which the node's wall clock is ahead.
     pub(super) clock_error: Arc<AtomicI64>,
 }
 
-/// Configuration of Raft in most runs.
+/// Returns the Raft configuration that most runs use.
 pub(super) fn raft_config() -> RaftConfig {
     RaftConfig {
         snapshot_entries: SNAPSHOT_ENTRIES,
@@ -146,13 +146,13 @@ pub(super) fn raft_config() -> RaftConfig {
     }
 }
 
-/// A running process. Clones are the same.
+/// A running process. Clones refer to the same process.
 #[derive(Clone)]
 pub(super) struct Process {
     pub(super) life: CancellationToken,
     pub(super) consensus: Arc<RaftConsensus>,
     pub(super) gateway: Replicated,
-    /// What clients and retention use: the gateway, or the chunking layer above it.
+    /// The blob interface for clients and retention: the gateway, or the chunking layer above it.
     pub(super) blobs: Arc<dyn ClusterBlobs>,
     announced: Arc<AtomicBool>,
     entered: Arc<AtomicBool>,
@@ -175,7 +175,7 @@ pub(super) async fn start(
     let life = CancellationToken::new();
     let (watching, watched) = (life.clone(), recorder.clone());
     let watcher = move |applied: &Applied| {
-        // A process that has ended may still work a little.
+        // A stopped process may still run briefly, and must not be recorded.
         if !watching.is_cancelled() {
             watched.applied(number, applied);
         }
@@ -318,45 +318,45 @@ pub(super) async fn start(
 }
 
 impl Process {
-    /// `true` once the cluster knows of its start.
+    /// Returns `true` once the process has announced its start to the cluster.
     pub(super) fn has_announced(&self) -> bool {
         self.announced.load(Ordering::Relaxed)
     }
 
-    /// `true` once it takes part in Raft.
+    /// Returns `true` once the process participates in Raft.
     pub(super) fn has_entered(&self) -> bool {
         self.entered.load(Ordering::Relaxed)
     }
 
-    /// Reason why it may not take part.
+    /// Returns the reason why the process may not participate in Raft, if any.
     pub(super) fn barred(&self) -> Option<Barred> {
         let barred = self.barred.lock();
         barred.ok().and_then(|barred| barred.clone())
     }
 
-    /// Makes the next write of its journal fail.
+    /// Makes the next journal write fail.
     pub(super) fn fail_journal(&self) {
         self.volume.disk.fail_write(1);
     }
 
-    /// Takes all free space from its disk: Raft has only what it reserved.
+    /// Fills the disk, which leaves Raft only the space that it has reserved.
     pub(super) fn fill_disk(&self) {
         self.volume.disk.set_capacity(0);
     }
 
-    /// `true` if a snapshot is on its disk.
+    /// Returns `true` if the disk holds a snapshot.
     pub(super) fn has_snapshot(&self) -> bool {
         let files = self.volume.disk.list(Path::new("snapshots"));
         files.is_ok_and(|files| !files.is_empty())
     }
 
-    /// A copy of its volume as it is now.
+    /// Returns a copy of the volume's current contents.
     pub(super) fn copy_volume(&self) -> Volume {
         self.volume.left(&self.rows, false)
     }
 
-    /// Ends the process, and returns its volume. What it has in memory goes on for
-    /// a moment, cut off from disk and network.
+    /// Stops the process, and returns its volume. Its tasks may run briefly afterwards, but are cut
+    /// off from the disk and the network.
     pub(super) fn end(self, power_cut: bool) -> Volume {
         self.life.cancel();
         let mut left = self.volume.left(&self.rows, power_cut);
@@ -371,8 +371,8 @@ impl Process {
     }
 }
 
-/// Runs the parts of a node beside Raft: checks in, founds, announces itself, and
-/// waits for its removal.
+/// Runs the node's lifecycle around Raft: checks in, creates the cluster if it is the founder,
+/// announces itself, and waits for its removal.
 async fn take_part(
     consensus: Arc<RaftConsensus>,
     (id, member, founds): (NodeId, Member, Option<Settings>),
@@ -441,7 +441,7 @@ fn address_of(member: &Member) -> String {
     member.peer_address.clone()
 }
 
-/// Makes a node's row of the node table.
+/// Returns a node's entry for the node table.
 pub(super) fn member(number: usize, zone: usize) -> Member {
     let mut member =
         weir_state::testing::states::joining_member(&format!("n{number}"), &format!("z{zone}"));

@@ -10,17 +10,17 @@ use weir_state::{Command, MemberStatus, Settings};
 
 use super::cluster::{Cluster, pause, within};
 
-/// Most members at once.
+/// Maximum number of members in the cluster.
 const MOST: usize = 7;
-/// Fewer survive no loss.
+/// Minimum number of members. A smaller cluster cannot survive the loss of a node.
 const LEAST: usize = 3;
 /// Time for which the operator waits for a drain before doing something else.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Deadline of a change without faults.
+/// Deadline for a membership change to finish once all faults are healed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// An operator at work.
+/// A simulated operator that runs in the background.
 pub(super) struct Operator {
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -43,8 +43,8 @@ pub(super) fn start(cluster: &Cluster) -> Operator {
 }
 
 impl Operator {
-    /// Lets it finish what it has begun, now that there are no faults; a drain
-    /// is called off.
+    /// Lets the operator finish its current change after the faults have been healed. A drain is
+    /// cancelled.
     pub(super) async fn finish(self, cluster: &Cluster) {
         self.stop.cancel();
         match timeout(FINISH_TIMEOUT, self.task).await {
@@ -64,8 +64,7 @@ async fn change(cluster: &Cluster, stop: &CancellationToken, may_lose_a_volume: 
         0..35 if members < MOST => join(cluster).await,
         35..65 if members > LEAST => leave(cluster, stop).await,
         65..85 if *may_lose_a_volume => {
-            // One at most: with two copies of each blob for sure, one volume
-            // may be lost and no more.
+            // Lose at most one volume, because only two copies of each blob are guaranteed.
             *may_lose_a_volume = false;
             replace(cluster).await;
         }
@@ -73,7 +72,7 @@ async fn change(cluster: &Cluster, stop: &CancellationToken, may_lose_a_volume: 
     }
 }
 
-/// A new node joins.
+/// Adds a new node to the cluster.
 pub(super) async fn join(cluster: &Cluster) {
     let number = cluster.add(None);
     cluster
@@ -108,7 +107,7 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
     }
     let drained = || {
         let state = cluster.state();
-        // After a power cut of all, nobody has applied anything yet.
+        // After all nodes have lost power, none may have applied anything yet.
         let is_known = state.members.contains_key(&id);
         let owns = state.epochs.iter().any(|plan| plan.nodes.contains_key(&id));
         let store = &cluster.nodes()[&number].identity.store;
@@ -126,10 +125,10 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
     cluster
         .recorder()
         .trace(format_args!("node {number} drained: {done}, {response:?}"));
-    // What it does then is seen when it is barred.
+    // The node's reaction is checked once it is barred from Raft.
 }
 
-/// A volume is lost, and an empty node comes in its place.
+/// Destroys a node's volume, and replaces the node with an empty one.
 async fn replace(cluster: &Cluster) {
     let state = cluster.state();
     let Some(old) = state.members.keys().copied().choose(&mut entropy::rng()) else {
@@ -153,7 +152,7 @@ async fn replace(cluster: &Cluster) {
     cluster
         .recorder()
         .trace(format_args!("node {number} replaces {lost}: {response:?}"));
-    // Rejected as well if it was done by a proposal that got no answer.
+    // The command is also rejected if an earlier attempt succeeded without a response.
     match cluster.state().members.contains_key(&id) {
         true => cluster.start(number).await,
         false => cluster.retire(number),

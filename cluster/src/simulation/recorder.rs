@@ -1,5 +1,4 @@
-//! Recorder of a simulation: its trace, its counts, and the invariants that hold at
-//! every moment.
+//! Records a simulation's trace and counts, and checks the invariants that must hold at all times.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,19 +14,19 @@ use weir_core::Digest;
 use super::{Outcome, history::History};
 use crate::raft::Applied;
 
-/// Numbers of events, to see that a run was worth it.
+/// Event counts, used to check that a run exercised the cluster.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Counts {
     pub(crate) messages: u64,
     pub(crate) faults: u64,
     pub(crate) changes: u64,
     pub(crate) answers: u64,
-    /// Answers about refs, in the end those of each node too, all of them checked.
+    /// Number of ref responses that were checked, including the final reads through each node.
     pub(crate) refs: u64,
     pub(crate) indeterminate: u64,
 }
 
-/// The record of a run. Clones are the same.
+/// Records the events of a run. Clones share the record.
 #[derive(Clone)]
 pub(super) struct Recorder {
     begun: Instant,
@@ -43,7 +42,7 @@ pub(super) struct Record {
     pub(super) history: History,
     /// Blobs that were acknowledged.
     pub(super) blobs: Vec<Digest>,
-    /// Record, table and chunks of those that are chunked.
+    /// The list record, chunk table and chunks of each acknowledged blob that is chunked.
     pub(super) parts: BTreeMap<Digest, Vec<Digest>>,
     /// Leader of each term.
     leaders: BTreeMap<u64, usize>,
@@ -52,7 +51,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// What stores must hold of the acknowledged blobs.
+    /// Returns the digests that the stores must hold for the acknowledged blobs.
     pub(super) fn stored(&self) -> BTreeSet<Digest> {
         let whole = self.blobs.iter().filter(|it| !self.parts.contains_key(it));
         whole
@@ -78,7 +77,7 @@ impl Recorder {
         self.begun.elapsed()
     }
 
-    /// Forgets leaders and applied states, as a cluster does whose volumes are restored.
+    /// Forgets past leaders and applied states, as a cluster does when its volumes are restored.
     pub(super) fn forget_history(&self) {
         let mut record = self.record();
         record.leaders.clear();
@@ -118,13 +117,14 @@ impl Recorder {
         }
     }
 
-    /// Checks that nodes which applied the same entries hold the same, and that an
-    /// older epoch ends only when all owners of the current one have what they own.
+    /// Checks that nodes that applied the same entries have the same state, and that an older epoch
+    /// only ends once all current owners hold their blobs.
     pub(super) fn applied(&self, node: usize, applied: &Applied) {
         let index = applied.index();
         let mut text = String::new();
         let _ = write!(text, "{:?}{:?}", applied.state, applied.refs);
-        // The index sums up the history, which is too long to format after each transaction.
+        // Use the history's index record in its place: the history is too long to format after each
+        // transaction.
         let history = applied
             .records
             .get(&weir_state::records::RecordKey::HistoryIndex);

@@ -1,7 +1,7 @@
 //! Scale: prints how placement and message counts grow with the number of nodes.
 //!
-//! Protects: a large cluster is balanced, a change moves a small part of its blobs, and a
-//! client's call costs no more messages than it has to.
+//! Checks that a large cluster is balanced, that a membership change moves only a small fraction of
+//! the blobs, and that a client's call causes no unnecessary messages.
 
 #![allow(clippy::print_stdout, reason = "the tables are read with --nocapture")]
 
@@ -26,7 +26,7 @@ use weir_state::{
 
 use super::{cluster::Cluster, leadership::known_leader, operator, raft::set_ref, simulate};
 
-/// Calls of a kind over which messages are averaged.
+/// Number of calls of each kind over which message counts are averaged.
 const CALLS: u64 = 50;
 const BLOBS_PER_NODE: usize = 20;
 
@@ -35,7 +35,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (work(), begun.elapsed())
 }
 
-/// Copies of slots that have another owner.
+/// Returns the number of slot replicas that change their owner between two placements.
 fn moved(from: &Placement, to: &Placement) -> f64 {
     let new = |slot| {
         to.owners(slot)
@@ -45,7 +45,7 @@ fn moved(from: &Placement, to: &Placement) -> f64 {
     Slot::all().map(new).sum::<usize>() as f64
 }
 
-/// The summaries of a node that holds what it owns.
+/// Returns the slot summaries of a node that holds exactly the blobs it owns.
 fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
     let slots = Slot::all().map(|slot| {
         let owns = placement.owners(slot).any(|owner| owner == node);
@@ -58,7 +58,7 @@ fn summaries(placement: &Placement, node: NodeId) -> Arc<SparseSummaries> {
     Arc::new(SparseSummaries::of(&Summaries { version, slots }))
 }
 
-/// Prints the calls between nodes, by method, that calls of clients to a learner cause.
+/// Prints the number of calls between nodes, by method, that client calls to a learner cause.
 async fn count_messages(cluster: &Cluster, nodes: usize) {
     let process = cluster.process(nodes - 1).unwrap();
     assert_ne!(known_leader(cluster, 0), Some(nodes - 1));
@@ -115,11 +115,12 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
     calls_of(cluster, "a push", push).await;
     let miss = async |_| raft.barrier().await.unwrap();
     let heartbeats = calls_of(cluster, "a miss of a ref", miss).await["AppendEntries"];
-    // Four other voters, and what all get in that time anyway.
+    // Allow for four other voters, plus the regular heartbeats to all nodes during that time.
     assert!(heartbeats < 4.0 + nodes as f64 / 4.0, "learners are asked");
 }
 
-/// Prints and returns the calls between all nodes while something is done once, by method.
+/// Prints and returns the average number of calls between nodes, by method, for one execution of
+/// `work`.
 async fn calls_of(cluster: &Cluster, what: &str, work: impl AsyncFn(u64)) -> BTreeMap<String, f64> {
     let (from, begun) = (cluster.recorder().record().trace.len(), Instant::now());
     for number in 0..CALLS {
@@ -150,7 +151,7 @@ mod long {
         for (count, fullest_limit, moved_limit) in
             [(10, 1.05, 1.35), (100, 1.05, 1.25), (1_000, 1.06, 1.75)]
         {
-            // Five zones, so that all have the same size.
+            // Use five zones, so that they all have the same size.
             let zones = Vec::from_iter(
                 ["a", "b", "c", "d", "e"]
                     .into_iter()
@@ -191,7 +192,7 @@ mod long {
         }
     }
 
-    /// `WEIR_NODES` says how many nodes; ten if it is not set.
+    /// `WEIR_NODES` sets the number of nodes, which defaults to ten.
     #[test]
     fn a_large_cluster_serves_grows_and_heals() {
         let nodes = std::env::var("WEIR_NODES").map_or(10, |nodes| nodes.parse().unwrap());

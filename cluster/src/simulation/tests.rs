@@ -1,4 +1,4 @@
-//! Simulated runs, by seed.
+//! Tests that run the simulation with a range of seeds.
 #![expect(clippy::print_stderr, reason = "which seeds fail, and what happened")]
 
 use std::{
@@ -20,25 +20,24 @@ use super::{
     older_copy, power_cuts, run,
 };
 
-/// Environment variable for the number of seeds, from 0 on, or for a range:
+/// Environment variable that selects the seeds: a count of seeds starting at 0, or a range such as
 /// `1000..2000`.
 const SEEDS_VARIABLE: &str = "WEIR_SEEDS";
-/// Environment variable for one seed, whose trace is printed if it fails.
+/// Environment variable that selects a single seed, whose trace is printed if it fails.
 const SEED_VARIABLE: &str = "WEIR_SEED";
-/// Environment variable for a file that gets the whole trace of that seed, with
-/// every message.
+/// Environment variable that names a file for the full trace of the single seed, including every
+/// message.
 const TRACE_VARIABLE: &str = "WEIR_TRACE";
-/// Number of seeds in everyday tests, which take half a minute so. `.ci/long` runs
-/// thousands.
+/// Default number of seeds, which take about half a minute. `.ci/long` runs thousands.
 const SEEDS: u64 = 20;
-/// Seeds that once found something, run besides.
+/// Seeds that once found a bug, and are run in addition to the default ones.
 const KEPT: &[u64] = &[802, 998, 2567, 3698];
-/// Number of seeds that are run twice.
+/// Number of seeds that are run twice to check determinism.
 const SAME: u64 = 5;
-/// Lines of the trace of one seed that are printed.
+/// Number of trace lines printed for a single seed.
 const LINES: usize = 400;
-/// Violations that are printed. One wrong entry makes all after it wrong: the first
-/// ones say enough.
+/// Maximum number of violations printed. One wrong entry makes all later ones wrong, so the first
+/// few are enough.
 const VIOLATIONS: usize = 8;
 
 fn number(variable: &str) -> Option<u64> {
@@ -49,12 +48,13 @@ fn number(variable: &str) -> Option<u64> {
     )
 }
 
-/// The seeds that [`SEEDS_VARIABLE`] names; without it those of every day: the same
-/// ones each time, and a fresh one.
+/// Returns the seeds that [`SEEDS_VARIABLE`] selects. The default is a fixed set plus one random
+/// seed.
 fn seeds() -> Vec<u64> {
     let Ok(text) = std::env::var(SEEDS_VARIABLE) else {
         let fresh = u64::from(entropy::random::<u32>());
-        // A line even where output is captured, and before it can hang.
+        // Write to stderr directly and before the run, so that the seed is shown even if output is
+        // captured or the run hangs.
         let _ = writeln!(std::io::stderr(), "simulation: fresh seed {fresh}");
         let same = (0..SEEDS).chain(KEPT.iter().copied());
         return same.chain([fresh]).collect();
@@ -77,7 +77,7 @@ fn complaint(seed: u64, outcome: &Outcome) -> Option<String> {
     Some(text)
 }
 
-/// Insists that a script breaks no promise with any of these seeds.
+/// Asserts that a script violates no invariant with any of `seeds`.
 fn all_hold(seeds: std::ops::Range<u64>, script: fn(u64) -> Outcome) {
     for seed in seeds {
         let violations = script(seed).violations;
@@ -88,7 +88,7 @@ fn all_hold(seeds: std::ops::Range<u64>, script: fn(u64) -> Outcome) {
 mod slow {
     use super::*;
 
-    /// P1 to P4, P8 and P9 under faults of network, power and membership.
+    /// Guarantees P1 to P4, P8 and P9 hold under network faults, power cuts and membership changes.
     #[test]
     fn seeds_of_faults_break_no_promise() {
         if let Some(seed) = number(SEED_VARIABLE) {
@@ -145,14 +145,15 @@ mod slow {
         );
         let failed = failed.into_inner().unwrap();
         assert!(failed.is_empty(), "seeds that fail: {failed:?}");
-        // A run in which nothing happens shows nothing.
+        // A run with too few events proves nothing.
         assert!(
             answers > 20 * seeds && faults > seeds,
             "too little happened"
         );
     }
 
-    /// P1, P2, P5, P7 and P8 for chunked blobs. A run moves many megabytes, so it takes every eighth seed.
+    /// Guarantees P1, P2, P5, P7 and P8 hold for chunked blobs. Each run transfers many megabytes,
+    /// so only every eighth seed is used.
     #[test]
     fn chunked_blobs_keep_their_guarantees_under_faults() {
         let given = number(SEED_VARIABLE).map(|seed| vec![seed]);
@@ -169,8 +170,8 @@ mod slow {
         }
     }
 
-    /// P3: what was acknowledged outlives a power cut of all nodes at once, also if
-    /// the leader had not synced it itself.
+    /// Guarantee P3: acknowledged data survives a simultaneous power cut of all nodes, even if the
+    /// leader had not synced it yet.
     #[test]
     fn power_cuts_of_all_nodes_lose_nothing() {
         all_hold(0..3, power_cuts);
@@ -188,55 +189,59 @@ mod long {
         assert_eq!(once.len(), again.len());
     }
 
-    /// P1: whoever is answered while a lone node becomes a cluster has W copies.
+    /// Guarantee P1: an upload acknowledged while a single node grows into a cluster has a write
+    /// quorum of copies.
     #[test]
     fn an_acknowledged_upload_has_its_copies_while_a_cluster_grows() {
         all_hold(0..6, growth);
     }
 
-    /// P2, P9: who is dead for good, or never came, holds up no handoff.
+    /// Guarantees P2 and P9: a node that is permanently dead or never started does not block a
+    /// handoff.
     #[test]
     fn a_death_in_a_handoff_is_made_up_for() {
         all_hold(0..1, death_in_a_handoff);
     }
 
-    /// P10: a node whose part in Raft has ended goes on with the others.
+    /// Guarantee P10: a node on which Raft has failed keeps working with the other nodes.
     #[test]
     fn a_journal_error_holds_no_handoff_up() {
         all_hold(0..4, journal_error);
     }
 
-    /// P8: what can be reached is read, although what led there before is dead.
+    /// Guarantee P8: reachable data can be read even if the previous connections have broken.
     #[test]
     fn broken_connections_cost_no_read() {
         all_hold(0..3, broken_connections);
     }
 
-    /// P9: a majority knows of each start; a copy from before it waits to be heard.
+    /// Guarantee P9: a majority knows of each start, so a copy from before a start cannot pass the
+    /// check-in.
     #[test]
     fn an_older_copy_never_takes_part() {
         all_hold(0..2, older_copy);
     }
 
-    /// P7: refs are removed when every node has lost a blob of theirs, and no sooner.
+    /// Guarantee P7: a ref is removed once every node has lost one of its blobs, and no sooner.
     #[test]
     fn refs_go_when_their_blobs_are_gone_from_every_node() {
         all_hold(0..4, evicted);
     }
 
-    /// P12: a leader is told of where something can be agreed, and nowhere else.
+    /// Guarantee P12: a node only reports a leader if changes can be committed through it.
     #[test]
     fn a_minority_tells_of_no_leader() {
         all_hold(0..4, minority);
     }
 
-    /// P4: a leader that no majority answers does not keep others from being elected.
+    /// Guarantee P4: a leader that no majority responds to does not prevent the election of
+    /// another.
     #[test]
     fn a_leader_that_hears_nobody_makes_way() {
         all_hold(0..4, leader_in_the_way);
     }
 
-    /// Without this no failure could be looked at again.
+    /// Determinism is what makes a failed run reproducible.
     #[test]
     fn the_same_seed_gives_the_same_run() {
         let twice = |seed| {

@@ -1,7 +1,7 @@
-//! Bytes of everything that Raft keeps or sends, as `golden.txt` has them.
+//! Compares the encoding of every value that Raft stores or sends with `golden.txt`.
 //!
-//! No line there may change while its cluster version is supported: what a test writes today,
-//! the weir before this one has to read. A new field or variant gets new lines.
+//! A line in that file must not change while its cluster version is supported, because the previous
+//! release must be able to read what this one writes. Add new lines for a new field or variant.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +53,7 @@ use crate::raft::{
     },
 };
 
-/// Checks that a value is written as `golden.txt` says, and can be read again.
+/// Checks that a value encodes to the bytes in `golden.txt`, and that those bytes decode again.
 fn check<T: Codec + Debug>(name: &str, value: &T) {
     let bytes = encode(value);
     let line = format!("{name}: {}", bytes.escape_ascii());
@@ -753,7 +753,7 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
     assert_eq!(rejected.kind(), io::ErrorKind::Unsupported, "{rejected}");
 }
 
-/// Additions of a later version are never overlooked.
+/// Fields, commands and keyspaces added by a later version are never silently ignored.
 #[test]
 fn fields_commands_and_keyspaces_of_a_later_version_are_refused() {
     let row = encode(&Ref::new(value(), 3));

@@ -1,4 +1,4 @@
-//! Forms of openraft's messages between nodes.
+//! Serialized forms of the messages that openraft sends between nodes.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -80,7 +80,7 @@ impl Codec for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-/// Form of an answer to entries.
+/// Serialized form of an `AppendEntriesResponse`.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum AppendedForm {
     Success,

@@ -1,7 +1,7 @@
-//! Codec of Raft's values: their bytes in the journal, in snapshots and between nodes.
+//! Encoding of Raft values in the journal, in snapshots and between nodes.
 //!
-//! Each value is a version byte, then a form of our own in
-//! [MessagePack](https://msgpack.org), in which structs name their fields:
+//! Each value is a version byte followed by Weir's own serialized form of the value, in
+//! [MessagePack](https://msgpack.org) with named struct fields:
 //!
 //! ```text
 //! ┌─────────┬──────────────────────────────┐
@@ -9,12 +9,11 @@
 //! └─────────┴──────────────────────────────┘
 //! ```
 //!
-//! So a struct can get a field, and an enum a variant, and what does not use them is still
-//! written as before: `docs/formats.md` says how, and [`ClusterVersion`] when.
+//! A struct can therefore gain a field, and an enum a variant, without changing the encoding of
+//! values that do not use it. `docs/formats.md` explains how, and [`ClusterVersion`] decides when.
 //!
-//! The tempting alternative is openraft's own `serde` derives. They would let
-//! a bump of the crate change what is on disk; the forms here change only when
-//! we change them.
+//! The tempting alternative is to use openraft's own `serde` derives. But then an upgrade of that
+//! crate could change the on-disk format, whereas the forms here only change when we edit them.
 //!
 //! [`ClusterVersion`]: weir_state::ClusterVersion
 
@@ -28,41 +27,41 @@ use rmp_serde::decode::Error as ReadError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weir_core::Error;
 
-/// First byte of everything that [`encode`] writes. 7: fields have names.
+/// Format version: the first byte of everything that [`encode`] writes. Version 7 introduced named
+/// fields.
 pub(crate) const VERSION: u8 = 7;
 
-/// The deepest nesting that is decoded. Real values have about 15 levels, but a command can contain
-/// a command, so damaged bytes could otherwise exhaust the stack.
+/// Maximum nesting depth when decoding. Real values have about 15 levels, but a command can contain
+/// another command, so corrupt bytes could otherwise overflow the stack.
 const MAX_DEPTH: usize = 32;
 
-/// A value with a serialized form of its own, independent of openraft's derives.
+/// A value with its own serialized form, independent of openraft's derives.
 pub(crate) trait Codec: Sized {
-    /// The form that is written; may borrow from the value, so that encoding copies
-    /// nothing.
+    /// The form used for encoding. It may borrow from the value, so that encoding needs no copy.
     type Form<'a>: Serialize
     where
         Self: 'a;
-    /// The form that is read back; encodes to the same bytes as [`Codec::Form`].
+    /// The form used for decoding. It has the same encoding as [`Codec::Form`].
     type OwnedForm: DeserializeOwned;
 
     fn form(&self) -> Self::Form<'_>;
 
-    /// Fails if the bytes were well formed but make no such value.
+    /// Converts a decoded form into the value. Fails if the form does not describe a valid value.
     fn from_form(read: Self::OwnedForm) -> Result<Self, Error>;
 }
 
-/// Encodes a value.
+/// Encodes a value as the version byte followed by its MessagePack form.
 #[must_use]
 pub(crate) fn encode<T: Codec>(value: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     out.push(VERSION);
-    // Writing to memory cannot fail, and every form is data that MessagePack knows.
+    // Writing to memory cannot fail, and MessagePack can represent every form.
     rmp_serde::encode::write_named(&mut out, &value.form()).expect("forms are plain data");
     out
 }
 
-/// Decodes a value. The bytes must hold it and nothing more. What a newer version wrote is
-/// [`Error::Unsupported`], not damage.
+/// Decodes a value, and rejects trailing bytes. Data written by a newer version is reported as
+/// [`Error::Unsupported`], not as corruption.
 pub(crate) fn decode<T: Codec>(bytes: &[u8]) -> Result<T, Error> {
     let (version, body) = bytes
         .split_first()
@@ -75,7 +74,7 @@ pub(crate) fn decode<T: Codec>(bytes: &[u8]) -> Result<T, Error> {
     let mut reader = rmp_serde::Deserializer::new(body);
     reader.set_max_depth(MAX_DEPTH);
     let read = T::OwnedForm::deserialize(&mut reader).map_err(|error| match error {
-        // A command, a field or a keyspace of a newer version.
+        // The value contains a command, field or keyspace from a newer version.
         ReadError::Syntax(what) | ReadError::Uncategorized(what) => Error::Unsupported(format!(
             "a Raft value holds something that this version of weir does not know: {what}"
         )),

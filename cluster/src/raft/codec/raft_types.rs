@@ -1,4 +1,4 @@
-//! Forms of the values in Raft's log: votes, log ids, entries, memberships.
+//! Serialized forms of the values in the Raft log: votes, log ids, entries and memberships.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use crate::raft::types::{
     StoredMembership, Vote,
 };
 
-/// Form of a log id.
+/// Serialized form of a log id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogIdForm {
     term: u64,
     index: u64,
 }
 
-/// Form of a vote.
+/// Serialized form of a vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct VoteForm {
     term: u64,
@@ -27,7 +27,7 @@ pub(crate) struct VoteForm {
     committed: bool,
 }
 
-/// Form of the payload of an entry.
+/// Serialized form of a log entry's payload.
 #[derive(Serialize)]
 pub(crate) enum PayloadForm<'a> {
     Blank,
@@ -35,7 +35,7 @@ pub(crate) enum PayloadForm<'a> {
     Membership(MembershipForm),
 }
 
-/// Owned [`PayloadForm`], to be read back.
+/// Owned counterpart of [`PayloadForm`], used for decoding.
 #[derive(Deserialize)]
 pub(crate) enum OwnedPayloadForm {
     Blank,
@@ -43,7 +43,7 @@ pub(crate) enum OwnedPayloadForm {
     Membership(MembershipForm),
 }
 
-/// Form of a membership.
+/// Serialized form of a Raft membership.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct MembershipForm {
     configs: Vec<BTreeSet<u64>>,
@@ -129,7 +129,7 @@ impl Codec for Membership {
     }
 
     fn from_form(read: MembershipForm) -> Result<Self, Error> {
-        // None has been agreed on yet.
+        // No membership has been committed yet.
         if read.configs.is_empty() && read.nodes.is_empty() {
             return Ok(Membership::default());
         }

@@ -1,4 +1,4 @@
-//! Forms of Weir's own types: commands, rows, snapshot headers, answers.
+//! Serialized forms of Weir's own types: commands, rows, snapshot headers and responses.
 
 use serde::{Deserialize, Serialize};
 use weir_core::Error;
@@ -21,7 +21,7 @@ use crate::raft::{
     types::{Proposal, StoredMembership},
 };
 
-/// Implements [`Codec`] for types whose derived serde form is the one written.
+/// Implements [`Codec`] for types that are encoded directly through their serde derives.
 macro_rules! plain {
     ($($type:ty),+ $(,)?) => {$(
         impl Codec for $type {
@@ -61,7 +61,8 @@ plain!(
 
 type StoredForm = <StoredMembership as Codec>::OwnedForm;
 
-/// Form of a position. Without a checksum it is the pair that cluster versions before 4 read.
+/// Serialized form of a `Position`. Without a checksum it encodes as the pair that cluster versions
+/// before 4 expect.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PositionForm(
     Option<LogIdForm>,

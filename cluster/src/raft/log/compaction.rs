@@ -1,14 +1,15 @@
-//! Log compaction: removes the entries that a snapshot stands in for.
+//! Log compaction: removes the entries that a snapshot covers.
 //!
-//! Entries in a snapshot may go from the log, but for a part that lets a node which
-//! was away for a moment catch up without one. A leader also keeps entries that nodes
-//! which answer have yet to be sent. Receiving a snapshot takes as long as there are
-//! refs, and pushes go on meanwhile: were the log cut under it, the receiver would need
-//! another snapshot when it is done, and so on for ever. Up to a limit, since a node
-//! may answer and never catch up.
+//! The most recent of those entries are retained, so that a node that was briefly down can catch up
+//! without a snapshot. A leader also retains the entries that it has yet to send to responsive
+//! nodes. Receiving a snapshot takes longer the more refs there are, and pushes continue in the
+//! meantime. If the log were compacted past the snapshot being sent, the receiver would need
+//! another one afterwards, and might never catch up. The number of retained entries is limited,
+//! because a node may respond and still make no progress.
 //!
-//! Each of these amounts is limited in entries and in bytes, since one push may have megabytes of
-//! URIs. openraft's own rule knows no receivers, so it is switched off.
+//! Each of these amounts is limited both in entries and in bytes, since one push may contain
+//! megabytes of URIs. openraft's own compaction policy ignores snapshot receivers, so it is
+//! disabled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,14 +21,13 @@ use crate::raft::{
     consensus::RaftConsensus, membership::reconciler::is_responsive, types::TypeConfig,
 };
 
-/// Pause between two checks.
+/// Interval between checks of whether the log can be compacted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Part of the interval between snapshots that the log keeps in any case, as a
-/// divisor.
+/// The log always retains the snapshot interval divided by this number.
 const KEPT_PART: u64 = 10;
 
-/// Most such intervals that the log keeps for nodes that have to catch up.
+/// Maximum number of snapshot intervals that the log retains for nodes that are catching up.
 const KEPT_FOR_OTHERS: u64 = 8;
 
 /// Compacts the log for as long as Raft runs.
@@ -47,7 +47,8 @@ pub(crate) async fn run(
         let purged = metrics.purged.map_or(0, |last| last.index);
         let snapshot = metrics.snapshot.map_or(0, |last| last.index);
         let applied = metrics.last_applied.map_or(0, |last| last.index);
-        // Once for each applied index: a snapshot cannot cover entries that are not applied.
+        // Request at most one snapshot per applied index: a snapshot can only cover applied
+        // entries.
         if last_before(bytes).min(applied) > snapshot && requested.replace(applied) != Some(applied)
         {
             // An error means that Raft has stopped.
@@ -62,7 +63,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Index up to which the slowest of the nodes that answer has all entries.
+/// Returns the highest log index that has been replicated to all responsive nodes.
 fn slowest(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let replication = metrics.replication.iter().flatten();
     let needed = replication
@@ -71,8 +72,9 @@ fn slowest(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     needed.min()
 }
 
-/// Index of the last entry that may be removed. `snapshot` is the last index in the snapshot;
-/// `by_bytes` are the last entries outside the long and the short limit in bytes.
+/// Returns the index of the last entry that may be purged. `snapshot` is the last index that the
+/// snapshot covers. `by_bytes` holds the last indices outside the maximum and the minimum number of
+/// retained bytes.
 fn cut(snapshot: u64, slowest: Option<u64>, snapshot_entries: u64, by_bytes: [u64; 2]) -> u64 {
     let keeping =
         |entries, by_bytes: u64| snapshot.saturating_sub(entries).max(by_bytes.min(snapshot));
@@ -87,16 +89,16 @@ mod tests {
 
     #[test]
     fn the_log_reaches_back_to_the_slowest_that_answers_within_a_limit() {
-        // Alone, as a follower, or with others that are up to date.
+        // A single node, a follower, or a leader whose followers are up to date.
         assert_eq!(cut(10_000, None, 100, [0; 2]), 9_990);
         assert_eq!(cut(10_000, Some(12_000), 100, [0; 2]), 9_990);
-        // One that is behind, and one that receives its first snapshot.
+        // A follower that is behind, and a follower that is receiving its first snapshot.
         assert_eq!(cut(10_000, Some(9_500), 100, [0; 2]), 9_500);
         assert_eq!(cut(10_000, Some(0), 100, [0; 2]), 9_200);
-        // Before there is a snapshot, or much of a log.
+        // There is no snapshot yet, or the log is still short.
         assert_eq!(cut(0, Some(0), 100, [0; 2]), 0);
         assert_eq!(cut(50, Some(0), 100, [0; 2]), 0);
-        // Large entries.
+        // With large entries, the byte limits apply.
         assert_eq!(cut(50, Some(0), 100, [20, 70]), 20);
         assert_eq!(cut(50, None, 100, [20, 70]), 50);
     }

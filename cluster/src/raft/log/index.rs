@@ -1,4 +1,4 @@
-//! Index of the log: its entries and their places in the journal, in memory.
+//! In-memory index of the Raft log: its entries and their positions in the journal.
 
 use std::{
     collections::VecDeque,
@@ -22,38 +22,38 @@ pub(super) const VOTE: u8 = FIRST_MARK;
 pub(super) const PURGED: u8 = FIRST_MARK + 1;
 pub(super) const COMMITTED: u8 = FIRST_MARK + 2;
 
-/// The log as it is once everything queued is written.
+/// The state of the log, including changes that are queued but not yet written.
 #[derive(Default)]
 pub(super) struct Index {
     slots: VecDeque<Slot>,
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
-    /// `committed` is not queued yet; it goes with the next record.
+    /// `true` if `committed` has changed and is not queued yet. It is written with the next record.
     pub(super) committed_waits: bool,
     cached_bytes: usize,
-    /// Most bytes of entries in memory, but for those not written yet.
+    /// Maximum number of bytes of cached entries. Entries that are not written yet may exceed it.
     cache_bytes: usize,
-    /// Number of slots from the front that are not cached.
+    /// Number of slots at the front whose entries are no longer cached.
     uncached: usize,
     appends: u64,
 }
 
 struct Slot {
     log_id: LogId,
-    /// The encoded entry's length.
+    /// Length of the encoded entry, in bytes.
     bytes: usize,
-    /// Sum of the lengths up to and including this entry, from an arbitrary start.
+    /// Cumulative length of the entries up to and including this one, from an arbitrary origin.
     end: u64,
     cached: Option<Arc<Entry>>,
-    /// Known once it is written.
+    /// Position of the entry in the journal, or `None` until it has been written.
     position: Option<Position>,
-    /// Number of the append that it came with: an index may be appended again after a
-    /// truncation, before the first is written.
+    /// Sequence number of the append that added the entry. After a truncation, the same index may
+    /// be appended again before the first append has been written.
     append: u64,
 }
 
-/// Place of an entry.
+/// The location from which a log entry can be read.
 pub(super) enum Source {
     Memory(Arc<Entry>),
     File(Position),
@@ -71,7 +71,7 @@ impl Index {
         self.slots.back().map(|slot| slot.log_id).or(self.purged)
     }
 
-    /// Error message if an entry may not come next.
+    /// Returns an error message if `log_id` is not a valid id for the next entry.
     pub(super) fn rejection(&self, log_id: LogId) -> Option<String> {
         let next = match self.slots.back() {
             Some(slot) => slot.log_id.index + 1,
@@ -80,8 +80,8 @@ impl Index {
         (log_id.index != next).then(|| format!("entry {} where {next} is next", log_id.index))
     }
 
-    /// Adds entries with their encoded lengths; returns the number of this append, for
-    /// [`Index::written`].
+    /// Adds entries, each given with its encoded length. Returns the sequence number of this
+    /// append, to be passed to [`Index::written`].
     pub(super) fn append(&mut self, entries: Vec<(Entry, usize)>) -> u64 {
         self.appends += 1;
         for (entry, bytes) in entries {
@@ -104,8 +104,8 @@ impl Index {
         self.shrink_cache();
     }
 
-    /// Records the positions at which entries of an append, from index `first` on,
-    /// were written.
+    /// Records the journal positions at which the entries of an append were written. `first` is the
+    /// log index of its first entry.
     pub(super) fn written(&mut self, append: u64, first: u64, positions: &[Position]) {
         for (index, position) in (first..).zip(positions) {
             let slot = self.offset(index).and_then(|at| self.slots.get_mut(at));
@@ -137,7 +137,8 @@ impl Index {
         self.purged = self.purged.max(Some(upto));
     }
 
-    /// Index of the last entry that is followed by at least so many bytes of entries; 0 if none is.
+    /// Returns the index of the last entry that is followed by at least `bytes` bytes of entries,
+    /// or 0 if there is no such entry.
     pub(super) fn last_before(&self, bytes: u64) -> u64 {
         let end = self.slots.back().map_or(0, |slot| slot.end);
         let count = self.slots.partition_point(|slot| slot.end + bytes <= end);
@@ -146,7 +147,8 @@ impl Index {
             .map_or(0, |at| self.slots[at].log_id.index)
     }
 
-    /// The oldest segment that holds an entry; `None` if it is not known yet.
+    /// Returns the oldest journal segment that holds an entry, or `None` if the first entry has not
+    /// been written yet.
     pub(super) fn oldest_segment(&self) -> Option<u64> {
         match self.slots.front() {
             // Entries with a higher index were appended later.
@@ -155,7 +157,8 @@ impl Index {
         }
     }
 
-    /// Places of the entries of a range, up to `most_bytes` but at least one entry.
+    /// Returns the locations of the entries in `range`, up to a total of `most_bytes`. The first
+    /// entry is included even if it is larger.
     pub(super) fn sources(&self, range: impl RangeBounds<u64>, most_bytes: usize) -> Vec<Source> {
         let front = self.slots.front().map_or(0, |slot| slot.log_id.index);
         let start = match range.start_bound() {
@@ -181,7 +184,7 @@ impl Index {
             .collect()
     }
 
-    /// Replays a record of the journal when it is opened.
+    /// Applies one journal record to the index while the journal is being opened.
     pub(super) fn replay(
         &mut self,
         position: Position,
@@ -191,8 +194,8 @@ impl Index {
         match kind {
             ENTRY => {
                 let entry: Entry = decode(payload)?;
-                // Segments with entries before it may have been removed; a purge that comes
-                // later in the journal then covers them, and `check` insists on it.
+                // The segments with earlier entries may have been removed. A later purge record
+                // must then cover those entries, which `check` verifies.
                 let starts = self.slots.is_empty()
                     && self
                         .purged
@@ -214,7 +217,7 @@ impl Index {
         Ok(())
     }
 
-    /// Checks for missing entries after all records were replayed.
+    /// Checks that no entries are missing. Call it after all records have been replayed.
     pub(super) fn check(&self) -> Result<(), (Position, String)> {
         let (Some(front), Some(purged)) = (self.slots.front(), self.purged) else {
             return Ok(());
@@ -239,7 +242,7 @@ impl Index {
         }
     }
 
-    /// Drops the oldest entries from memory while there are too many bytes.
+    /// Evicts the oldest written entries from the cache until it is within its size limit.
     fn shrink_cache(&mut self) {
         while self.cached_bytes > self.cache_bytes
             && let Some(slot) = self.slots.get_mut(self.uncached)

@@ -1,29 +1,29 @@
 //! Raft's log on disk: entries, vote and marks in a [journal](weir_core::journal).
 //!
-//! Every change is a record, in the order openraft made the changes:
+//! Every change is stored as a record, in the order in which openraft made the changes:
 //!
 //! ```text
 //! kind  1  entry      an Entry
-//!       2  truncated  Option<LogId>: entries after it are no more
-//!    0x80  vote       a Vote          ┐ marks: the latest stands, and is
+//!       2  truncated  Option<LogId>: entries after it are discarded
+//!    0x80  vote       a Vote          ┐ marks: the latest applies, and is
 //!    0x81  purged     a LogId         │ repeated at the head of every segment
 //!    0x82  committed  Option<LogId>   ┘
 //! ```
 //!
-//! Values are encoded by `raft::codec`. One file for all of them keeps
-//! their order on disk without a sync between: a vote can never be there
-//! without the entries appended before it.
+//! Values are encoded by `raft::codec`. Storing all records in one journal preserves their order on
+//! disk without a sync between them: a vote is never durable unless the entries appended before it
+//! are too.
 //!
 //! Invariants:
 //!
-//! - `append` returns when the entries are readable, and its callback is called
-//!   after the sync; `save_vote`, `truncate_after` and `purge` return after it.
-//! - `save_committed` waits for nothing. The mark is written with the next
-//!   record, or when the store is dropped; after a crash it may be an older one, which
-//!   openraft allows. (A sync for it alone would double the syncs of a quiet cluster.)
-//! - A purge removes whole segments, and only those whose every entry is purged.
-//! - Entries are in memory up to [`LogConfig::cache_bytes`], those not yet
-//!   written besides; older ones are read from their place in the files.
+//! - `append` returns once the entries are readable, and calls its callback after the sync.
+//!   `save_vote`, `truncate_after` and `purge` return after the sync.
+//! - `save_committed` does not wait. The commit index is written with the next record, or when the
+//!   store is dropped. After a crash it may be out of date, which openraft allows. (A separate sync
+//!   would double the number of syncs in a quiet cluster.)
+//! - A purge removes whole segments, and only those whose entries are all purged.
+//! - Recent entries are cached up to [`LogConfig::cache_bytes`], and unwritten entries are always
+//!   in memory. Older entries are read from the journal.
 
 pub(super) mod compaction;
 mod index;
@@ -51,24 +51,24 @@ use crate::raft::{
     types::{Entry, LogId, TypeConfig, Vote},
 };
 
-/// Most bytes of entries read for one follower at once. Several messages' worth.
+/// Maximum number of bytes of entries in one read for a follower. This fills several messages.
 const READ_BYTES: usize = 4 << 20;
 
-/// Settings of Raft's log.
+/// Settings of the Raft log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
     pub journal: JournalConfig,
-    /// Most bytes of recent entries that are kept in memory as well, for
-    /// followers that are nearly up to date. Fewer means more reads. They are counted as
-    /// encoded: in memory a push takes three times that.
+    /// Maximum number of bytes of recent entries that are cached in memory, for followers that are
+    /// nearly up to date. A smaller cache causes more disk reads. The encoded size is counted; in
+    /// memory a push takes three times as much.
     pub cache_bytes: usize,
-    /// Bytes of entries after which a snapshot is made, however few entries they are.
+    /// Total size of new entries, in bytes, that triggers a snapshot regardless of their number.
     pub snapshot_bytes: u64,
 }
 
 impl Default for LogConfig {
-    /// The directory `log`, segments of 64 MiB, 2 MiB in memory, which are some 10,000 pushes, and a
-    /// snapshot after 256 MiB, which ordinary pushes do not reach before `raft.snapshot_entries`.
+    /// Uses the directory `log`, segments of 64 MiB, a cache of 2 MiB (about 10,000 pushes), and a
+    /// snapshot after 256 MiB. With ordinary pushes, `raft.snapshot_entries` is reached first.
     fn default() -> Self {
         Self {
             journal: JournalConfig::new(PathBuf::from("log")),
@@ -78,7 +78,7 @@ impl Default for LogConfig {
     }
 }
 
-/// The log of one node. Clones are the same log.
+/// A node's Raft log. Clones refer to the same log.
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
@@ -87,19 +87,20 @@ pub struct LogStore {
 struct Inner {
     journal: Journal,
     snapshot_bytes: u64,
-    /// A blocking mutex: held for short synchronous sections, also by the journal's writer.
+    /// The in-memory index. A blocking mutex: callers and the journal's writer only hold it for
+    /// short synchronous sections.
     index: Mutex<Index>,
-    /// Held from a change of the index until its records are queued, so that
-    /// both have the same order.
+    /// Held from a change of the index until its records are queued, so that the index and the
+    /// journal see changes in the same order.
     order: tokio::sync::Mutex<()>,
 }
 
 impl LogStore {
-    /// Opens the log in a directory of `disk`, or begins one. Blocks.
+    /// Opens the log in a directory of `disk`, or creates an empty one. Blocks.
     ///
-    /// A torn tail, which nobody was told is safe, is cut off. Anything else
-    /// that is not as written is [`JournalError::Damaged`]; what another version wrote
-    /// is rejected and left as it is.
+    /// A torn tail is truncated, since it was never acknowledged as durable. Any other corruption
+    /// is reported as [`JournalError::Damaged`]. A log written by another version is rejected and
+    /// left unchanged.
     pub fn open(disk: Arc<dyn Disk>, config: LogConfig) -> Result<Self, JournalError> {
         let mut index = Index::new(config.cache_bytes);
         let dir = config.journal.dir.clone();
@@ -128,8 +129,8 @@ impl LogStore {
         index.last().is_none() && index.vote.is_none()
     }
 
-    /// Makes a change and waits until it is durable. `change` updates the index and
-    /// returns the record of it.
+    /// Applies a change and waits until it is durable. `change` updates the index and returns the
+    /// journal record to write.
     async fn write(&self, change: impl FnOnce(&mut Index) -> Record) -> Result<(), JournalError> {
         let (told, result) = oneshot::channel();
         let order = self.inner.order.lock().await;
@@ -139,7 +140,7 @@ impl LogStore {
             records.push(change(&mut index));
             records
         };
-        // Nobody may wait any more.
+        // The caller may have stopped waiting.
         let done: Done = Box::new(move |written| drop(told.send(written)));
         self.inner.journal.append(records, done).await?;
         drop(order);
@@ -157,7 +158,7 @@ impl LogStore {
                 (index.sources(range.clone(), most_bytes), index.purged)
             };
             match self.fetch(sources).await {
-                // Purged, and its file removed, since the index was asked.
+                // The entry was purged and its file removed after the index lookup, so retry.
                 Err(_) if self.inner.index().purged != purged => {}
                 fetched => return fetched,
             }
@@ -177,11 +178,11 @@ impl LogStore {
 
 impl Inner {
     fn index(&self) -> MutexGuard<'_, Index> {
-        // No section under it stops half way.
+        // No critical section leaves the index partly updated.
         self.index.lock()
     }
 
-    /// Blocks if an entry is not in memory.
+    /// Loads entries from the cache or the journal. Blocks if an entry is not cached.
     fn fetch(&self, sources: Vec<Source>) -> io::Result<Vec<Entry>> {
         let fetch = |source| match source {
             Source::Memory(entry) => Ok(Entry::clone(&entry)),
@@ -198,13 +199,15 @@ impl Drop for Inner {
     fn drop(&mut self) {
         let record = committed_record(&mut self.index());
         if let Some(record) = record {
-            // The queue is empty or nearly so; if not, an older mark has to do.
+            // The queue is almost always empty here. If it is full, the older commit index remains
+            // valid.
             self.journal.append_now(vec![record]);
         }
     }
 }
 
-/// Takes the record of the commit index, if it has changed since it was written.
+/// Returns a record of the commit index if that has changed since it was last queued, and clears
+/// the pending flag.
 fn committed_record(index: &mut Index) -> Option<Record> {
     let waits = std::mem::take(&mut index.committed_waits);
     waits.then(|| record(index::COMMITTED, &index.committed))

@@ -1,4 +1,4 @@
-//! Reads what is readable of a log, without changing it.
+//! Reads the intact part of a possibly damaged Raft log, without modifying it.
 
 use std::{io, sync::Arc};
 
@@ -13,14 +13,15 @@ use super::{
 };
 use crate::raft::types::Entry;
 
-/// A log up to its first damaged record.
+/// The contents of a log up to its first damaged record.
 pub(crate) struct ReadableLog {
-    /// In the order of their indices, without gaps.
+    /// The readable entries, in index order and without gaps.
     pub(crate) entries: Vec<Arc<Entry>>,
     pub(crate) damage: Option<String>,
 }
 
-/// Fails for records of another version, and where the files may well be intact. Blocks.
+/// Reads the log up to its first damaged record. Fails on records of another version, and on errors
+/// that do not indicate damage, such as missing permissions. Blocks.
 pub(crate) fn read(disk: Arc<dyn Disk>) -> io::Result<ReadableLog> {
     let config = LogConfig::default().journal;
     let disk = Arc::new(DryRun(disk));

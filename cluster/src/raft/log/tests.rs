@@ -52,7 +52,7 @@ fn entry(log_id: LogId, request: u128, nodes: u64) -> Entry {
     }
 }
 
-/// Content of a log.
+/// The expected contents of a log.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Model {
     vote: Option<Vote>,
@@ -82,7 +82,7 @@ impl Model {
     }
 }
 
-/// A change of a log.
+/// An operation on a log.
 #[derive(Clone, Debug)]
 enum Change {
     Append(Vec<Entry>),
@@ -92,13 +92,15 @@ enum Change {
     Commit(LogId),
 }
 
-/// A random log, what became of it, and since when each state is sure.
+/// A random sequence of log changes, with the resulting states and the points at which they became
+/// durable.
 struct History {
     rng: StdRng,
     requests: u128,
-    /// The state after each record, the first being that of an empty log.
+    /// The state after each record, starting with the empty log.
     states: Vec<Model>,
-    /// (operations of the disk, index of a state): sure after so many operations.
+    /// Pairs of a disk operation count and the index of a state that is durable after that many
+    /// operations.
     sure: Vec<(usize, usize)>,
     committed: Vec<Option<LogId>>,
 }
@@ -134,7 +136,7 @@ impl History {
                 let upto = self.rng.random_range(0..kept);
                 Change::Purge(now.entries[upto].log_id)
             }
-            // A snapshot from the leader reaches past the log.
+            // A snapshot from the leader extends beyond the end of the log.
             5 if self.rng.random_bool(0.1) => Change::Purge(log_id(term, now.next() + 3)),
             6 if kept > 0 => {
                 let upto = self.rng.random_range(0..kept);
@@ -152,7 +154,7 @@ impl History {
         }
     }
 
-    /// Adds the states that a change leads through, one a record.
+    /// Appends the states that a change passes through, one for each record.
     fn expect(&mut self, change: &Change) {
         let mut next = self.now().clone();
         match change {
@@ -180,7 +182,7 @@ impl History {
         self.states.push(next);
     }
 
-    /// Makes changes until one fails; tells whether one did.
+    /// Applies random changes until one fails, and returns `true` if one did.
     async fn run(&mut self, store: &mut LogStore, disk: &SimDisk, changes: usize) -> bool {
         let mut waiting = Vec::new();
         for _ in 0..changes {
@@ -217,7 +219,7 @@ impl History {
         false
     }
 
-    /// Checks that a log read after a cut is one that this history allows.
+    /// Checks that the log read after a power cut is in a state that this history allows.
     async fn check(&self, store: &LogStore, cut_at: usize, hint: &str) {
         let found = Model::of(store).await;
         let sure = self
@@ -259,7 +261,7 @@ async fn old_segments_go_and_the_marks_in_them_stay() {
     assert!(before > 5);
     store.save_committed(Some(log_id(1, 45))).await.unwrap();
     store.purge(log_id(1, 44)).await.unwrap();
-    // Also waits for the removal.
+    // This append also waits for the segment removal.
     append(&mut store, vec![entry(log_id(1, 50), 1, 1)])
         .await
         .unwrap();
@@ -301,7 +303,7 @@ async fn a_torn_tail_is_cut_off_and_damage_is_refused() {
     drop(store);
     let disk = disk.after_power_cut(usize::MAX, Keep::Nothing);
     let file = Path::new(DIR).join(&disk.list(Path::new(DIR)).unwrap()[0].name);
-    // With its header and kind, in steps of eight bytes.
+    // A record also has a header and a kind, and is padded to a multiple of eight bytes.
     let payload = codec::encode(&entry(log_id(1, 0), 1, 10)).len() as u64;
     let entry_bytes = (16 + payload).next_multiple_of(8);
     let record = |n: u64| 40 + n * entry_bytes + 20;
@@ -325,7 +327,8 @@ async fn a_torn_tail_is_cut_off_and_damage_is_refused() {
     );
 }
 
-/// It is no damage: the advice for that is to give up the node's data.
+/// Such a record must not be reported as damage, because the advice for damage is to discard the
+/// node's data.
 #[tokio::test]
 async fn a_record_of_another_version_is_refused_and_stays() {
     let mut vote = codec::encode(&Vote::new(1, 7));

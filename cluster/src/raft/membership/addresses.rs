@@ -1,8 +1,8 @@
 //! Peer addresses that the node table does not have yet.
 //!
-//! The table changes through Raft, which needs addresses to work. So a node without a leader
-//! looks for the others itself ([`super::search`]), and Raft uses what it finds until the table
-//! has caught up.
+//! The table is updated through Raft, which itself needs working addresses. A node without a leader
+//! therefore searches for the others ([`super::search`]), and Raft uses the addresses it finds
+//! until the table has been updated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,22 +18,23 @@ use weir_state::{
     apply::{MAX_LABEL_BYTES, MAX_MEMBERS},
 };
 
-/// Time for which the address of a caller is passed on.
+/// How long an address that a caller announced is passed on to other nodes.
 const HEARD_TIME: Duration = Duration::from_secs(60);
 
-/// Most addresses that one node passes on. Those of voters come first, and five of these suffice.
+/// Maximum number of addresses that a node passes on. Voters' addresses come first, and five of
+/// those are enough.
 pub(super) const MAX_HINTS: usize = 32;
 
-/// Where a node is, and where it begins to look for the others.
+/// A node's own peer address, and the addresses at which it starts searching for other nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Location {
-    /// The peer address that it advertises.
+    /// The peer address that the node advertises.
     pub address: String,
-    /// Peer addresses at which other nodes may be.
+    /// Peer addresses at which other nodes may be reachable.
     pub seeds: Vec<String>,
 }
 
-/// What this node knows beyond the node table. Clones share it.
+/// The peer addresses that this node knows in addition to the node table. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Addresses {
     location: Arc<Location>,
@@ -43,7 +44,7 @@ pub(crate) struct Addresses {
 
 #[derive(Default)]
 struct Known {
-    /// Addresses that callers gave as their own, and when. They are not verified.
+    /// The address that each caller announced as its own, and when. These are not verified.
     heard: BTreeMap<NodeId, (String, Instant)>,
     found: BTreeMap<NodeId, KnownAddress>,
 }
@@ -51,8 +52,8 @@ struct Known {
 /// The address at which a node has responded.
 struct KnownAddress {
     address: String,
-    /// The start of the node that the table had then. The table has a newer address once that
-    /// has changed.
+    /// The node's boot id in the node table when the address was found. Once that id changes, the
+    /// table has the newer address.
     boot: Option<u64>,
 }
 
@@ -76,7 +77,7 @@ impl Addresses {
         &self.location.seeds
     }
 
-    /// Records the address that a caller gives as its own.
+    /// Records the address that a caller announces as its own.
     pub(crate) fn heard(&self, node: NodeId, address: String) {
         let heard = &mut self.known.lock().heard;
         heard.retain(|_, (_, at)| at.elapsed() < HEARD_TIME);
@@ -85,7 +86,8 @@ impl Addresses {
         }
     }
 
-    /// Records where a node has responded; `true` if Raft used another address until now.
+    /// Records the address at which a node has responded. Returns `true` if Raft was using a
+    /// different address.
     pub(super) fn found(&self, state: &ClusterState, node: NodeId, address: &str) -> bool {
         let is_change = self.of(state, node).is_none_or(|used| used != address);
         let (address, boot) = (address.to_owned(), boot_of(state, node));
@@ -96,7 +98,7 @@ impl Addresses {
         is_change
     }
 
-    /// The best address of a node.
+    /// Returns the most recent known address of a node.
     pub(crate) fn of(&self, state: &ClusterState, node: NodeId) -> Option<String> {
         let known = self.known.lock();
         let found = known.found.get(&node);
@@ -105,14 +107,14 @@ impl Addresses {
         found.map(|found| &found.address).or(listed).cloned()
     }
 
-    /// The members, and the nodes that were found and have not been removed.
+    /// Returns the ids of all members, and of all discovered nodes that have not been removed.
     pub(crate) fn nodes(&self, state: &ClusterState) -> BTreeSet<NodeId> {
         let known = self.known.lock();
         let found = known.found.keys().filter(|id| !state.removed.contains(id));
         state.members.keys().chain(found).copied().collect()
     }
 
-    /// Addresses that are worth a try for a node that is looking for these voters.
+    /// Returns addresses that another node can try when it is searching for `voters`.
     pub(crate) fn hints(
         &self,
         state: &ClusterState,

@@ -1,36 +1,35 @@
-//! Check-in: what a node asks the others before it takes part in Raft.
+//! Check-in: a starting node confirms with the others that it may participate in Raft.
 //!
 //! ```text
-//!   start ─► nothing to lose, or nobody to ask? ───────────────────► gate opens
-//!      └───► ask every other node ─► removed, or an older copy ─────► Barred
+//!   start ─► empty log, or no other node known? ───────────────────► gate opens
+//!      └───► query all the others ─► removed, or an older copy ─────► Barred
 //!                 ▲        ├───────► the leader has another history ► Barred::Diverged
 //!                 │        ├───────► the leader, or a majority of
-//!                 └─ pause ┘         the voters, has nothing against it ─► gate opens
+//!                 └─ pause ┘         the voters, accepts the check-in ───► gate opens
 //! ```
 //!
-//! Raft itself runs from the beginning, but until the [gate](super::gate) opens its messages
-//! neither leave this node nor reach it. A node that has to catch up first needs the leader's
-//! word; that of a majority is not enough.
+//! Raft itself runs from the start, but it can neither send nor receive messages until the
+//! [gate](super::gate) opens. A node that must catch up first needs the leader's approval; a
+//! majority of the voters is not enough.
 //!
-//! Guarantee: a removed node, and one whose data directory is an older copy of
-//! what it was, do not vote, as long as one of the nodes that answer knows
-//! better. A majority has seen every start that was announced, and the leader
-//! knows besides how much of the log was on the node's disk. Limit: a copy made
-//! after the last start, of a node that has written since, is noticed by the
-//! leader alone; without a leader it passes.
+//! Guarantee: a node that was removed, or whose data directory is an outdated copy, does not vote,
+//! provided that at least one responding node can detect this. A majority has seen every announced
+//! start, and the leader also knows how much of the log was on the node's disk. Limitation: only
+//! the leader can detect a copy that was made after the node's last start and before its latest
+//! writes. Without a leader, such a copy is accepted.
 //!
-//! A copy from the time when the node was alone knows nobody whom it could ask.
-//! It ends when another voter calls it ([`UnknownVoter`]).
+//! A copy made while the node was the only member knows no other node to check in with. It stops
+//! when another voter calls it ([`UnknownVoter`]).
 //!
-//! The only voter needs nobody's word, so its clone would lead a cluster of its own. If it starts
-//! at a new address, it therefore asks the old one whether the original still runs.
+//! A sole voter needs no approval, so a clone of it would lead a separate cluster. If it starts at
+//! a new address, it therefore checks whether the original is still running at the old one.
 //!
-//! Nodes answer while they wait for answers themselves, so that a cluster that
-//! starts as a whole goes on.
+//! Nodes respond to check-ins while waiting for their own, so that a whole cluster can start
+//! simultaneously.
 //!
-//! The tempting alternative, to let Raft sort it out, fails twice: Raft takes a
-//! log that has become shorter for what it was and may lose what was agreed,
-//! and a removed node that comes back calls elections for ever.
+//! The tempting alternative is to leave all this to Raft, which fails in two ways. Raft trusts a
+//! log that has shrunk and may lose committed entries, and a removed node that returns starts
+//! elections forever.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,19 +56,19 @@ use crate::raft::{
     state_machine::CommittedState,
 };
 
-/// Deadline of one answer. All nodes are asked at once, so it bounds a round.
+/// Deadline of one check-in request. All nodes are queried concurrently, so it also bounds a round.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
-/// Pause between two rounds.
+/// Pause between two check-in rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
-/// Longest wait of a removed node until others vote in its place.
+/// Maximum time that a removed node waits for other voters to replace it.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a comparison with a leader that has answered the check-in, and of the only
-/// member that a node knows for a call from some leader.
+/// Maximum time to wait for a history comparison with a leader that has responded to the check-in.
+/// A node that knows no other member also waits this long for a leader to call it.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
-/// Interval of the warning that too few nodes answer.
+/// Interval between warnings that too few nodes respond to the check-in.
 const REMINDER: Duration = Duration::from_secs(30);
 
-/// Refusal to let a node take part in Raft, with what to do about it.
+/// The reason why a node may not participate in Raft. The message includes the remedy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Barred {
     #[error(
@@ -96,14 +95,14 @@ pub enum Barred {
          run `weir recover`"
     )]
     Alone { node: NodeId, why: &'static str },
-    /// Raft has to start again on this node, with an empty log.
+    /// The node's history differs from the leader's, so Raft must restart here with an empty log.
     #[error(transparent)]
     Diverged(Divergence),
     #[error(transparent)]
     Unsupported(#[from] UnsupportedVersion),
 }
 
-/// A confirmed leader's finding that this node has another history.
+/// A confirmed leader's report that this node's history differs from its own.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this node differs from the leader, node {leader}: {why}")]
 pub struct Divergence {
@@ -114,12 +113,13 @@ pub struct Divergence {
 }
 
 impl RaftConsensus {
-    /// Answers the check-in of another node. None while this one has to catch up: it may have
-    /// forgotten that node's starts, and must not count towards a majority.
+    /// Responds to another node's check-in. Returns `None` while this node has to catch up, because
+    /// it may have forgotten that node's starts and must not count towards a majority.
     #[must_use]
     pub fn answer_check_in(&self, node: NodeId, start: &Start) -> Option<CheckIn> {
         if node == self.me {
-            // Before it is connected, the caller may be this process, under its former address.
+            // Until this node is connected, the caller may be this same process, calling its former
+            // address.
             let why = format!("the node still runs at {}", self.addresses.own());
             let is_connected = self.gate.stage().is_connected();
             return is_connected.then_some(CheckIn::Outdated { why });
@@ -134,8 +134,9 @@ impl RaftConsensus {
         ))
     }
 
-    /// Checks in with the other nodes. Returns once this node takes part in Raft, though it may
-    /// have to catch up before it is [voting](Self::voting); an error if it may not.
+    /// Checks in with the other nodes, and returns once this node participates in Raft. It may
+    /// still have to catch up before it is [voting](Self::voting). Fails if the node may not
+    /// participate.
     pub async fn check_in(&self, start: &Start) -> Result<(), Barred> {
         let began = Instant::now();
         let mut reminded = began;
@@ -168,7 +169,7 @@ impl RaftConsensus {
         Ok(())
     }
 
-    /// `false` until this node has checked in and, if it has to, caught up.
+    /// Returns `true` once this node has checked in and, if necessary, caught up.
     #[must_use]
     pub fn may_vote(&self) -> bool {
         self.gate.stage().votes()
@@ -184,14 +185,14 @@ impl RaftConsensus {
         self.raft.runtime_config().elect(stage.votes());
     }
 
-    /// One round of the check-in; returns the stage that it leads to.
+    /// Runs one check-in round, and returns the resulting stage.
     async fn check_in_once(&self, start: &Start, waited: Duration) -> Result<Stage, Barred> {
         let (stage, nodes) = (self.gate.stage(), self.known_nodes());
         if !nodes.is_empty() {
             self.ensure_no_original(start).await?;
         }
         let last_log_index = match stage {
-            // It is known to be shorter than it was.
+            // The log is already known to have shrunk, so skip the length check.
             Stage::AwaitingLeader(CatchUp::LogLost) => u64::MAX,
             _ => self.metrics().last_log_index.unwrap_or(0),
         };
@@ -204,7 +205,8 @@ impl RaftConsensus {
         if let (Stage::AwaitingLeader(_), Some(why)) = (stage, stage.restriction()) {
             let is_alone = nodes.is_empty() && !self.state().borrow().members.is_empty();
             return match verdict {
-                // By then every election has ended in which it may have voted before its start.
+                // After this wait, any election in which the node voted before its restart has
+                // ended.
                 Some(Verdict::Same(leader)) if waited > self.liveness_limit => {
                     Ok(Stage::CatchingUp { term: leader.term })
                 }
@@ -214,7 +216,7 @@ impl RaftConsensus {
         }
         match verdict {
             Some(Verdict::Disputed(_)) => welcomes.retain(|id, _| Some(*id) != leader),
-            // With a later term from another history, this node would depose the leader.
+            // If this node had a later term from another history, it would depose the leader.
             Some(Verdict::NoLeader(_) | Verdict::Unreachable) if waited < LEADER_WAIT => {
                 return Ok(stage);
             }
@@ -226,8 +228,8 @@ impl RaftConsensus {
         })
     }
 
-    /// Fails if this is the only voter, and another process with its id responds at its former
-    /// address.
+    /// Fails if this node is the only voter and another process with the same id responds at its
+    /// former address.
     async fn ensure_no_original(&self, start: &Start) -> Result<(), Barred> {
         let node = self.me;
         let is_only_voter = self.metrics().membership_config.voter_ids().eq([node.0]);
@@ -244,11 +246,13 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until this node has been removed from the cluster, and others vote in
-    /// its place; until it turns out to be a copy, to have a copy in its place, or to differ from the
-    /// leader; or until the cluster gets a version that this program does not support.
+    /// Waits until this node must stop participating in Raft, and returns the reason. That happens
+    /// when it has been removed from the cluster and replaced as a voter, when it turns out to be a
+    /// copy or to have been replaced by one, when its history differs from the leader's, or when
+    /// the cluster moves to a version that this program does not support.
     ///
-    /// A node notices its leader's faults, and ends its catching up, only while this is polled.
+    /// The node only detects problems with its leader, and only finishes catching up, while this
+    /// future is polled.
     pub async fn expelled(&self, start: &Start) -> Barred {
         let me = self.me;
         let mut states = self.state();
@@ -259,7 +263,7 @@ impl RaftConsensus {
             match supported {
                 Ok(Ok(())) => {}
                 Ok(Err(unsupported)) => return unsupported.into(),
-                // Raft has stopped, and says nothing any more.
+                // Raft has stopped, so the state will not change again.
                 Err(_) => std::future::pending().await,
             }
             self.until_replaced().await;
@@ -288,8 +292,8 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until this node votes no more. While it leads, for as long as it takes:
-    /// without it nobody could make others vote. Else not for ever: the change may
+    /// Waits until this node is no longer a voter. A leader waits indefinitely, because no other
+    /// node can change the voters. A follower waits for a limited time, because the change may
     /// never reach it.
     async fn until_replaced(&self) {
         let asked = Instant::now();
@@ -305,7 +309,7 @@ impl RaftConsensus {
         }
     }
 
-    /// The other nodes that this one knows, with their addresses.
+    /// Returns the other nodes that this node knows, with their addresses.
     pub(super) fn known_nodes(&self) -> BTreeMap<NodeId, String> {
         let metrics = self.metrics();
         let nodes = metrics.membership_config.membership().nodes();
@@ -321,21 +325,22 @@ impl RaftConsensus {
         others
     }
 
-    /// Asks nodes whether this one, which has checked in before, is still a member, and still the
-    /// latest start of its id.
+    /// Repeats the check-in of a running node, to verify that it is still a member and that no
+    /// other process has since started with its id.
     pub(super) async fn check_in_again(
         &self,
         start: &Start,
         others: &BTreeMap<NodeId, String>,
     ) -> Result<(), Barred> {
-        // Its log grows meanwhile, so its length says nothing.
+        // The log keeps growing during the call, so skip the length check.
         match self.check_in_with(start, u64::MAX, others).await {
             Err(Barred::Outdated { node, .. }) => Err(Barred::Superseded { node }),
             other => other.map(drop),
         }
     }
 
-    /// Asks these nodes once. Returns those that let this one in, and whether each leads.
+    /// Sends one check-in request to each of `others`. Returns the nodes that accepted it, and for
+    /// each whether it is the leader.
     async fn check_in_with(
         &self,
         start: &Start,
@@ -369,7 +374,7 @@ impl RaftConsensus {
         Ok(welcomes)
     }
 
-    /// `true` if the leader or a majority of voters let this node in.
+    /// Returns `true` if the leader or a majority of the voters accepted this node's check-in.
     fn is_admitted(&self, welcomes: &BTreeMap<NodeId, bool>) -> bool {
         if welcomes.values().any(|by_leader| *by_leader) {
             return true;
@@ -384,17 +389,17 @@ impl RaftConsensus {
         !voters.is_empty() && voters.iter().all(majority)
     }
 
-    /// The known end of another node's log, if this node leads a majority. A
-    /// leader that was unseated without noticing may know of entries that are no
-    /// more: it counts only while a majority has answered it lately, so that no
-    /// other can have been elected.
+    /// Returns how much of the log `node` has acknowledged, if this node is the current leader. A
+    /// leader that was deposed without noticing may know of entries that have since been discarded.
+    /// The record is therefore only returned if a majority has responded so recently that no other
+    /// leader can have been elected.
     fn leader_record(&self, node: NodeId) -> Option<LeaderRecord> {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
             return None;
         }
         let lately = quorum_age(&metrics).is_some_and(|age| age < self.election_min);
-        // Only then all that was agreed before its term is applied here.
+        // Entries from earlier terms are only known to be applied once one from this term is.
         let term = metrics.last_applied.map(|last| last.leader_id.term);
         if !lately || term != Some(metrics.current_term) {
             return None;

@@ -1,12 +1,12 @@
 //! Comparison of a node's history with the leader's.
 //!
-//! Volumes that are restored from snapshots of different moments give a cluster two histories:
-//! one node has committed entries that the others have since replaced. The leader's history is
-//! the one that counts.
+//! Restoring volumes from snapshots taken at different times gives a cluster two histories: one
+//! node has committed entries that the others have since replaced. The leader's history is
+//! authoritative.
 //!
-//! A leader reports a difference only after a majority has confirmed it, later than the request
-//! was sent. Then it has everything that was ever committed in its history, and a node that is
-//! ahead of it cannot be merely better informed.
+//! A leader only reports a difference after a majority has confirmed its leadership, and that
+//! confirmation must follow the request. The leader then has every entry ever committed in its
+//! history, so a node that is ahead of it has diverged and is not simply more up to date.
 
 use std::time::Duration;
 
@@ -22,42 +22,43 @@ use crate::raft::{
     types::{LogId, TypeConfig, Vote},
 };
 
-/// Wait for entries that the follower has applied before the leader, and deadline for the
-/// confirmation by a majority. Together less than the deadline of the caller.
+/// Maximum time that the leader waits to apply entries that the follower has already applied.
+/// Together with `CONFIRM_DEADLINE`, which limits the confirmation by a majority, it is shorter
+/// than the caller's deadline.
 const APPLY_WAIT: Duration = Duration::from_millis(300);
 const CONFIRM_DEADLINE: Duration = Duration::from_millis(1_200);
 
-/// What a node tells the leader about itself.
+/// A summary of a node's Raft history, which it sends to the leader for comparison.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// Term and id of the leader that it follows, if its last vote was for one that was elected.
+    /// Term and id of the leader that the node follows, if its last vote was for an elected leader.
     pub(crate) leader: Option<(u64, u64)>,
-    /// Term of the last entry in its log.
+    /// Term of the last entry in the node's log.
     pub(crate) last_term: u64,
     pub(crate) applied: Option<Checkpoint>,
-    /// `true` if the leader has to be confirmed by a majority even if nothing differs.
+    /// `true` if a majority must confirm the leader even when the histories match.
     pub(crate) confirm: bool,
 }
 
 /// Response to a [`History`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Comparison {
-    /// Nothing differs, as far as the leader can tell.
+    /// The leader found no difference between the histories.
     Same(LeaderStatus),
     Differs {
         why: String,
         term: u64,
-        /// The voters of which a majority has confirmed the leader.
+        /// The leader's voters, a majority of which has confirmed it.
         voters: Vec<u64>,
         agreed: Box<CommittedState>,
     },
-    /// The responder does not lead; a majority follows this node, if any.
+    /// The responder is not the leader. Holds the id of the live leader, if it knows one.
     NotLeader(Option<u64>),
-    /// The responder leads, but could not confirm it.
+    /// The responder considers itself the leader, but could not confirm that with a majority.
     Unconfirmed,
 }
 
-/// The leader at the time of a comparison.
+/// The leader's term, log position and clock at the time of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LeaderStatus {
     pub(crate) term: u64,
@@ -68,7 +69,7 @@ pub(crate) struct LeaderStatus {
 }
 
 impl Service {
-    /// Compares another node's history with this one's, if this node leads.
+    /// Compares another node's history with the local one, if this node is the leader.
     pub(crate) async fn compare_history(&self, theirs: &History) -> Comparison {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
@@ -116,8 +117,8 @@ impl Service {
         }
     }
 
-    /// `true` once a majority has confirmed this leader in a term, and it has applied all that was
-    /// committed by then.
+    /// Confirms with a majority that this node is the leader in `term`, and waits until it has
+    /// applied everything committed so far. Returns `false` if the confirmation fails.
     async fn confirm(&self, term: u64) -> bool {
         let ReadIndexResponse::Index(index) = read_index_as_leader(&self.raft).await else {
             return false;
@@ -131,8 +132,8 @@ impl Service {
     }
 }
 
-/// The way in which a history differs from that of a confirmed leader, whose checkpoint nearest
-/// to the node's applied entry is `ours`.
+/// Describes how a node's history differs from that of a confirmed leader, or returns `None` if it
+/// does not. `ours` is the leader's checkpoint nearest to the node's last applied entry.
 fn difference(
     theirs: &History,
     (term, leader): (u64, u64),
@@ -166,13 +167,14 @@ fn difference(
         .then(|| format!("its log has another checksum at entry {index}"))
 }
 
-/// `true` if one log cannot have both entries, given as term and index: terms never fall.
+/// Returns `true` if two entries, given as term and index, cannot be in the same log, because terms
+/// never decrease along a log.
 fn contradict((term, index): (u64, u64), (other_term, other_index): (u64, u64)) -> bool {
     (index <= other_index && term > other_term) || (index >= other_index && term < other_term)
 }
 
-/// `true` if a message of a leader, which names these entries, is from another history than this
-/// node's. openraft must not see such a message: it would skip entries, or panic.
+/// Returns `true` if a leader's message that refers to `entries` belongs to a different history
+/// than this node's. Such a message must not reach openraft, which would skip entries or panic.
 pub(crate) fn is_foreign(
     metrics: &RaftMetrics<TypeConfig>,
     leader: &Vote,
@@ -180,7 +182,7 @@ pub(crate) fn is_foreign(
 ) -> bool {
     let (term, own) = (leader.leader_id.term, &metrics.vote);
     if term < metrics.current_term {
-        // A deposed leader may have other entries, and Raft rejects it.
+        // A deposed leader may legitimately have other entries, and Raft rejects its message.
         return false;
     }
     if own.committed && own.leader_id.term == term && own.leader_id != leader.leader_id {

@@ -1,8 +1,8 @@
-//! Contact between a leader and its followers, in the direction that Raft does not check.
+//! Tracks whether followers can reach their leader, a direction that Raft does not check.
 //!
-//! Leadership rests on the leader's calls alone, but pushes and read barriers need calls to the
-//! leader. A follower that cannot make them says so in its responses, and a leader of which a
-//! majority says so hands leadership over.
+//! Leadership only depends on calls from the leader, but pushes and read barriers need calls to the
+//! leader. A follower that cannot make them reports this in its responses. If a majority does so,
+//! the leader transfers leadership.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,12 +15,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::NodeId;
 
-/// Reason why a follower that hears from a leader cannot have anything agreed.
+/// The reason why a follower cannot commit changes although it hears from a leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum FollowerFault {
     CannotCall,
     NotApplying,
-    /// Its history differs, and the leader's voters are no majority of its own.
+    /// The follower's history differs from the leader's, but the leader's voters do not include a
+    /// majority of the follower's.
     Disputed(String),
 }
 
@@ -44,7 +45,7 @@ impl fmt::Display for FollowerFault {
     }
 }
 
-/// What this node knows of its contact with leaders or followers. Clones share it.
+/// This node's record of its connectivity with leaders and followers. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct Contact {
     // A blocking mutex: held for short synchronous sections.
@@ -53,28 +54,29 @@ pub(crate) struct Contact {
 
 #[derive(Default)]
 struct Known {
-    /// The last node that sent a heartbeat here, its address, and when.
+    /// Id and address of the node that sent the last heartbeat, and the time it arrived.
     caller: Option<(NodeId, String, Instant)>,
-    /// The leader with which this node has a fault.
+    /// This node's current fault as a follower, and the leader that it concerns.
     fault: Option<(NodeId, FollowerFault)>,
-    /// When each follower last said that it cannot call this node.
+    /// The time at which each follower last reported that it cannot call this node.
     complaints: BTreeMap<NodeId, Instant>,
 }
 
 impl Contact {
-    /// Records a heartbeat, accepted or not. A node without a log, or one that was away while the
-    /// voters were replaced, has no other way to find the leader.
+    /// Records a heartbeat, whether or not it was accepted. A node without a log, or one that was
+    /// down while the voters were replaced, has no other way to find the leader.
     pub(crate) fn called_by(&self, leader: NodeId, address: String) {
         self.known.lock().caller = Some((leader, address, Instant::now()));
     }
 
-    /// The last node that sent a heartbeat within this time, and its address.
+    /// Returns the id and address of the last heartbeat's sender, if it arrived less than `within`
+    /// ago.
     pub(crate) fn caller(&self, within: Duration) -> Option<(NodeId, String)> {
         let (leader, address, at) = self.known.lock().caller.clone()?;
         (at.elapsed() < within).then_some((leader, address))
     }
 
-    /// Sets or clears the fault; `true` if that is a change.
+    /// Sets or clears the follower fault, and returns `true` if it changed.
     pub(crate) fn set_fault(&self, fault: Option<(NodeId, FollowerFault)>) -> bool {
         let mut known = self.known.lock();
         let is_change = known.fault != fault;
@@ -98,7 +100,7 @@ impl Contact {
             .insert(follower, Instant::now());
     }
 
-    /// Followers that said within this time that they cannot call this node.
+    /// Returns the followers that reported less than `within` ago that they cannot call this node.
     pub(crate) fn complainers(&self, within: Duration) -> BTreeSet<NodeId> {
         let mut known = self.known.lock();
         known.complaints.retain(|_, at| at.elapsed() < within);

@@ -1,10 +1,9 @@
-//! The loop of a node that does not lead: once a second it compares its history with the
-//! leader's.
+//! The follower loop, which compares this node's history with the leader's once a second.
 //!
-//! That one call shows whether the node has diverged ([`super::comparison`]), whether it can call
+//! That one call shows whether the node has diverged ([`super::comparison`]), whether it can reach
 //! the leader and keeps up with it ([`super::contact`]), and whether it has caught up and may vote
-//! again ([`super::gate`]). It also brings the cluster time. A node that hears from no leader asks
-//! the voters whether another process has taken its place.
+//! again ([`super::gate`]). The response also carries the cluster time. A node that hears from no
+//! leader checks with the voters whether another process has replaced it.
 
 use std::time::Duration;
 
@@ -22,45 +21,48 @@ use super::{
 };
 use crate::raft::consensus::{LEADER_DEADLINE, RaftConsensus};
 
-/// Pause between two comparisons, and the pause while something is wrong.
+/// Pause between two comparisons with the leader. `SHORT_INTERVAL` is used instead while this node
+/// may not vote or cannot reach the leader.
 const INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time for which calls to the leader fail, or nothing is applied, before that is a fault. With
-/// the interval, two deadlines and an election it stays below ten seconds.
+/// How long calls to the leader must fail, or no entry be applied, before a fault is reported.
+/// Together with the interval, two deadlines and an election, this stays below ten seconds.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time for which voters have to name this node as their leader, which it never was, before it
-/// concludes that another process is. They also do so for a moment after a leader's restart.
+/// How long voters must name this node as their leader, although it never led, before it concludes
+/// that another process is leading under its id. Voters also do this briefly after a leader
+/// restarts.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Result of a comparison that does not end this node's part in Raft.
+/// The outcome of a history comparison after which this node may continue in Raft.
 pub(super) enum Verdict {
     Same(LeaderStatus),
-    /// The leader runs a version that does not compare.
+    /// The leader runs a version that does not support comparisons.
     Unsupported,
     Disputed(String),
-    /// The node responded, but is no confirmed leader. A majority follows this node, if any.
+    /// The node responded, but is not a confirmed leader. Holds the id of the live leader, if it
+    /// knows one.
     NoLeader(Option<u64>),
     Unreachable,
 }
 
-/// Memory of the loop.
+/// State that the follower loop carries between iterations.
 #[derive(Default)]
 struct Watch {
-    /// The leader that calls fail to reach, and since when.
+    /// The leader that this node cannot reach, and the time of the first failed call.
     failing: Option<(NodeId, Instant)>,
-    /// The applied index at which this node stands although the leader is further, and since when.
+    /// The applied index at which this node is stuck while the leader is ahead, and since when.
     stuck: Option<(u64, Instant)>,
-    /// The index that this node needs before it votes again.
+    /// The log index that this node must reach before it may vote again.
     target: Option<u64>,
     has_led: bool,
-    /// Since when voters name this node as their leader.
+    /// The time since which voters have been naming this node as their leader.
     named_since: Option<Instant>,
 }
 
 impl RaftConsensus {
-    /// Runs the loop until this node may not take part any more.
+    /// Runs the follower loop until this node may no longer participate, and returns the reason.
     pub(super) async fn watch_leader(&self, start: &Start) -> Barred {
         let mut watch = Watch::default();
         loop {
@@ -79,7 +81,8 @@ impl RaftConsensus {
             .members
             .get(&self.me)
             .map(|me| me.boot);
-        // While it catches up, it passes starts that its directory has long forgotten.
+        // While the node catches up, it replays old starts that its data directory no longer
+        // records.
         if self.may_vote()
             && announced.is_some_and(|boot| !is_next_boot(boot, start.boot, &start.known_boots))
         {
@@ -115,7 +118,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Compares with the leader once; returns the fault that this node has with it.
+    /// Compares histories with the leader once, and returns this node's follower fault, if any.
     async fn check_leader(
         &self,
         leader: NodeId,
@@ -144,13 +147,14 @@ impl RaftConsensus {
         })
     }
 
-    /// Lets this node vote again once it has applied, and has on disk, all that a confirmed leader
-    /// had. That includes every entry that it may have acknowledged before it lost them.
+    /// Lets this node vote again once it has flushed and applied the whole log of a confirmed
+    /// leader. That includes every entry that this node may have acknowledged and then lost.
     fn finish_catch_up(&self, leader: LeaderStatus, watch: &mut Watch) {
         if !matches!(self.gate.stage(), Stage::CatchingUp { .. }) {
             return;
         }
-        // Each is enough, and a new leader's log may be shorter.
+        // Reaching any confirmed leader's last index is enough, and a new leader's log may be
+        // shorter.
         let target = watch.target.unwrap_or(u64::MAX).min(leader.last_index);
         watch.target = Some(target);
         let flushed = self.last_flushed().map_or(0, |last| last.index);
@@ -163,7 +167,8 @@ impl RaftConsensus {
         }
     }
 
-    /// Asks the voters whether a copy of this node has started since, or leads them.
+    /// Checks with the voters whether a copy of this node has started more recently, or is their
+    /// leader.
     async fn look_for_twin(&self, start: &Start, watch: &mut Watch) -> Result<(), Barred> {
         let membership = self.metrics().membership_config;
         let mut voters = self.known_nodes();
@@ -192,8 +197,8 @@ impl RaftConsensus {
         }
     }
 
-    /// Compares this node's history with that of another. If a leader finds a difference, this
-    /// node stops serving refs and taking part in Raft.
+    /// Compares this node's history with that of `node`. If a leader finds a difference, this node
+    /// stops serving refs and participating in Raft.
     pub(super) async fn compare_with(
         &self,
         node: NodeId,
@@ -224,8 +229,8 @@ impl RaftConsensus {
                 voters,
                 agreed,
             }) => {
-                // A copy from when the leader voted alone confirms itself, and must not make the
-                // nodes that have the cluster's history give it up.
+                // A leader running on a copy from when it was the only voter can confirm itself. It
+                // must not make the nodes that hold the cluster's real history discard it.
                 let own: Vec<u64> = metrics.membership_config.voter_ids().collect();
                 let shared = own.iter().filter(|id| voters.contains(id)).count();
                 if !own.is_empty() && 2 * shared <= own.len() {

@@ -1,49 +1,50 @@
-//! Gate for Raft's messages to and from this node.
+//! The gate that controls which Raft messages this node may send and receive.
 //!
 //! ```text
 //!   CheckingIn ──────────────────────────────► Open ──► Diverged
 //!   AwaitingLeader ──► CatchingUp { term } ──────┘
 //! ```
 //!
-//! A node whose log may lack what it once acknowledged takes the lower path. It must not vote:
-//! it could elect a leader that lacks an acknowledged push. It must not follow just any leader
-//! either, since it may have forgotten a vote for a later one. So it waits until a leader has
-//! proved its term with a majority that does not include this node, and votes again when it has
-//! all that this leader had at that moment.
+//! A node that may have lost entries that it once acknowledged takes the lower path. It must not
+//! vote, because it could elect a leader that is missing an acknowledged push. It must not follow
+//! an arbitrary leader either, because it may have forgotten a vote for a later one. So it waits
+//! until a leader has confirmed its term with a majority that excludes this node, and votes again
+//! once it has every entry that this leader had at that moment.
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weir_core::NodeId;
 
-/// Reason why a node has to catch up with a leader before it votes. It has to survive restarts
-/// until [`RaftConsensus::voting`](crate::raft::RaftConsensus::voting) has returned.
+/// The reason why a node must catch up with a leader before it votes. The caller must persist it
+/// across restarts until [`RaftConsensus::voting`](crate::raft::RaftConsensus::voting) has
+/// returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CatchUp {
-    /// Its data directory was rejected as an older copy.
+    /// The node's data directory was rejected as an older copy.
     Refused,
-    /// Its log is gone, or was set aside.
+    /// The node's Raft log is missing, or was moved aside.
     LogLost,
 }
 
-/// How far this node takes part in Raft.
+/// The extent to which this node participates in Raft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// No messages pass. Refs are served.
+    /// The node is checking in. Raft messages are blocked, but refs are served.
     CheckingIn,
-    /// No messages pass.
+    /// The node is waiting for a confirmed leader to catch up with. Raft messages are blocked.
     AwaitingLeader(CatchUp),
-    /// Entries of leaders from this term on pass, and proposals; votes do not.
+    /// Proposals, and entries from leaders of this term or later, are allowed. Votes are blocked.
     CatchingUp {
         term: u64,
     },
     Open,
-    /// No messages pass, for good: Raft is started again with an empty log.
+    /// Raft messages are blocked permanently, and Raft must be restarted with an empty log.
     Diverged,
 }
 
 impl Stage {
-    /// `true` if messages other than votes pass.
+    /// Returns `true` if this stage allows Raft messages other than votes.
     pub(crate) fn is_connected(self) -> bool {
         matches!(self, Self::CatchingUp { .. } | Self::Open)
     }
@@ -56,7 +57,7 @@ impl Stage {
         matches!(self, Self::CheckingIn | Self::Open)
     }
 
-    /// The reason why the node does not vote; none if it may.
+    /// Returns the reason why the node may not vote, or `None` if it may.
     pub(crate) fn restriction(self) -> Option<&'static str> {
         Some(match self {
             Self::CheckingIn => "the node has not checked in with the cluster yet",
@@ -73,7 +74,7 @@ impl Stage {
     }
 }
 
-/// The current [`Stage`]. Clones share it.
+/// Holds this node's current [`Stage`]. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Gate {
     stage: watch::Sender<Stage>,
@@ -93,7 +94,7 @@ impl Gate {
         self.stage.send_replace(stage);
     }
 
-    /// Fails with the reason unless the stage fulfils a condition.
+    /// Fails with the current stage's restriction unless `holds` is true for that stage.
     pub(crate) fn require(&self, holds: impl Fn(Stage) -> bool) -> Result<(), &'static str> {
         let stage = self.stage();
         let restriction = stage.restriction().filter(|_| !holds(stage));
@@ -102,13 +103,13 @@ impl Gate {
 
     pub(crate) async fn opened(&self) {
         let mut stage = self.stage.subscribe();
-        // The sender is this value.
+        // This cannot fail, because `self` holds the sender.
         let _ = stage.wait_for(|stage| stage.votes()).await;
     }
 }
 
-/// Report of a voter that this node, which votes alone, does not know. So this
-/// node's directory is a copy from before the others joined. Clones share it.
+/// Signals that an unknown voter has called this node, which considers itself the only voter. That
+/// proves that its data directory is a copy from before the others joined. Clones share the signal.
 #[derive(Clone)]
 pub(crate) struct UnknownVoter {
     reported: watch::Sender<Option<NodeId>>,
@@ -127,14 +128,14 @@ impl UnknownVoter {
             .send_if_modified(|reported| reported.replace(node) != Some(node));
     }
 
-    /// Waits until one was reported.
+    /// Waits until an unknown voter is reported, and returns its id.
     pub(crate) async fn reported(&self) -> NodeId {
         let mut reported = self.reported.subscribe();
         loop {
             if let Some(node) = *reported.borrow_and_update() {
                 return node;
             }
-            // The sender is this value.
+            // This cannot fail, because `self` holds the sender.
             let _ = reported.changed().await;
         }
     }

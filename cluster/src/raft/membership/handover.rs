@@ -11,11 +11,11 @@ use crate::raft::{
     types::{CommittedLeaderId, LogId, Vote},
 };
 
-/// Pause between checks whether a majority is left that could elect another leader.
+/// Interval between checks that a majority is still available to elect another leader.
 const HANDOVER_POLL: Duration = Duration::from_millis(100);
 
 impl RaftConsensus {
-    /// Transfers leadership, if this node leads and others vote.
+    /// Transfers leadership if this node is the leader and there are other voters.
     pub async fn hand_over(&self) {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
@@ -50,7 +50,7 @@ impl RaftConsensus {
         let _ = self.raft.vote(request).await;
     }
 
-    /// The one of these voters that has most of the log.
+    /// Returns the node among `voters` that has replicated the most of the log.
     fn most_current(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.metrics();
         let matched = |id: &&u64| {
@@ -77,15 +77,15 @@ impl RaftConsensus {
             () = self.majority_gone() => {
                 tracing::info!("no majority is left to take over leadership");
             }
-            // Time enough for one election.
+            // This timeout is long enough for one election.
             () = tokio::time::sleep(self.liveness_limit) => {
                 tracing::warn!("no node took over leadership; an election will follow");
             }
         }
     }
 
-    /// Waits until no majority answers this leader any more, as when all nodes of a
-    /// cluster are stopped at once.
+    /// Waits until a majority no longer responds to this leader, for example because all nodes are
+    /// being stopped together.
     async fn majority_gone(&self) {
         let is_heard = || {
             let metrics = self.metrics();

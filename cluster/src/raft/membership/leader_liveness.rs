@@ -1,12 +1,12 @@
 //! Leader liveness: is the known leader still backed by a majority?
 //!
-//! Raft goes on naming the leader that it knew: a leader that is cut off leads
-//! in its own eyes, and a node that gets no messages keeps its last vote. Neither
-//! can have anything agreed. So a leader says in each of its messages how long ago a
-//! majority answered it, and the others keep the latest of that.
+//! Raft keeps reporting the last leader it knew: a partitioned leader still considers itself the
+//! leader, and a node that receives no messages keeps its last vote. Neither can commit anything.
+//! So every message from a leader states how long ago a majority acknowledged it, and the other
+//! nodes remember the latest such time.
 //!
-//! It decides which leader is reported to clients and operators. Proposals are sent
-//! to the last known leader all the same: that is as good a guess as any.
+//! Liveness decides which leader is reported to clients and operators. Proposals are still sent to
+//! the last known leader, since there is no better guess.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,18 +26,18 @@ pub(crate) struct LeaderLiveness {
     last: Arc<Mutex<Option<QuorumAck>>>,
 }
 
-/// The last time a majority answered a leader, as the leader reported it.
+/// The last acknowledgement of a leader by a majority, as reported by that leader.
 #[derive(Clone, Copy)]
 struct QuorumAck {
     term: u64,
     leader: u64,
-    /// Time of the answer, by the clock of this node.
+    /// Time of the acknowledgement, on this node's clock.
     at: Instant,
 }
 
 impl LeaderLiveness {
-    /// Records from a leader's message how long ago a majority answered it. Messages
-    /// of an earlier term do not count.
+    /// Records that a majority acknowledged the leader `age` ago, as stated in its message.
+    /// Messages from an earlier term are ignored.
     pub(crate) fn record(&self, vote: &Vote, age: Duration) {
         let at = Instant::now().checked_sub(age);
         let Some(at) = at.filter(|_| vote.committed) else {
@@ -55,8 +55,8 @@ impl LeaderLiveness {
         }
     }
 
-    /// The known leader, if a majority answered it less than `limit` ago. None where
-    /// this node's own part in Raft has ended: what it knew last is outdated.
+    /// Returns the known leader if a majority acknowledged it less than `limit` ago. Returns `None`
+    /// if Raft has stopped on this node, because its information is then stale.
     pub(crate) fn live_leader(&self, metrics: &Metrics, limit: Duration) -> Option<NodeId> {
         let leader = metrics.current_leader?;
         if metrics.running_state.is_err() {
@@ -73,8 +73,8 @@ impl LeaderLiveness {
     }
 }
 
-/// Time since a majority answered this node, which leads. Zero for one that votes
-/// alone, and none if no majority ever has.
+/// Returns the time since a majority last acknowledged this node as the leader. That is zero for a
+/// sole voter, and `None` if no majority ever has.
 pub(crate) fn quorum_age(metrics: &Metrics) -> Option<Duration> {
     let membership = metrics.membership_config.membership();
     if membership.voter_ids().eq([metrics.id]) {
@@ -90,7 +90,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(1_200);
 
-    /// Metrics of a node that follows this leader.
+    /// Returns the metrics of a node that follows `leader`.
     fn follower_of(leader: u64) -> Metrics {
         let mut metrics = Metrics::new_initial(1);
         metrics.current_leader = Some(leader);
@@ -114,7 +114,7 @@ mod tests {
         assert!(follows(&liveness));
         tokio::time::advance(Duration::from_millis(1_000)).await;
         assert!(follows(&liveness));
-        // It is heard still, and its majority is as long ago as before.
+        // The leader still sends messages, but has had no newer acknowledgement from a majority.
         record(&liveness, 5, 2, 1_100);
         tokio::time::advance(Duration::from_millis(100)).await;
         assert!(!follows(&liveness));
@@ -128,7 +128,7 @@ mod tests {
         record(&liveness, 5, 2, 0);
         assert_eq!(liveness.live_leader(&follower_of(3), LIMIT), None);
         record(&liveness, 6, 3, 50);
-        // What was sent before comes late.
+        // An earlier message arrives late.
         record(&liveness, 5, 2, 0);
         assert_eq!(
             liveness.live_leader(&follower_of(3), LIMIT),

@@ -1,6 +1,6 @@
-//! Raft membership: which nodes take part, which of them vote, and who leads.
+//! Raft membership: which nodes participate, which of them vote, and which one leads.
 //!
-//! Policy is [`weir_state::membership`]; here it is carried out.
+//! The policy is in [`weir_state::membership`]. This module executes it.
 
 pub(crate) mod addresses;
 pub(crate) mod check_in;

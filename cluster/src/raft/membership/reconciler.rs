@@ -1,13 +1,12 @@
 //! Membership reconciler: the leader's loop that makes Raft's learners and voters
 //! follow the node table.
 //!
-//! A dull loop around [`weir_state::membership`]. Every step may be cut off by the
-//! loss of leadership; the next leader's loop reads the state and goes on.
+//! This is a simple loop around [`weir_state::membership`]. Losing leadership may interrupt any
+//! step; the next leader's loop then reads the state and continues.
 //!
-//! One change of Raft's membership at a time, in this order: finish what was
-//! begun; add members as learners; transfer leadership if this node leaves;
-//! set the voters; drop nodes that were removed. A voter that was removed is
-//! first replaced and only then dropped, so the cluster is never without voters.
+//! The loop makes one membership change at a time, in this order: finish an incomplete change; add
+//! members as learners; transfer leadership if this node is leaving; set the voters; drop removed
+//! nodes. A removed voter is replaced before it is dropped, so the cluster always has voters.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -32,34 +31,33 @@ use crate::raft::{
     types::{Proposal, RaftNode, TypeConfig},
 };
 
-/// Pause between two steps.
+/// Pause between two reconciliation steps.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Most entries that a node may be behind to vote and to own blobs: the rest reaches
-/// it while the change is agreed.
+/// Maximum number of entries that a node may lag behind and still become a voter or a blob owner.
+/// It receives the remaining entries while that change is being committed.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
-/// Time without an answer after which a node is not made a voter.
+/// A node that has not responded for this long is not made a voter.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait of nodes that have caught up for others that join with them, so
-/// that they become owners in one epoch: each epoch moves blobs.
+/// Maximum time that caught-up nodes wait for other joining nodes, so that they all become owners
+/// in one epoch. Each new epoch moves blobs.
 const ACTIVATION_DELAY: Duration = Duration::from_secs(2);
 
-/// Time without progress after which a leader that has entries to apply transfers
-/// leadership: longer than a busy disk stalls and than an election takes, and
-/// less than callers wait.
+/// How long a leader may fail to apply committed entries before it transfers leadership. This is
+/// longer than a busy disk stalls or an election takes, and shorter than the callers' timeout.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time that a removed node which answers stays a learner, so that the log tells it
-/// of its removal, before the others only reject what it sends.
+/// How long a removed node that still responds remains a learner. This lets it learn of its removal
+/// from the log, before the other nodes start rejecting its messages.
 const REMOVAL_NOTICE: Duration = Duration::from_secs(1);
 
-/// Pause between two searches for a dead member to remove, and so between two
-/// removals: each computes all live placements, and it is a matter of minutes anyway.
+/// Minimum interval between searches for a dead member to remove, and therefore between removals.
+/// Each search computes all live placements, and the removal timeout is minutes anyway.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs the loop for ever; it does something only while this node leads.
+/// Runs the reconciler forever. It only acts while this node is the leader.
 pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
     let mut loop_state = LoopState::default();
     loop {
@@ -77,7 +75,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
             }
         }
         let complainers = this.contact.complainers(this.election_min);
-        // Fewer could not elect another leader: they would need the vote of this one.
+        // A minority could not elect another leader, because it would need this node's vote.
         if 2 * observed.voters.intersection(&complainers).count() > observed.voters.len() {
             let mut successors = observed.successors(this.me);
             successors.retain(|id| complainers.contains(&NodeId(*id)));
@@ -90,20 +88,21 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
             }
         }
         if let Err(error) = task.run(step(&this, &observed, &mut loop_state)).await {
-            // Mostly a change of leader or another change under way.
+            // The usual causes are a leader change or another membership change in progress.
             tracing::debug!(error, "membership does not change yet");
         }
     }
 }
 
-/// Memory of the loop from step to step, while this node leads.
+/// State that the reconciler carries between steps while this node is the leader.
 #[derive(Default)]
 struct LoopState {
-    /// Start of the wait of nodes that have caught up for others.
+    /// The time at which caught-up nodes started waiting for other joining nodes.
     waiting_since: Option<Instant>,
-    /// Start of [`REMOVAL_NOTICE`].
+    /// The time at which the current [`REMOVAL_NOTICE`] period started.
     notice_since: Option<Instant>,
-    /// A change of the voters that waits for a majority of them to respond, and since when.
+    /// A new voter set that is waiting for a majority of its nodes to respond, and the start of
+    /// that wait.
     probing: Option<(BTreeSet<NodeId>, InstantOf<TypeConfig>)>,
     silence: Silence,
     last_step: Option<Instant>,
@@ -112,14 +111,14 @@ struct LoopState {
     applying: ApplyProgress,
 }
 
-/// Index of the last applied entry, and since when.
+/// The index of the last applied entry, and the time since which it has not advanced.
 #[derive(Default)]
 struct ApplyProgress(Option<(u64, Instant)>);
 
 impl ApplyProgress {
-    /// `true` if entries wait and none has been applied for [`STUCK_TIMEOUT`]: a full
-    /// disk does that, and all pushes wait for this leader. Then `false` for as long
-    /// again.
+    /// Returns `true` if committed entries are pending and none has been applied for
+    /// [`STUCK_TIMEOUT`], and then restarts the timer. A full disk has this effect, and blocks all
+    /// pushes while this node leads.
     fn is_stuck(&mut self, observed: &Observed) -> bool {
         let (applied, committed) = observed.applied;
         match self.0 {
@@ -140,22 +139,22 @@ impl ApplyProgress {
 /// at one moment.
 struct Observed {
     state: Arc<ClusterState>,
-    /// Indices of the last entry applied here and of the last committed.
+    /// The last index applied on this node, and the last committed index.
     applied: (u64, u64),
     /// All nodes in Raft's membership, voters and learners.
     nodes: BTreeSet<NodeId>,
-    /// Voters of the last configuration.
+    /// The voters in the latest membership configuration.
     voters: BTreeSet<NodeId>,
-    /// `true` while a change of voters is half done (joint consensus).
+    /// `true` while a change of voters is in progress (joint consensus).
     joint: bool,
-    /// Nodes that answer and have caught up.
+    /// Nodes that are responsive and have caught up with the log.
     caught_up: BTreeSet<NodeId>,
-    /// Members that have not answered for a while.
+    /// Members that have not responded within `SILENCE_TIMEOUT`.
     silent: BTreeSet<NodeId>,
 }
 
 impl Observed {
-    /// None unless this node leads.
+    /// Captures the current state, or returns `None` if this node is not the leader.
     fn at(this: &RaftConsensus) -> Option<Self> {
         let metrics = this.metrics();
         if metrics.state != ServerState::Leader {
@@ -191,13 +190,13 @@ impl Observed {
     }
 }
 
-/// `true` if a node has answered this leader within [`SILENCE_TIMEOUT`].
+/// Returns `true` if the node has responded to this leader within [`SILENCE_TIMEOUT`].
 pub(crate) fn is_responsive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
     let heard = last_heard(metrics, id);
     heard.is_some_and(|at| TypeConfig::now().saturating_duration_since(at) <= SILENCE_TIMEOUT)
 }
 
-/// When this leader sent the latest message that a node has answered.
+/// Returns the time at which this leader sent the latest heartbeat that the node responded to.
 fn last_heard(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<InstantOf<TypeConfig>> {
     metrics.heartbeat.as_ref()?.get(&id)?.map(|at| *at)
 }
@@ -211,7 +210,7 @@ async fn step(
     let since = since.map_or(Duration::ZERO, |at| at.elapsed());
     loop_state.silence.observe(&observed.silent, since);
     if observed.joint {
-        // A leader before this one, or a call of ours, was cut off half way.
+        // A membership change by this leader or an earlier one was interrupted.
         return change_voters(this, &observed.voters).await;
     }
     for (id, member) in &observed.state.members {
@@ -232,7 +231,7 @@ async fn step(
             this.hand_over_to(&successors).await;
             return Ok(());
         }
-        // Whoever follows has to vote first.
+        // A successor must become a voter before this node stops being one.
         if !wanted.is_empty() && observed.voters.contains(&this.me) {
             wanted.insert(this.me);
         }
@@ -242,8 +241,8 @@ async fn step(
         .take()
         .filter(|(voters, _)| *voters == wanted);
     if wanted != observed.voters {
-        // Once a change has begun, nothing is agreed without a majority of the new voters, and
-        // some may have died a moment ago. Only responses to later heartbeats count.
+        // Once the change has started, nothing can be committed without a majority of the new
+        // voters, and some of them may have just died. So only responses to later heartbeats count.
         let since = probing.map_or_else(TypeConfig::now, |(_, since)| since);
         let metrics = this.metrics();
         let responded = |id: &&NodeId| **id == this.me || last_heard(&metrics, id.0) > Some(since);
@@ -253,7 +252,7 @@ async fn step(
         }
         loop_state.probing = Some((wanted, since));
         if TypeConfig::now().saturating_duration_since(since) < this.liveness_limit {
-            // Voters first, so that the first epoch does not begin with a single one.
+            // Change the voters first, so that the first epoch does not start with a single voter.
             return Ok(());
         }
     }
@@ -283,7 +282,7 @@ async fn step(
 }
 
 impl Observed {
-    /// `true` if a node is draining or was removed.
+    /// Returns `true` if the node is draining or was removed.
     fn is_leaving(&self, id: NodeId) -> bool {
         let member = self.state.members.get(&id);
         member.map_or(self.state.removed.contains(&id), |member| {
@@ -291,15 +290,15 @@ impl Observed {
         })
     }
 
-    /// Voters that may lead in this node's place.
+    /// Returns the voters that could take over leadership from this node.
     fn successors(&self, me: NodeId) -> BTreeSet<u64> {
         let candidates = self.voters.intersection(&self.caught_up);
         let successors = candidates.filter(|id| **id != me && !self.is_leaving(**id));
         successors.map(|id| id.0).collect()
     }
 
-    /// Removed nodes that do not vote any more. The first node of a new cluster is in
-    /// no table yet, and is not one of them.
+    /// Returns the removed nodes that are still learners. The first node of a new cluster is not in
+    /// the node table yet, but does not count as removed.
     fn removed_learners(&self) -> BTreeSet<u64> {
         let learners = self.nodes.difference(&self.voters);
         let removed_learners = learners.filter(|id| self.state.removed.contains(id));
@@ -307,7 +306,7 @@ impl Observed {
     }
 }
 
-/// The dead member to remove now, if any.
+/// Returns a dead member that is due for automatic removal, if there is one.
 async fn member_to_remove(
     this: &RaftConsensus,
     observed: &Observed,
@@ -323,12 +322,12 @@ async fn member_to_remove(
     let (state, silence) = (Arc::clone(&observed.state), loop_state.silence.clone());
     let (me, unusable) = (this.me, unusable_volumes(this, observed).await);
     let looking = move || to_remove(&View::from_state(me, &state, None), &silence, &unusable);
-    // An error only when the runtime shuts down.
+    // This only fails when the runtime is shutting down.
     blocking::run(looking).await.ok().flatten()
 }
 
-/// Members that take part in Raft but do not report a working volume. This node is asked over the
-/// network like the others.
+/// Returns the responsive members that do not report a working volume. This node is queried over
+/// the network like the others.
 async fn unusable_volumes(this: &RaftConsensus, observed: &Observed) -> BTreeSet<NodeId> {
     let members = observed.state.members.keys().copied();
     let reports = members
@@ -342,8 +341,8 @@ async fn unusable_volumes(this: &RaftConsensus, observed: &Observed) -> BTreeSet
     join_all(reports).await.into_iter().flatten().collect()
 }
 
-/// Removes a member that has been dead for as long as the settings allow.
-/// Proposed here or nowhere: only a leader knows who is silent.
+/// Removes a member that has been unreachable for longer than the settings allow. The proposal is
+/// never forwarded, because only the current leader knows which nodes are unresponsive.
 async fn remove(
     this: &RaftConsensus,
     observed: &Observed,
@@ -366,12 +365,12 @@ async fn remove(
 
 async fn change_voters(this: &RaftConsensus, voters: &BTreeSet<NodeId>) -> Result<(), String> {
     let ids: BTreeSet<u64> = voters.iter().map(|id| id.0).collect();
-    // Voters that leave stay on as learners.
+    // Nodes that stop being voters remain learners.
     let changed = this.raft.change_membership(ids, true).await;
     changed.map(drop).map_err(|error| error.to_string())
 }
 
-/// Makes owners of the nodes that joined and have caught up.
+/// Activates the joining nodes that have caught up, which makes them blob owners.
 async fn activate(
     this: &RaftConsensus,
     observed: &Observed,
@@ -387,7 +386,7 @@ async fn activate(
         .partition(|id| observed.caught_up.contains(id));
     let enough = !observed.state.epochs.is_empty()
         || ready.len() >= observed.state.settings.initial_nodes as usize;
-    // A rejection takes an entry of the log as well, and a handoff may last for days.
+    // A rejected proposal also uses a log entry, and a handoff may last for days.
     let has_room = observed.state.epochs.len() < LIVE_EPOCHS;
     if ready.is_empty() || !enough || !has_room {
         *waiting_since = None;

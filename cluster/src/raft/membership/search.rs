@@ -1,8 +1,9 @@
-//! The loop with which a node that has no leader looks for the others.
+//! Peer discovery for a node that has no leader.
 //!
-//! It asks the voters, its seeds, and every address that it was told of. Each response says who is
-//! there and names further addresses, and each call leaves the caller's own. So nodes that have
-//! all moved find each other as soon as they have one working address in common.
+//! The node queries the voters, its seeds, and every address that it has learned. Each response
+//! identifies the responder and lists further addresses, and each request announces the caller's
+//! address. So even if all nodes have moved, they find each other once they share one working
+//! address.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -18,16 +19,17 @@ use crate::raft::{
     transport::{Located, Reply, locate},
 };
 
-/// Pause between two rounds. An ordinary election ends before the first.
+/// Pause between two search rounds. An ordinary election finishes before the first round.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Rounds after which the pause is five times as long: each opens new connections.
+/// Number of search rounds after which the pause becomes five times as long, because each round
+/// opens new connections.
 const QUICK_ROUNDS: u32 = 30;
 
-/// Members without a vote that are asked in one round, chosen at random.
+/// Number of randomly chosen non-voting members that are queried in each round.
 const OTHER_MEMBERS: usize = 8;
 
-/// Runs forever; it makes calls only while this node has no leader.
+/// Runs the search loop forever. It only makes calls while this node has no leader.
 pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
     let (mut rounds, mut hints) = (0, Vec::new());
     loop {
@@ -45,7 +47,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
 }
 
 impl RaftConsensus {
-    /// One round; returns the addresses that the responses name.
+    /// Runs one search round, and returns the addresses listed in the responses.
     async fn search(&self, hints: Vec<String>) -> Vec<String> {
         let calls = self.candidates(hints).into_iter().map(async |address| {
             let (ids, own) = ((self.cluster, self.me), Some(self.addresses.own()));
@@ -62,7 +64,8 @@ impl RaftConsensus {
         }
         let state = self.state().borrow().clone();
         for (_, Located { node, address, .. }) in &responses {
-            // The table wins while it is right, so that a copy of a node does not displace it.
+            // Prefer the node table's address while it works, so that a copy of a node cannot
+            // displace the original.
             let listed = state.members.get(node).map(|member| &member.peer_address);
             let listed = listed.filter(|listed| {
                 let mut responses = responses.iter();

@@ -1,9 +1,8 @@
-//! Proposals in flight at the leader, so that a copy waits for the first.
+//! Tracks the proposals that the leader is writing, so that a retry waits for the original.
 //!
-//! A node that gets no answer to its batch for a while sends it again. While the
-//! leader is slow, the first copy is still being written. The tempting way, to write
-//! the second as well and let deduplication drop it, gives several times the
-//! load to a leader that has too much already.
+//! A node resends a batch if it gets no response in time. If the leader is slow, it is still
+//! writing the original. The tempting alternative is to write the retry too and let deduplication
+//! drop it, but that multiplies the load on a leader that is already overloaded.
 
 use std::{collections::HashMap, future::Future, sync::Arc};
 
@@ -18,18 +17,18 @@ use crate::raft::{
     types::Proposal,
 };
 
-/// Most requests that are tracked; copies of others are written again. A hundred
-/// nodes have half of it in flight at most, in 4 MiB.
+/// Maximum number of tracked requests, which take 4 MiB. Retries of untracked requests are written
+/// again. A hundred nodes have at most half this number in flight.
 const REQUESTS_LIMIT: usize = 100_000;
 
-/// Requests in flight at this node, which leads. Clones share them.
+/// The requests that this node is currently writing as the leader. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct InFlight {
     // A blocking mutex: held for map operations only, never across an await.
     handles: Arc<Mutex<HashMap<RequestId, ResponseHandle>>>,
 }
 
-/// Handle of the answer to one request.
+/// Handle for awaiting the response to one request in a batch.
 #[derive(Clone)]
 struct ResponseHandle {
     batch: watch::Receiver<Option<ForwardResponse>>,
@@ -37,8 +36,8 @@ struct ResponseHandle {
 }
 
 impl InFlight {
-    /// Writes the proposals that are not in flight yet, and returns the answers to
-    /// all. Writing goes on if the caller gives up.
+    /// Writes the proposals that are not in flight yet, and returns the responses to all of them.
+    /// The write continues if the caller is cancelled.
     pub(crate) async fn write<F>(
         &self,
         proposals: Vec<Proposal>,
@@ -69,7 +68,8 @@ impl InFlight {
         ForwardResponse::Done(responses)
     }
 
-    /// Handles of all these proposals, and those of them that are new.
+    /// Registers the proposals. Returns a response handle for each, and the proposals that were not
+    /// already in flight.
     fn enter(
         &self,
         proposals: Vec<Proposal>,
@@ -104,8 +104,8 @@ impl InFlight {
 }
 
 impl ResponseHandle {
-    /// Waits for the answer to the request; an error is the answer to a batch that
-    /// has failed.
+    /// Waits for the response to this request. If the whole batch failed, returns the batch's
+    /// response as the error.
     async fn answer(mut self) -> Result<Forwarded, ForwardResponse> {
         let answered = self.batch.wait_for(Option::is_some).await;
         match answered.as_deref() {
@@ -152,7 +152,7 @@ mod tests {
             assert_eq!(written.len(), 2);
             answered.await.unwrap()
         });
-        // The sender hears nothing and gives up.
+        // The sender gets no response and times out.
         assert!(timeout(Duration::from_secs(2), first).await.is_err());
         let again = in_flight.write(vec![proposal(2), proposal(3)], |written| async move {
             assert_eq!(written, [proposal(3)]);

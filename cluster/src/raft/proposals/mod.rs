@@ -1,12 +1,12 @@
-//! Proposals on their way to the leader, in batches.
+//! Batches proposals and sends them to the leader.
 //!
 //! ```text
 //!   propose ─► queue ─► batches, a few in flight ─► leader: client_write_many
 //!                                                └► other:  one Forward message
 //! ```
 //!
-//! A batch is sent until all of it is applied here or nobody waits for it any
-//! more. Proposals keep their request ids, so sending again is safe.
+//! A batch is resent until all its proposals are applied on this node or no caller is waiting.
+//! Proposals keep their request ids, so resending is safe.
 
 pub(crate) mod in_flight;
 pub(crate) mod read_index;
@@ -34,24 +34,25 @@ use crate::raft::{
     types::Proposal,
 };
 
-/// Most proposals in one batch: one message and one fsync.
+/// Maximum number of proposals in one batch. A batch takes one message and one fsync.
 const BATCH_LIMIT: usize = 256;
-/// Text after which a batch takes no further proposals. Batches stay well under
-/// the largest message, or none of their proposals would ever reach a leader.
+/// Bytes of text at which a batch is considered full. Batches must stay well below the maximum
+/// message size, or none of their proposals would ever reach the leader.
 const BATCH_BYTES: usize = 8 << 20;
-/// Batches in flight: one on its way while the next gathers. More make smaller
-/// batches, and each costs its own wake-ups.
+/// Maximum number of batches in flight. The next batch fills up in the meantime. A higher limit
+/// produces smaller batches, each with its own wake-ups.
 const BATCHES_IN_FLIGHT: usize = 2;
 
-/// Pause before a batch or a round is tried again, at least and at most.
+/// Minimum pause before a batch or a read barrier round is retried. The actual pause is random, up
+/// to `MAX_RETRY_PAUSE`.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A proposal and who waits for it.
+/// A queued proposal, and the channel to the caller that is waiting for it.
 pub(crate) struct Pending {
     pub(crate) proposal: Proposal,
     pub(crate) answer: Waiter<Response>,
-    /// Span in which it was made.
+    /// The tracing span in which the proposal was made.
     pub(crate) span: Span,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct Pending {
 pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Pending>) {
     let in_flight = Arc::new(Semaphore::new(BATCHES_IN_FLIGHT));
     loop {
-        // A permit first: proposals that come meanwhile join the batch.
+        // Acquire the permit first, so that proposals that arrive during the wait join the batch.
         let Ok(permit) = Arc::clone(&in_flight).acquire_owned().await else {
             return;
         };
@@ -76,8 +77,8 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Pen
     }
 }
 
-/// Span of a batch. It belongs to the trace of the first proposal whose span is exported,
-/// and is linked to those of the others.
+/// Creates the tracing span of a batch. It belongs to the trace of the first proposal whose span is
+/// exported, and is linked to the other exported spans.
 fn batch_span(batch: &[Pending]) -> Span {
     let spans = batch.iter().map(|pending| &pending.span);
     let mut exported = spans.filter(|span| trace_context::is_exported(span));
@@ -89,7 +90,7 @@ fn batch_span(batch: &[Pending]) -> Span {
     span
 }
 
-/// A batch of the queued proposals, as many as fit into one message.
+/// Builds a batch from `first` and as many queued proposals as fit into one message.
 fn gather(first: Pending, queued: &mut mpsc::Receiver<Pending>) -> Vec<Pending> {
     let mut bytes = first.proposal.command.text_bytes();
     let mut batch = vec![first];
@@ -101,7 +102,8 @@ fn gather(first: Pending, queued: &mut mpsc::Receiver<Pending>) -> Vec<Pending> 
     batch
 }
 
-/// Sends a batch until all of it is applied or nobody waits for it any more.
+/// Sends a batch to the leader, and retries until all its proposals are applied or no caller is
+/// waiting.
 async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
     let mut hint = None;
     loop {
@@ -130,12 +132,13 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
                 if let Some(last) = last {
                     this.machine.wait_applied(last).await;
                 }
-                // Should there be fewer answers, the rest is sent again.
+                // Proposals without a response are sent again.
                 let mut responses = responses.into_iter();
                 for pending in batch {
                     match responses.next() {
                         Some(Forwarded::Applied { response, .. }) => {
-                            // Whoever gave up waiting knows that it may have happened.
+                            // A caller that stopped waiting already knows that the proposal may
+                            // have been applied.
                             let _ = pending.answer.send(Ok(response));
                         }
                         Some(Forwarded::Lost) | None => lost.push(pending),
@@ -158,7 +161,8 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
     }
 }
 
-/// Writes a batch to the log of this node, if it leads, with the cluster time.
+/// Stamps the proposals with the cluster time and writes them to the log, if this node is the
+/// leader.
 #[tracing::instrument(level = "debug", skip_all, fields(entries = proposals.len()))]
 pub(crate) async fn propose_as_leader(
     raft: &Raft,
@@ -183,8 +187,8 @@ pub(crate) async fn propose_as_leader(
             Ok(Some(Err(ClientWriteError::ForwardToLeader(to)))) if responses.is_empty() => {
                 return ForwardResponse::NotLeader(to.leader_id);
             }
-            // Discarded by a new leader, or never taken: applied once in any
-            // case, since it is sent again under the same request id.
+            // The proposal was discarded by a new leader, or never accepted. It is resent with the
+            // same request id, so it is still applied only once.
             Ok(Some(Err(_))) => responses.push(Forwarded::Lost),
             Ok(None) => return ForwardResponse::Done(responses),
             Err(error) => return ForwardResponse::Failed(error.to_string()),
@@ -192,8 +196,8 @@ pub(crate) async fn propose_as_leader(
     }
 }
 
-/// Pause before a retry, with jitter, so that nodes do not ask a new leader all at
-/// once.
+/// Sleeps before a retry. The duration is random, so that the nodes do not all contact a new leader
+/// at the same moment.
 pub(crate) async fn pause() {
     let pause = entropy::rng().random_range(MIN_RETRY_PAUSE..MAX_RETRY_PAUSE);
     sleep(pause).await;

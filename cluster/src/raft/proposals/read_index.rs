@@ -1,12 +1,12 @@
-//! Read barriers by Raft's read index: all that wait share one round.
+//! Read barriers based on Raft's read index. All waiting barriers share one round.
 //!
 //! ```text
 //!   barrier ─► queue ─► rounds, one in flight ─► leader: read index
 //!                                             └► other:  one ReadIndex message
 //! ```
 //!
-//! A barrier joins only a round that begins after it was asked for: an earlier
-//! one may have read the leader's index before a write that it has to see.
+//! A barrier only joins a round that starts after it was requested. An earlier round may have read
+//! the leader's index before a write that the barrier must observe.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::raft::{
     transport::messages::ReadIndexResponse,
 };
 
-/// Answers read barriers in rounds, until the queue is closed.
+/// Completes queued read barriers in rounds, until the queue is closed.
 pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Waiter<()>>) {
     loop {
         let mut waiters = Vec::new();
@@ -39,8 +39,8 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
             let answer = match hint.take().or_else(|| this.probable_leader()) {
                 None => ReadIndexResponse::NotLeader(None),
                 Some(id) if id == this.me.0 => {
-                    // A leader cut off from its voters waits for their answers:
-                    // not for ever.
+                    // A leader that is cut off from its voters would otherwise wait for them
+                    // indefinitely.
                     timeout(LEADER_DEADLINE, read_index_as_leader(&this.raft))
                         .await
                         .unwrap_or_else(|_| {
@@ -74,8 +74,8 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
     }
 }
 
-/// The index up to which entries must be applied for a read to be current, if this
-/// node leads.
+/// Returns the index up to which entries must be applied for a read to be up to date, if this node
+/// is the leader.
 pub(crate) async fn read_index_as_leader(raft: &Raft) -> ReadIndexResponse {
     match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
         Ok((read, _)) => ReadIndexResponse::Index(read.log_id().index),

@@ -1,14 +1,13 @@
-//! Relay through other nodes, for a node whose own part in Raft has failed.
+//! Follows and changes the cluster state through other nodes after Raft has failed on this one.
 //!
-//! A write of the journal that fails ends it until a restart, and blobs go on
-//! through the node (P10). It has to know who owns them: with its last view for
-//! ever it would be rejected by all others from the next epoch on, and every
-//! handoff would wait for its account. So it asks the others for the node table,
-//! the settings and the epochs, and has its own changes of them agreed through
-//! the others. Refs are no part of that: pushes fail here, and misses are unconfirmed.
+//! A failed journal write stops Raft until the node is restarted, but the node keeps serving blobs
+//! (guarantee P10), so it must know who owns them. With a frozen view, all other nodes would reject
+//! it from the next epoch on, and every handoff would wait for its report. It therefore polls the
+//! others for the node table, the settings and the epochs, and commits its own changes to these
+//! through them. Refs are not relayed: pushes fail on this node, and misses cannot be confirmed.
 //!
-//! The tempting alternative, to end the process and have it started again, takes
-//! away what can still be read where the disk is broken for good.
+//! The tempting alternative is to exit and be restarted. But if the disk is permanently broken,
+//! that makes the blobs that are still readable unavailable.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,17 +23,17 @@ use crate::raft::{
     types::Proposal,
 };
 
-/// Pause between two requests for the cluster state. Callers under a newer epoch
-/// wait twice as long for a node to come to it.
+/// Interval between requests for the cluster state. Callers with a newer epoch wait twice this long
+/// for a node to reach that epoch.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// `true` if this node's part in Raft has failed, and was not ended on purpose.
+/// Returns `true` if Raft has failed on this node, as opposed to running or being shut down.
 pub(crate) fn is_needed(this: &RaftConsensus) -> bool {
     let state = this.metrics().running_state;
     !matches!(state, Ok(()) | Err(Fatal::Stopped))
 }
 
-/// Keeps the cluster state up to date, once this node's part in Raft has failed.
+/// Waits until Raft fails on this node, and then keeps the cluster state up to date by polling.
 pub(crate) async fn run(this: Arc<RaftConsensus>) {
     while this.metrics().running_state.is_ok() {
         sleep(INTERVAL).await;
@@ -58,16 +57,15 @@ async fn catch_up(this: &RaftConsensus, from: u64) {
     match this.network.agreed_state(from, LEADER_DEADLINE).await {
         Ok(agreed) => {
             let machine = this.machine.clone();
-            // After an error the state is asked for again.
+            // After an error, the next poll fetches the state again.
             let _ = blocking::run(move || machine.adopt(agreed)).await;
         }
         Err(error) => tracing::debug!(%error, "cannot get the cluster state from another node"),
     }
 }
 
-/// Proposes a change of the cluster state through the other nodes, until it is made.
-/// If the node that made it cannot be asked just then, the change is seen here a
-/// moment later.
+/// Proposes a cluster state change through the other nodes, and retries until it is applied. If the
+/// new state cannot be fetched immediately afterwards, this node sees the change at its next poll.
 pub(crate) async fn propose(this: &RaftConsensus, command: Command) -> Response {
     let request = RequestId(entropy::random());
     let proposals = vec![Proposal { request, command }];

@@ -11,7 +11,7 @@ use crate::raft::{
     state_machine::AppliedState,
 };
 
-/// Refs that are read from the applied state at once.
+/// Number of refs read from the applied state in one page.
 const PAGE_REFS: usize = 1_024;
 
 pub(super) struct Base {
@@ -28,7 +28,7 @@ enum Source {
 type Boxed<T> = Box<dyn Iterator<Item = io::Result<T>>>;
 
 impl Base {
-    /// The state before the first entry.
+    /// Returns the empty state that precedes the first log entry.
     pub(super) fn empty() -> Self {
         Self {
             head: SnapshotHeader::default(),
@@ -36,7 +36,7 @@ impl Base {
         }
     }
 
-    /// The newest snapshot; empty if the node has made none yet.
+    /// Opens the newest snapshot, or returns the empty state if the node has no snapshot yet.
     pub(super) fn snapshot(disk: Arc<dyn Disk>) -> io::Result<Self> {
         let snapshots = Snapshots::open(Arc::new(DryRun(disk)))?;
         match snapshots.newest()? {
@@ -48,7 +48,8 @@ impl Base {
         }
     }
 
-    /// The applied state in a directory. A copy is opened, because sled writes when it opens.
+    /// Opens the applied state in `dir`. It is first copied to `copy`, because sled writes to a
+    /// database when opening it.
     pub(super) fn applied(dir: &Path, copy: &Path) -> io::Result<Self> {
         copy_tree(dir, copy)?;
         let applied = AppliedState::of(RefStoreDirectory::open(copy)?.open()?)?;
@@ -58,7 +59,7 @@ impl Base {
         })
     }
 
-    /// All rows in the order of their keys, verified as they are read.
+    /// Iterates over all rows in key order, verifying them as they are read.
     pub(super) fn rows(&self) -> io::Result<Boxed<(RowKey, Row)>> {
         let pages: Boxed<Vec<(RowKey, Row)>> = match &self.source {
             Source::Empty => Box::new(iter::empty()),

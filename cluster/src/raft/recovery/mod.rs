@@ -7,8 +7,8 @@
 //!   raft/agreed ──────────────┘                       a backup file ─┘
 //! ```
 //!
-//! Reading changes no file of the node, and keeps in memory only the log and the refs that it
-//! touches.
+//! Reading does not modify the node's files. Only the log and the refs that it touches are held in
+//! memory.
 
 mod base;
 mod replay;
@@ -37,7 +37,8 @@ use super::{log::salvage, state_machine::CommittedState, types::LogId};
 
 pub use seed::{seed, seed_rows};
 
-/// The last entry of a log. Of two nodes, the one with the greater has the newer state.
+/// The id of the last entry in a log. Of two nodes, the one with the greater value has the newer
+/// state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct LogEnd {
     pub term: u64,
@@ -56,34 +57,35 @@ impl From<Option<LogId>> for LogEnd {
 /// The files of a stopped node.
 pub struct NodeFiles<'a> {
     pub cluster: ClusterId,
-    /// Its `raft/` directory.
+    /// The node's `raft/` directory.
     pub raft: Arc<dyn Disk>,
     /// Directories with applied state, which are used only if `raft/` is incomplete.
     pub applied: &'a [PathBuf],
-    /// An empty directory for copies of these. It has to outlive the [`Salvage`].
+    /// An empty directory for copies of the `applied` directories. It must outlive the [`Salvage`].
     pub scratch: &'a Path,
 }
 
 /// The newest state that can be read from the files of a node.
 ///
-/// It includes entries that the node did not know to be committed: their pushes may have been
-/// acknowledged.
+/// It includes entries that the node did not know to be committed, because their pushes may have
+/// been acknowledged.
 pub struct Salvage {
     pub state: ClusterState,
     pub voters: BTreeSet<NodeId>,
-    /// The last entry that the refs include.
+    /// The last log entry that is reflected in the refs.
     pub end: LogEnd,
     pub counts: RefCounts,
     /// One line for each damaged or missing file.
     pub damages: Vec<String>,
-    /// The highest index that the node is known to have applied, which damage may put after `end`.
+    /// The highest index that the node is known to have applied. With damaged files it may be
+    /// greater than `end`.
     pub seen_index: u64,
     base: Base,
     changes: BTreeMap<RowKey, Option<Row>>,
 }
 
 impl Salvage {
-    /// Reads and verifies everything. Fails if the files have no state at all. Blocks.
+    /// Reads and verifies the node's files. Fails if they contain no cluster state at all. Blocks.
     pub fn read(files: &NodeFiles<'_>) -> io::Result<Self> {
         let agreed = CommittedState::cached(&*files.raft)?;
         let agreed_index = agreed.as_ref().map_or(0, |agreed| agreed.index);
@@ -122,7 +124,8 @@ impl Salvage {
         }
 
         let (replayed, base) = best;
-        // Older access rules might let in someone who has been locked out since.
+        // Use the newest cluster state: older access rules might admit someone who has since been
+        // locked out.
         let newer = agreed.filter(|agreed| agreed.index > replayed.end.index);
         let state = newer.map_or(replayed.state, |agreed| agreed.state);
         if state.cluster != Some(files.cluster) {
@@ -142,7 +145,7 @@ impl Salvage {
         })
     }
 
-    /// All refs, in the order of their keys. Blocks.
+    /// Iterates over all refs in key order. Blocks.
     pub fn into_refs(self) -> io::Result<impl Iterator<Item = io::Result<(RefKey, Ref)>>> {
         Ok(self.into_rows()?.map_while(|row| match row {
             Ok((RowKey::Ref(key), Row::Ref(found))) => Some(Ok((key, found))),
@@ -151,20 +154,21 @@ impl Salvage {
         }))
     }
 
-    /// All refs and then all records, in the order of their keys. Blocks.
+    /// Iterates over all refs and then all records, each in key order. Blocks.
     #[doc(hidden)]
     pub fn into_rows(self) -> io::Result<impl Iterator<Item = io::Result<(RowKey, Row)>>> {
         Ok(with_changes(self.base.rows()?, self.changes))
     }
 }
 
-/// `false` for errors that say nothing about the content of a file.
+/// Returns `true` if the error indicates a damaged file, rather than missing permissions, another
+/// version or a resource shortage.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     !matches!(error.kind(), PermissionDenied | Unsupported) && !weir_core::disk::is_shortage(error)
 }
 
-/// Merges sorted refs with changes, which add, replace or (`None`) remove refs.
+/// Merges sorted refs with `changes`. A `Some` value adds or replaces a ref, and `None` removes it.
 pub fn with_changes<K: Ord, V>(
     refs: impl Iterator<Item = io::Result<(K, V)>>,
     changes: BTreeMap<K, Option<V>>,

@@ -1,7 +1,8 @@
-//! Applies log entries to a [`Base`] that can only be read from start to end.
+//! Applies log entries to a [`Base`], which can only be read sequentially.
 //!
-//! A first run finds out which rows the entries touch. One scan of the base fetches those, and a
-//! second run gives the result. That is repeated while the rows that were read lead to further ones.
+//! A first run determines which rows the entries touch. One scan of the base fetches those rows,
+//! and a second run produces the result. This repeats for as long as the fetched rows lead to
+//! further ones.
 
 use std::{
     cell::RefCell,
@@ -22,17 +23,17 @@ use crate::raft::types::Entry;
 
 type RefStore = BTreeMap<RowKey, Option<Row>>;
 
-/// The state after the last entry that follows the base without a gap.
+/// The state after replaying all entries that follow the base without a gap.
 pub(super) struct Replayed {
     pub(super) state: ClusterState,
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) end: LogEnd,
-    /// Every ref that the entries touch, as it is afterwards.
+    /// The final value of every row that the entries touch.
     pub(super) rows: RefStore,
     pub(super) counts: RefCounts,
 }
 
-/// Rows that add each key they are asked for, as absent.
+/// A row source that records every key that is looked up. Unknown keys are added as absent.
 struct Touched(RefCell<RefStore>);
 
 impl RefRows for Touched {
@@ -66,7 +67,8 @@ impl RefRows for Touched {
 }
 
 impl Replayed {
-    /// Reads all of the base at least once, so it fails if that is damaged.
+    /// Replays `entries` on top of `base`. It reads the whole base at least once, so it fails if
+    /// the base is damaged.
     pub(super) fn over(base: &Base, entries: &[Arc<Entry>]) -> io::Result<Self> {
         let mut touched = Self::run(base, entries, RefStore::new())?.rows;
         loop {
@@ -86,7 +88,8 @@ impl Replayed {
             }
             let fetched = touched.len();
             let replayed = Self::run(base, entries, touched)?;
-            // More are touched only if a command chooses its keys by what it reads.
+            // The second run only touches more rows if a command chooses its keys based on what it
+            // reads.
             if replayed.rows.len() == fetched {
                 replayed.rows.values().flatten().for_each(count);
                 return Ok(Self { counts, ..replayed });

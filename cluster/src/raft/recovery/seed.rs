@@ -1,4 +1,4 @@
-//! Writes the Raft files of a cluster that begins with a given state and a single voter.
+//! Writes the Raft files of a new cluster that starts with a given state and a single voter.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,11 +21,12 @@ use crate::raft::{
     types::Vote,
 };
 
-/// The term of the first snapshot. Terms mean nothing across clusters.
+/// The term of the initial snapshot. Terms are not comparable across clusters, so it restarts at 1.
 const TERM: u64 = 1;
 
-/// Fills an empty `raft/` directory, durably. The log continues after `index`, which is at least
-/// every revision in `state` and `refs`; these come in the order of their keys. Blocks.
+/// Durably initializes an empty `raft/` directory with `state` and `refs`. The log continues after
+/// `index`, which must be at least as high as every revision in them. `refs` must be sorted by key.
+/// Blocks.
 pub fn seed(
     disk: Arc<dyn Disk>,
     voter: NodeId,
@@ -42,7 +43,7 @@ pub fn seed(
     )
 }
 
-/// As [`seed`], for refs that are followed by records.
+/// Like [`seed`], but `rows` may contain records after the refs.
 #[doc(hidden)]
 pub fn seed_rows(
     disk: Arc<dyn Disk>,
@@ -66,7 +67,7 @@ pub fn seed_rows(
     };
     let header = header.into_raft()?;
     import::publish_snapshot(&Snapshots::open(Arc::clone(&disk))?, &header, rows)?;
-    // The cached state enforces the access rules until the refs are open.
+    // The cached state enforces the access rules until the ref store is open.
     let state = header.state;
     CommittedState { index, state }.cache(&*disk)?;
     let mut log = LogStore::open(disk, LogConfig::default())?;

@@ -1,5 +1,5 @@
-//! Protects: what is read from a stopped node is what it would have applied, as far as its files
-//! are intact; and a seeded directory reads back as it was given.
+//! Tests that the state read from a stopped node equals what it would have applied, as far as its
+//! files are intact, and that a seeded directory reads back unchanged.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const SEGMENT: &str = "log/0000000000000001.segment";
 struct Node {
     disk: SimDisk,
     state: ClusterState,
-    /// The refs after the snapshot, and after each entry.
+    /// The expected refs at the snapshot and after each later entry.
     history: Vec<MemoryRows>,
 }
 
@@ -84,7 +84,7 @@ impl Node {
                 },
             };
             let command = state.attributed(command, Author::default(), index);
-            // A proposal that is sent again is not applied again.
+            // A resent proposal must not be applied twice.
             let proposal = last.take().filter(|_| index % 7 == 0).unwrap_or_else(|| {
                 let effects = weir_state::apply(&mut state, &rows, index, command.clone()).unwrap();
                 rows.write(&effects);

@@ -1,7 +1,8 @@
-//! Base of the rows: the refs of one snapshot, in a sorted table.
+//! The base layer of the ref store: the refs of one snapshot, in a sorted table.
 //!
-//! The file is written under a temporary name, synced and renamed. Unlike sled it can be
-//! trusted after a power cut, and it has all that rows need to begin again at its position.
+//! The file is written under a temporary name, synced and renamed. Unlike sled, it can be trusted
+//! after a power failure, and it contains everything needed to restore the ref store at its log
+//! position.
 
 use std::{
     io,
@@ -25,12 +26,12 @@ use crate::raft::{
     snapshot::SnapshotHeader,
 };
 
-/// Name of the file, in the directory of its database.
+/// File name of the base table, within the directory of its database.
 pub(super) const NAME: &str = "refs.table";
-/// Its name while it is written; such a file may be gone at any time.
+/// File name of the base table while it is being written. Such a file may be removed at any time.
 pub(super) const TEMPORARY: &str = "refs.temporary";
 
-/// The refs as of one log index; by default none, as of the beginning.
+/// An immutable table of the refs as of one log index. The default is empty, at index 0.
 #[derive(Default)]
 pub(super) struct Base {
     table: Option<Table>,
@@ -38,22 +39,23 @@ pub(super) struct Base {
     is_damaged: AtomicBool,
 }
 
-/// The inner error of a read that has met damage in the base, which compaction mends.
+/// The inner error of a read that found damage in the base table. Compaction repairs such damage.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) struct DamagedBase(io::Error);
 
-/// Writer of a base. Dropped before it is finished, it leaves nothing.
+/// Writes a new base table. If it is dropped before it is finished, the partial file is removed.
 pub(super) struct BaseWriter {
     table: TableWriter,
     folder: Scratch,
 }
 
-/// Directory whose temporary file is removed with this value.
+/// A database directory whose temporary file is removed when this value is dropped.
 struct Scratch(RealDisk);
 
 impl Base {
-    /// Opens the base in a directory, with the header of its snapshot; none if there is no file.
+    /// Opens the base table in `dir`, and returns it with the header of its snapshot. Returns
+    /// `None` if the file does not exist.
     pub(super) fn open(dir: &Path) -> io::Result<Option<(Self, SnapshotHeader)>> {
         // A crash may have left a temporary file.
         let directory = Scratch(RealDisk::new(dir));
@@ -73,7 +75,7 @@ impl Base {
         }
     }
 
-    /// `true` once a read has failed.
+    /// Returns `true` if a read of the table has failed.
     pub(super) fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -87,7 +89,8 @@ impl Base {
         Ok(found)
     }
 
-    /// Visits encoded keys and refs from `least` on, for as long as `visit` returns `true`.
+    /// Calls `visit` with each encoded key and row, starting at the key `least`, until it returns
+    /// `false`.
     pub(super) fn scan(
         &self,
         least: &[u8],
@@ -107,7 +110,7 @@ impl Base {
         Ok(())
     }
 
-    /// Reads all refs, slowly, to find damage before a client does.
+    /// Reads the whole table at a throttled pace, to detect damage before a client does.
     pub(super) fn verify(&self) -> io::Result<()> {
         let mut throttle = Throttle::start();
         self.scan(&[], |_, _| {
@@ -124,7 +127,7 @@ impl BaseWriter {
         Ok(Self { table, folder })
     }
 
-    /// Adds rows, which have to come in the order of their keys.
+    /// Appends rows, which must be in ascending key order.
     pub(super) fn extend(&mut self, rows: &[(RowKey, Row)]) -> io::Result<()> {
         rows.iter().try_for_each(|(key, row)| {
             let key = match key {
@@ -139,7 +142,7 @@ impl BaseWriter {
         })
     }
 
-    /// Makes the file the base of its directory, durably.
+    /// Finishes the file, and durably installs it as the base table of its directory.
     pub(super) fn finish(self, head: &SnapshotHeader) -> io::Result<Base> {
         let table = self.table.finish(&codec::encode(head))?;
         let folder = &self.folder.0;
@@ -151,7 +154,8 @@ impl BaseWriter {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Mostly there is none. One that stays is removed by the next writer or start.
+        // Usually the file does not exist. If the removal fails, the next writer or restart retries
+        // it.
         let _ = self.0.remove(Path::new(TEMPORARY));
     }
 }

@@ -1,22 +1,21 @@
-//! Clean-shutdown marker of the rows: which database is current, and whether it can
-//! be trusted.
+//! The ref store's clean-shutdown marker, which records which database is current and whether it
+//! can be trusted.
 //!
-//! sled finds its rows whole after a process was killed, since the kernel keeps
-//! what was written. It promises nothing after the machine lost power, as it
-//! never syncs, and damage that it meets may end the process (release builds
-//! abort on a panic). A small file beside the rows therefore names the current
-//! database, and how it was closed:
+//! sled's data is intact after a process is killed, because the kernel retains what was written.
+//! After a power failure it guarantees nothing, because it never syncs, and any corruption that it
+//! encounters may end the process (a panic always does). A small file next to the databases
+//! therefore names the current one, and records how it was closed:
 //!
 //! ```text
-//!   opening FOLDER BOOT TRIES   so many openings in a row began and did not end
-//!   open FOLDER BOOT            in use since the boot named BOOT
-//!   closed FOLDER               synced whole, nothing written since
+//!   opening DIR BOOT TRIES   this many consecutive attempts to open it did not finish
+//!   open DIR BOOT            in use since the boot with the id BOOT
+//!   closed DIR               fully synced, and not written since
 //! ```
 //!
-//! Rows are trusted if they were closed, or if this boot had them open. An
-//! opening that did not end may have been ended by damage, or from outside, as it
-//! reads all of sled: it is tried once more. The tempting alternative, to catch the
-//! panic, finds only damage that sled itself notices.
+//! A database is trusted if it was closed, or if it was opened during the current boot. An
+//! unfinished attempt to open it may have been ended by corruption, but also by a signal, since
+//! opening reads all of sled's data. So it is retried once. The tempting alternative, catching the
+//! panic, only finds corruption that sled itself notices.
 
 use std::{
     fs, io,
@@ -25,35 +24,35 @@ use std::{
 
 use weir_core::disk::{RealDisk, replace_file};
 
-/// A new layout of the rows takes a new name here: each version then finds no rows of the other,
-/// and makes its own from the snapshot.
+/// File name of the marker. A new ref store layout must use a new name. Each version then ignores
+/// the other's database, and builds its own from the snapshot.
 const NAME: &str = "current";
 
-/// Openings in a row that may end the process before the rows are made anew.
+/// Number of consecutive unfinished attempts to open a database after which it is rebuilt.
 const ATTEMPTS_LIMIT: u32 = 2;
 
-/// The marker file of a directory, as seen in one boot of the machine.
+/// The marker file of a state directory, together with the machine's current boot id.
 #[derive(Clone)]
 pub(crate) struct CleanMarker {
     dir: PathBuf,
     boot: String,
 }
 
-/// Content of a marker, judged by this boot.
+/// The contents of a marker file, evaluated against the current boot id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MarkerState {
-    /// Directory of the current database.
+    /// Directory name of the current database.
     pub(crate) folder: String,
-    /// Reason why the rows cannot be trusted; none if they can.
+    /// The reason why the database cannot be trusted, or `None` if it can.
     pub(crate) distrust: Option<&'static str>,
-    /// Openings in a row that did not end.
+    /// Number of consecutive attempts to open the database that did not finish.
     attempts: u32,
 }
 
 impl CleanMarker {
-    /// The marker of a directory that exists.
+    /// Returns the marker for `dir`, which must exist.
     pub(crate) fn new(dir: &Path) -> Self {
-        // Without a boot id no boot counts as the same as another.
+        // Without a boot id, every start is treated as if the machine had rebooted.
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self::of_boot(dir, boot.trim())
     }
@@ -65,7 +64,7 @@ impl CleanMarker {
         }
     }
 
-    /// Reads the marker; none if there is none that can be read.
+    /// Reads the marker. Returns `None` if it is missing or malformed.
     pub(crate) fn read(&self) -> io::Result<Option<MarkerState>> {
         let marker = match fs::read_to_string(self.dir.join(NAME)) {
             Ok(marker) => marker,
@@ -77,7 +76,7 @@ impl CleanMarker {
         let (folder, boot, attempts) = match words[..] {
             ["closed", folder] => (folder, &*self.boot, 0),
             ["open", folder, boot] => (folder, boot, 0),
-            // Not written by us if it is no number.
+            // A count that is not a number was not written by Weir, so it causes a rebuild.
             ["opening", folder, boot, attempts] => {
                 (folder, boot, attempts.parse().unwrap_or(u32::MAX))
             }
@@ -98,7 +97,7 @@ impl CleanMarker {
         }))
     }
 
-    /// Marks the rows as being opened, once more than in `state`.
+    /// Marks the database as being opened, with an attempt count one higher than in `state`.
     pub(crate) fn set_opening(&self, state: &MarkerState) -> io::Result<()> {
         let (folder, attempts) = (&state.folder, state.attempts.saturating_add(1));
         self.set(&format!("opening {folder} {} {attempts}", self.boot))
@@ -112,7 +111,7 @@ impl CleanMarker {
         self.set(&format!("closed {folder}"))
     }
 
-    /// Writes the marker, durably: one that lags behind would be wrong.
+    /// Writes the marker durably, because a stale marker could make a damaged database look clean.
     fn set(&self, marker: &str) -> io::Result<()> {
         replace_file(
             &RealDisk::new(&self.dir),

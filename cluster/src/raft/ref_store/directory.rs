@@ -1,9 +1,9 @@
-//! Directory of the applied state: the current database, and others beside it.
+//! The directory of the applied state, which holds the current database and any temporary ones.
 //!
 //! ```text
 //!   current        names the current database, and how it was closed
 //!   rows-8f3a…/    a database: its table of refs, and sled's files
-//!   rows-02bc…/    another, that is being filled or removed
+//!   rows-02bc…/    another database, which is being filled or removed
 //! ```
 
 use std::{
@@ -26,7 +26,7 @@ pub(crate) struct RefStoreDirectory {
     marker: CleanMarker,
 }
 
-/// Directory of one database. Removed when it is dropped, unless it is the current one.
+/// The directory of one database. Dropping it removes the directory, unless it is the current one.
 pub(super) struct DatabaseDir {
     dir: PathBuf,
     name: String,
@@ -34,8 +34,8 @@ pub(super) struct DatabaseDir {
 }
 
 impl RefStoreDirectory {
-    /// Creates the directory if it is missing, and removes all databases in it but the
-    /// current one.
+    /// Creates the directory if it is missing, and removes every database in it except the current
+    /// one.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let marker = CleanMarker::new(dir);
@@ -50,8 +50,7 @@ impl RefStoreDirectory {
         Ok(Self { dir, marker })
     }
 
-    /// Opens the current rows; `None` if there are none, or if they cannot be read
-    /// or not be trusted.
+    /// Opens the current database. Returns `None` if it is missing, unreadable or untrusted.
     pub(super) fn open_trusted(&self) -> io::Result<Option<SledRefStore>> {
         let Some(state) = self.marker.read()? else {
             return Ok(None);
@@ -95,8 +94,8 @@ impl RefStoreDirectory {
         Ok(rows)
     }
 
-    /// Replaces the current rows by new ones that begin at the same base, which takes the same
-    /// time however many refs that has. Fails if there is no base that can be read.
+    /// Replaces the current database with a new one that reuses its base table. This takes constant
+    /// time, regardless of the number of refs. Fails if there is no readable base table.
     fn create_over_base(&self) -> io::Result<SledRefStore> {
         let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
         let (old, new) = (self.dir.join(state.folder), self.new_directory());
@@ -163,7 +162,7 @@ impl DatabaseDir {
         self.marker.set_open(&self.name)
     }
 
-    /// Makes all files durable, which sled does not, and marks them closed.
+    /// Syncs all files of the database, which sled does not do, and marks it as closed.
     pub(super) fn close(&self) -> io::Result<()> {
         sync_directory(&self.path())?;
         self.marker.set_closed(&self.name)
@@ -172,7 +171,7 @@ impl DatabaseDir {
 
 impl Drop for DatabaseDir {
     fn drop(&mut self) {
-        // If the marker cannot be read, the next start decides.
+        // If the marker cannot be read, leave the decision to the next start.
         if let Ok(Some(state)) = self.marker.read()
             && state.folder != self.name
             && let Err(error) = remove(&self.path())
@@ -183,7 +182,7 @@ impl Drop for DatabaseDir {
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    // Twice, since a compaction may name its file meanwhile.
+    // Try twice, because a concurrent compaction may rename its file during the first attempt.
     match fs::remove_dir_all(dir).or_else(|_| fs::remove_dir_all(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Order-preserving encoding of the keys of rows: the bytes sort as the keys do.
+//! Order-preserving encoding of row keys: the encoded bytes sort in the same order as the keys.
 
 use std::io;
 
@@ -8,12 +8,12 @@ use weir_core::{
 };
 use weir_state::{PinId, RefKey, RefKind, history::Lane, records::RecordKey};
 
-/// The first byte of the key of every record. It is greater than that of any ref.
+/// The first byte of every encoded record key. It is greater than the first byte of any ref key.
 pub(super) const RECORDS: u8 = 0x80;
 
-/// Encodes kind, instance, URI and qualifiers, each text ended by a zero byte,
-/// which is escaped within texts. So rows of one instance and a prefix of URIs
-/// are neighbours.
+/// Encodes a ref key as its kind, instance, URI and qualifiers. Each string ends with a zero byte,
+/// which is escaped inside strings. Refs with the same instance and URI prefix are therefore
+/// adjacent.
 pub(crate) fn encode_key(key: &RefKey) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.text_bytes() + 16);
     out.push(match key.kind {
@@ -34,7 +34,7 @@ pub(crate) fn encode_key(key: &RefKey) -> Vec<u8> {
     out
 }
 
-/// Decodes a key; bytes that no key encodes to are an error.
+/// Decodes a ref key. Fails unless the bytes are exactly the encoding of some key.
 pub(crate) fn decode_key(bytes: &[u8]) -> io::Result<RefKey> {
     let (kind, mut rest) = bytes.split_first().ok_or_else(bad)?;
     let kind = match kind {
@@ -115,11 +115,11 @@ fn escape(field: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Appends a field and the zero byte that ends it.
+/// Appends an escaped field, followed by a terminating zero byte.
 fn push_escaped(out: &mut Vec<u8>, field: &[u8]) {
     for part in field.split_inclusive(|byte| *byte <= 1) {
         out.extend_from_slice(part);
-        // Zero and one are written as two bytes, in an order that keeps that of the fields.
+        // The bytes 0 and 1 are escaped as two bytes each, in a way that preserves the sort order.
         if let Some(byte) = out.pop_if(|byte| *byte <= 1) {
             out.extend([1, byte + 1]);
         }
@@ -127,7 +127,7 @@ fn push_escaped(out: &mut Vec<u8>, field: &[u8]) {
     out.push(0);
 }
 
-/// Takes one field from the start of `rest`.
+/// Removes one escaped field from the start of `rest`, and returns it unescaped.
 fn unescape(rest: &mut &[u8]) -> io::Result<Vec<u8>> {
     let mut field = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! Rows in memory, for simulations: the same promises without threads and files.
+//! An in-memory ref store for simulations, with the same guarantees but without threads or files.
 
 use std::{collections::BTreeMap, io, ops::Bound, sync::Arc};
 
@@ -12,21 +12,21 @@ use weir_state::{
 use super::{Batch, Position, RequestBatch, RowStore, RowStores};
 use crate::raft::snapshot::{Reader, SnapshotHeader};
 
-/// Callback with the applied state, after each transaction.
+/// A callback that receives the applied state after each transaction.
 pub(crate) type Watcher = Arc<dyn Fn(&Applied) + Send + Sync>;
 
-/// Rows in memory, with access to the current ones.
+/// An in-memory database, with a handle to the database that is current.
 pub(crate) struct MemoryRefStore {
     content: Content,
-    /// The current rows. A blocking mutex: held to clone or store it.
+    /// The current database. A blocking mutex, held only to clone or replace it.
     current: Arc<Mutex<Content>>,
     watcher: Watcher,
 }
 
-/// A blocking mutex: held for map operations only.
+/// The shared contents of one database. A blocking mutex, held only for map operations.
 type Content = Arc<Mutex<Applied>>;
 
-/// Content of the rows.
+/// The applied state held by an in-memory database.
 #[derive(Clone, Default)]
 pub(crate) struct Applied {
     position: Position,
@@ -53,7 +53,7 @@ impl MemoryRefStore {
         }
     }
 
-    /// A copy of the current rows.
+    /// Returns a copy of the current database's contents.
     pub(crate) fn applied(&self) -> Applied {
         self.current.lock().lock().clone()
     }

@@ -1,18 +1,20 @@
-//! Rows: the applied state in a database, as a cache that can be rebuilt.
+//! The ref store: a database of the applied state, treated as a cache that can be rebuilt. Its refs
+//! and records are called rows.
 //!
-//! sled's flush does not reach the disk (docs/adr/0002), so nothing here may be
-//! the only copy: whatever is lost comes back from the last snapshot file and
-//! the journal. What matters is that the rows are *consistent*: one batch of
-//! applied entries is one transaction, with last-applied in it.
+//! sled's flush does not reach the disk (docs/adr/0002), so the store never holds the only copy of
+//! anything: lost data is restored from the last snapshot file and the journal. The store only has
+//! to be *consistent*. Each batch of applied entries is one transaction, which includes the last
+//! applied log position.
 //!
-//! Refs as of the last snapshot are in an immutable sorted file ([`base`]); sled has only what
-//! changed since. So neither a start nor memory grows with the number of refs (docs/adr/0013).
+//! The refs as of the last snapshot are in an immutable sorted file ([`base`]), and sled only holds
+//! the changes since then. So neither startup time nor memory use grows with the number of refs
+//! (docs/adr/0013).
 //!
-//! A snapshot is filled into a database of its own beside the current one
-//! ([`directory`]), and then takes its place in one step; the old one is removed as
-//! files. The tempting alternatives: to clear the rows and fill them again lets a
-//! reader meanwhile miss a ref that was there all along, and a second tree in the
-//! same database is emptied by sled row by row.
+//! A snapshot is loaded into a separate database next to the current one ([`directory`]), which it
+//! then replaces atomically. The old database is removed by deleting its files. There are two
+//! tempting alternatives. Clearing and refilling the store would let a concurrent reader miss a ref
+//! that existed all along. A second tree in the same database would have to be emptied by sled row
+//! by row.
 
 mod base;
 mod clean_marker;
@@ -43,12 +45,13 @@ pub(crate) use directory::RefStoreDirectory;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_codec::{decode_key, encode_key};
 
-/// Last applied entry, and Raft's membership as of there.
+/// The last applied log entry, and the Raft membership as of that entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Position {
     pub(crate) last: Option<LogId>,
     pub(crate) membership: StoredMembership,
-    /// Running checksum of the log up to there; none before the cluster version has one.
+    /// Running checksum of the log up to the entry, or `None` if the cluster version predates
+    /// checksums.
     pub(crate) checksum: Option<u64>,
 }
 
@@ -58,56 +61,58 @@ impl Position {
     }
 }
 
-/// Changes of the rows by one batch of entries.
+/// The changes that one batch of log entries makes to the ref store.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) refs: BTreeMap<RefKey, Option<Ref>>,
     pub(crate) records: BTreeMap<RecordKey, Option<Record>>,
     /// Ids of the requests in the batch, with their log indices.
     pub(crate) requests: Vec<(u64, RequestId)>,
-    /// Earlier batches whose request ids are removed, by the last index of each.
+    /// Earlier batches whose request ids are to be removed, each identified by its last log index.
     pub(crate) forget: Vec<u64>,
     /// The cluster state, if it changed.
     pub(crate) state: Option<ClusterState>,
 }
 
-/// Request ids of one batch with their log indices, under the last of these.
+/// The last log index of a batch, and its request ids with their log indices.
 pub(crate) type RequestBatch = (u64, Vec<(u64, RequestId)>);
 
-/// One database of rows.
+/// One database of applied state.
 pub(crate) trait RowStore: RefRows + Send + Sync {
     fn position(&self) -> io::Result<Position>;
 
     fn state(&self) -> io::Result<ClusterState>;
 
-    /// Request ids by batch, in log order.
+    /// Returns the ids of recently applied requests, grouped by batch and in log order.
     fn recent(&self) -> io::Result<Vec<RequestBatch>>;
 
-    /// Writes a batch and its position, all or nothing.
+    /// Atomically writes a batch and the log position after it.
     fn write(&self, batch: &Batch, position: &Position) -> io::Result<()>;
 
-    /// Adds rows to a new database, in the order of their keys, before anything else is written.
+    /// Bulk-loads rows into a new database. The rows must be in key order, and precede all other
+    /// writes.
     fn fill(&self, rows: Vec<(RowKey, Row)>) -> io::Result<()>;
 
-    /// Ends the filling of new rows with the rest of a snapshot. Without it the rows
-    /// are those of a node that has applied nothing.
+    /// Completes the bulk load with the data in the snapshot header. Until then, the database looks
+    /// like that of a node that has applied nothing.
     fn finish(&self, head: &SnapshotHeader) -> io::Result<()>;
 
-    /// Makes these the current rows, also after a restart, in place of those that
-    /// were. Takes the same time however many refs there are.
+    /// Durably makes this database the current one. Takes constant time, regardless of the number
+    /// of refs.
     fn make_current(&self) -> io::Result<()>;
 
-    /// A page of at most `most` refs from behind the key `after`, in the order of their keys.
+    /// Returns up to `most` refs whose keys follow `after`, in key order.
     fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>>;
 
-    /// The same for records.
+    /// Returns up to `most` records whose keys follow `after`, in key order.
     fn records_after(
         &self,
         after: Option<&RecordKey>,
         most: usize,
     ) -> io::Result<Vec<(RecordKey, Record)>>;
 
-    /// The same for all rows: the refs, and then the records. Only an empty page is the last.
+    /// Returns up to `most` rows whose keys follow `after`: first the refs, then the records. Only
+    /// an empty page marks the end.
     fn rows_after(&self, after: Option<&RowKey>, most: usize) -> io::Result<Vec<(RowKey, Row)>> {
         let (refs, after) = match after {
             None => (self.refs_after(None, most)?, None),
@@ -121,36 +126,36 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
         Ok(records.into_iter().map(Row::of_record).collect())
     }
 
-    /// Reads what opening has left unread, to find damage.
+    /// Reads the data that opening the database did not read, in order to detect damage.
     fn verify(&self) -> io::Result<()>;
 
-    /// `true` if a read has met damage that [`Self::compact`] mends.
+    /// Returns `true` if a read has found damage that [`Self::compact`] can repair.
     fn is_damaged(&self) -> bool;
 
-    /// `true` if a snapshot as of this position can be used for [`Self::compact`], and is worth it.
+    /// Returns `true` if a snapshot at this position is usable for [`Self::compact`], and
+    /// compacting would be useful.
     fn gains_by(&self, snapshot: &Position) -> io::Result<bool>;
 
-    /// Replaces the changes up to a snapshot by its refs. Readers and the writer go on
-    /// meanwhile and see no difference. One compaction at a time.
+    /// Replaces the changes up to a snapshot with that snapshot's refs. Concurrent reads and writes
+    /// continue and see no difference. Only one compaction may run at a time.
     fn compact(&self, head: &SnapshotHeader, refs: Reader) -> io::Result<()>;
 
-    /// Makes the rows durable and marks them so. Nothing may be written after it.
+    /// Syncs the database and marks it as cleanly closed. Nothing may be written afterwards.
     fn close(&self) -> io::Result<()>;
 }
 
-/// The current rows of a node, and others that are filled beside them.
+/// Manages a node's current database, and the spare ones that are filled to replace it.
 pub(crate) trait RowStores: Send + Sync {
-    /// Opens the current rows. If they cannot be read and trusted: rows as of an earlier
-    /// position, or empty ones.
+    /// Opens the current database. If that is unreadable or untrusted, returns one at an earlier
+    /// log position, or an empty one.
     fn open(&self) -> io::Result<Arc<dyn RowStore>>;
 
-    /// Replaces the current rows by empty ones. The old ones are removed first: on a
-    /// full volume that makes the room. Their readers go on in files that have no
-    /// name any more.
+    /// Replaces the current database with an empty one. The old one is removed first, to free space
+    /// on a full volume. Its readers continue to use the unlinked files.
     fn recreate(&self) -> io::Result<Arc<dyn RowStore>>;
 
-    /// Creates empty rows beside the current ones. Dropped before they are made
-    /// current, they leave nothing.
+    /// Creates an empty database next to the current one. It is removed if it is dropped before
+    /// being made current.
     fn create_spare(&self) -> io::Result<Arc<dyn RowStore>>;
 }
 

@@ -1,20 +1,21 @@
-//! Rows on disk: a [`Base`], and in sled what has changed since.
+//! The on-disk ref store: a [`Base`] table, and a sled database with the changes since then.
 //!
 //! ```text
 //!   changes  RowKey (order-preserving)       → log index:u64, then the row unless it is removed
 //!   recent   last log index of a batch       → its requests, for deduplication
 //!   meta     "position"                      → Position: last applied, membership
 //!            "state"                         → ClusterState
-//!            "base"                          → log index of the oldest base that will do
+//!            "base"                          → log index of the oldest usable base
 //! ```
 //!
-//! Invariant: sled has the last change of every ref that changed after the base. It may have
-//! older changes too, which say what the base says. So compaction first replaces the base and
-//! then prunes changes, and may be cut off anywhere.
+//! Invariant: sled holds the last change of every ref that changed after the base. It may also hold
+//! older changes, which agree with the base. Compaction therefore replaces the base first and then
+//! prunes the changes, and can safely be interrupted at any point.
 //!
-//! A batch is atomic without sled's transactions, each of which writes sled's log out twice.
-//! Readers wait for its end; and "position" is empty from its first write to its last. sled
-//! recovers writes in their order, so a start that finds a position has whole batches only.
+//! Batches are atomic without using sled's transactions, each of which writes sled's log out twice.
+//! Readers wait until a batch is complete, and "position" is empty from its first write to its
+//! last. sled recovers writes in order, so if a position is found at startup, all batches are
+//! complete.
 
 use std::{fs::File, io, mem, ops::Range, sync::Arc, time::Duration};
 
@@ -37,40 +38,43 @@ use crate::raft::{
     snapshot::{Reader, SnapshotHeader},
 };
 
-/// Memory for sled's pages. sled uses several times this.
+/// Size of sled's page cache. sled's actual memory use is several times this.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Longest wait at a time to replace the base. New readers wait meanwhile, and an old one may
-/// take long to pass a run of removed refs.
+/// Timeout of each attempt to lock the base for replacement. New readers are blocked during the
+/// attempt, and an existing reader may take long to skip a run of removed refs.
 const SWAP_TIMEOUT: Duration = Duration::from_millis(5);
 
 const POSITION: &[u8] = b"position";
 const STATE: &[u8] = b"state";
 const BASE: &[u8] = b"base";
 
-/// One database of rows. Closing it may take long: drop it where nobody waits.
+/// One on-disk database of applied state. Dropping it can be slow, so do that in the background.
 pub(super) struct SledRefStore {
-    /// A blocking lock: readers hold it while they read both layers, so that no change is
-    /// pruned that their base lacks.
+    /// The base table. Readers hold this blocking lock while they read both layers, so that a
+    /// change missing from their base is not pruned.
     base: RwLock<Arc<Base>>,
-    /// The first base of new rows, while it is filled.
+    /// The writer of a new database's first base table, while it is being filled.
     filling: Mutex<Option<BaseWriter>>,
-    /// A blocking mutex: held for each write of a compaction, which `close` ends.
+    /// Set by `close`, which stops a compaction. A blocking mutex, held for each write of a
+    /// compaction.
     is_closed: Mutex<bool>,
-    /// A blocking lock: held to write a batch, and shared to read one row.
+    /// A blocking lock, held exclusively to write a batch and shared to read one row.
     batch: RwLock<()>,
     changes: sled::Tree,
     recent: sled::Tree,
     meta: sled::Tree,
     db: sled::Db,
-    /// sled's file, to see an error of its disk before sled does.
+    /// sled's data file, used to detect a disk error before sled does.
     db_file: File,
-    /// Dropped last: it removes files that are closed by then.
+    /// The database's directory. It is dropped last, so that its files are closed before they are
+    /// removed.
     folder: DatabaseDir,
 }
 
 impl SledRefStore {
-    /// Opens the rows in a directory. Where sled has nothing yet, they begin at the base.
+    /// Opens the database in a directory. If sled is still empty, it is initialized from the base
+    /// table.
     pub(super) fn open(folder: DatabaseDir) -> io::Result<Self> {
         let db = sled::Config::new()
             .path(folder.path())
@@ -100,14 +104,14 @@ impl SledRefStore {
         if !fitting.contains(&rows.base.read().index) {
             return Err(invalid("the table that the changes are based on"));
         }
-        // All of sled is read once: damage that shows later may end the process.
+        // Read all of sled's data now, because corruption that is found later may end the process.
         rows.state()?;
         rows.recent()?;
         rows.changes.iter().try_for_each(|row| row.map(drop))?;
         Ok(rows)
     }
 
-    /// Writes the header of the base to a new database.
+    /// Initializes a new database from the snapshot header of its base table.
     fn begin_at(&self, head: &SnapshotHeader) -> io::Result<()> {
         self.meta
             .insert(BASE, &head.position.index().to_be_bytes())?;
@@ -116,13 +120,14 @@ impl SledRefStore {
             self.recent.insert(last.to_be_bytes(), requests)?;
         }
         self.meta.insert(STATE, codec::encode(&head.state))?;
-        // Last: a start that finds it may trust the rest.
+        // The position is written last, so that a restart that finds it can trust the other keys.
         self.meta.insert(POSITION, codec::encode(&head.position))?;
         self.db.flush()?;
         Ok(())
     }
 
-    /// Writes all of a batch but the position that ends it.
+    /// Clears the position and writes a batch. The caller completes the batch by writing the new
+    /// position.
     pub(super) fn begin_batch(&self, batch: &Batch, index: u64) -> io::Result<()> {
         self.meta.insert(POSITION, Vec::new())?;
         for (key, record) in &batch.records {
@@ -157,7 +162,7 @@ impl SledRefStore {
         change.map_or_else(|| base.get(key), |change| decode_change(&change))
     }
 
-    /// The first `most` rows in a range of encoded keys.
+    /// Returns the first `most` rows in a range of encoded keys, merging the base with the changes.
     fn page<K, V: Codec>(
         &self,
         keys: Range<&[u8]>,
@@ -168,7 +173,8 @@ impl SledRefStore {
         let mut changes = self.changes.range(keys.clone());
         let mut next = changes.next().transpose()?;
         let mut page = Vec::new();
-        // Adds the changes up to a row of the base, and that row unless it has changed.
+        // Adds the changes up to the given base row, and then that row unless a change overrides
+        // it.
         let mut merge = |old: Option<(&[u8], &[u8])>| -> io::Result<bool> {
             let mut unchanged = old;
             while page.len() < most
@@ -193,13 +199,13 @@ impl SledRefStore {
         Ok(page)
     }
 
-    /// Takes the writer of the first base, or begins it.
+    /// Takes the writer of the first base table, or creates it.
     fn take_filling(&self) -> io::Result<BaseWriter> {
         let begun = self.filling.lock().take();
         begun.map_or_else(|| BaseWriter::create(&self.folder.path()), Ok)
     }
 
-    /// Makes a step of a compaction, unless the rows are closed.
+    /// Runs one step of a compaction, or fails if the database has been closed.
     fn while_open<T>(&self, step: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         match *self.is_closed.lock() {
             true => Err(io::Error::other("the node is stopping")),
@@ -207,13 +213,14 @@ impl SledRefStore {
         }
     }
 
-    /// Removes the changes up to a log index, which the base has.
+    /// Removes the changes up to log index `index`, which the base table now includes.
     fn prune(&self, index: u64, throttle: &mut Throttle) -> io::Result<()> {
         self.while_open(|| Ok(self.meta.insert(BASE, &index.to_be_bytes())?))?;
         for row in &self.changes {
             let (key, change) = row?;
             if index_of(&change)? <= index {
-                // Row by row: a batch holds up every reader. One that changed again stays.
+                // Remove rows one at a time, because a batch blocks all readers. A row that has
+                // changed again is retained.
                 let remove = || {
                     self.changes
                         .compare_and_swap(key, Some(change), None::<&[u8]>)
@@ -225,7 +232,7 @@ impl SledRefStore {
         Ok(())
     }
 
-    /// Number of changes in sled.
+    /// Returns the number of changes stored in sled.
     #[cfg(test)]
     pub(super) fn changes(&self) -> usize {
         self.changes.len()
@@ -330,7 +337,7 @@ impl RowStore for SledRefStore {
                 None => throttle.rest(),
             }
         };
-        // Outside the lock: the file system frees all of the old file now.
+        // Drop the old base outside the lock, because the file system now frees the whole file.
         drop(old);
         self.prune(head.position.index(), &mut throttle)
     }
@@ -343,8 +350,9 @@ impl RowStore for SledRefStore {
 }
 
 impl Drop for SledRefStore {
-    /// sled syncs when it is dropped, and panics if that fails. A node has to outlive its volume
-    /// (P10), so sled stays open there. Not on a full one, which needs its room back.
+    /// sled syncs when it is dropped, and panics if that fails. A node must survive the failure of
+    /// its volume (guarantee P10), so sled is leaked in that case. On a full volume it is still
+    /// closed, to free its space.
     fn drop(&mut self) {
         // sled logs a failure itself.
         let _ = self.db.flush();
@@ -382,7 +390,7 @@ fn decode_change<T: Codec>(change: &[u8]) -> io::Result<Option<T>> {
     }
 }
 
-/// The log index that these bytes begin with.
+/// Decodes the log index at the start of `bytes`.
 fn index_of(bytes: &[u8]) -> io::Result<u64> {
     let index = bytes.first_chunk().ok_or_else(|| invalid("a log index"))?;
     Ok(u64::from_be_bytes(*index))

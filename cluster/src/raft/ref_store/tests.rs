@@ -65,7 +65,7 @@ fn open(dir: &Path) -> (RefStoreDirectory, Arc<dyn RowStore>) {
     (directory, rows)
 }
 
-/// Folders of databases.
+/// Returns the names of the database directories in `dir`.
 fn folders(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -85,7 +85,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
         let dir = tempfile::tempdir().unwrap();
         let (_, rows) = open(dir.path());
         set(&*rows, 7);
-        // Dropped, it is written to its files.
+        // Dropping the database flushes it to its files.
         drop(rows);
         if let Some(text) = text {
             let [rows] = &folders(dir.path())[..] else {
@@ -153,7 +153,7 @@ fn closed_rows_are_believed_after_the_machine_was_off() {
     drop(rows);
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap().index(), 7);
-    // In use again: the mark of before must not outlive it.
+    // The database is in use again, so the marker must no longer say that it is closed.
     assert!(mark().starts_with("open "), "{}", mark());
 }
 
@@ -185,7 +185,7 @@ fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
                     .collect(),
             );
             finish(&*rows, round * 1_000);
-            // Said before it may fail, or the reader would go on for ever.
+            // Set the flag before the unwrap can panic, or the reader would loop forever.
             done.store(round == 5 || filled.is_err(), Ordering::SeqCst);
             filled.unwrap();
             rows.make_current().unwrap();
@@ -214,7 +214,7 @@ fn refs_are_read_page_by_page_each_once() {
     let all: Vec<_> = rows.refs_after(None, usize::MAX).unwrap();
     assert_eq!(all.len(), 7);
     assert_eq!(seen, all);
-    // From a ref that is not there any more.
+    // Continue after a key that does not exist.
     let between = RefKey::new(RefKind::Blob, "", "uri-33", vec![]);
     assert_eq!(rows.refs_after(Some(&between), 1).unwrap()[0].0, key(4));
 }
@@ -231,13 +231,13 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     assert_eq!(folders(dir.path()).len(), 2);
     drop(create_spare);
     assert_eq!(folders(dir.path()).len(), 1);
-    // The process may end before it removes them, too.
+    // The process may also exit before it removes an old database.
     fs::create_dir(dir.path().join("rows-1")).unwrap();
     drop(rows);
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap().index(), 7);
     assert_eq!(folders(dir.path()).len(), 1);
-    // Rows that took over before they were whole are those of a new node.
+    // A database that became current before it was complete looks like that of a new node.
     let torn = directory.create_spare().unwrap();
     torn.fill(vec![Row::of_ref((key(8), row(8)))]).unwrap();
     torn.make_current().unwrap();
@@ -246,7 +246,7 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     assert_eq!(rows.position().unwrap().index(), 0);
 }
 
-/// Compacts rows with a snapshot of these refs.
+/// Compacts the database with a snapshot that contains `refs`.
 fn compact(rows: &dyn RowStore, index: u64, refs: &BTreeMap<RefKey, Ref>) {
     let head = SnapshotHeader {
         position: position(index),

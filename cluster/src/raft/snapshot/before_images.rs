@@ -1,8 +1,8 @@
 //! Copy-on-write for a snapshot that is built while entries are applied.
 //!
-//! Whoever changes a row first saves its before-image, unless the builder has
-//! passed the row. The builder prefers before-images to the rows that it reads, so
-//! that the snapshot holds all refs as of the entry at which it began.
+//! Before a row is changed, its old value (the before-image) is saved, unless the builder has
+//! already passed that row. The builder prefers before-images to the rows that it reads, so the
+//! snapshot contains all refs as of the entry at which it started.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -15,24 +15,23 @@ use crate::raft::{
     state_machine::MachineState,
 };
 
-/// Most before-images of one snapshot: some hundred MiB. A build during which more
-/// rows change is cancelled, and begins anew.
+/// Maximum number of before-images for one snapshot, which take a few hundred MiB. If more rows
+/// change during a build, it is cancelled and restarted.
 const BEFORE_IMAGES_LIMIT: usize = 1 << 20;
 
-/// Before-images: rows as they were when a snapshot began, of those that changed
-/// since and that the builder has not passed yet.
+/// The values that rows had when the snapshot started. Only rows that have changed since, and that
+/// the builder has not passed yet, are included.
 #[derive(Default)]
 pub(crate) struct BeforeImages {
-    /// Id of the build: one that was cancelled must neither take nor clear the
-    /// before-images of its successor.
+    /// Id of the build, which prevents a cancelled build from taking or clearing its successor's
+    /// before-images.
     pub(crate) builder: u64,
     /// The last key that the builder has passed.
     pub(crate) passed: Option<RowKey>,
     pub(crate) rows: BTreeMap<RowKey, Option<Row>>,
 }
 
-/// Start of a snapshot: its header, the rows to walk and the id of the build, all as
-/// of one position.
+/// The starting point of a snapshot build: its id, and the header and database at one log position.
 pub(crate) struct SnapshotStart {
     pub(crate) id: u64,
     pub(crate) head: SnapshotHeader,
@@ -40,11 +39,11 @@ pub(crate) struct SnapshotStart {
 }
 
 impl MachineState {
-    /// Begins a snapshot. With `instead` it cancels the one being built; without, it
-    /// returns none while there is one. None either while the rows are being
-    /// rebuilt.
+    /// Starts a snapshot build. If one is already running, cancels it when `instead` is set and
+    /// returns `None` otherwise. Also returns `None` while the ref store is being rebuilt.
     pub(crate) fn begin(&self, instead: bool) -> Option<SnapshotStart> {
-        // No entry is applied while it is held, so that all is as of one position.
+        // No entry is applied while this lock is held, so everything below is from one log
+        // position.
         let applied = self.applied_state();
         let applied = applied.as_ref()?;
         let mut before_images = self.before_images();
@@ -63,7 +62,8 @@ impl MachineState {
         })
     }
 
-    /// Saves the rows that a batch is about to change, if a snapshot is being built.
+    /// Saves the old values of the rows that `batch` is about to change, if a snapshot is being
+    /// built.
     pub(crate) fn save_before_images(&self, rows: &dyn RowStore, batch: &Batch) -> io::Result<()> {
         let mut slot = self.before_images();
         let Some(before_images) = &mut *slot else {
@@ -92,9 +92,9 @@ impl MachineState {
         Ok(())
     }
 
-    /// Takes the before-images up to a key, in order. RefStore up to there are in the
-    /// snapshot from now on, so their later changes are not saved. None if the build
-    /// was cancelled.
+    /// Removes and returns the before-images up to and including `key`, in key order. Those rows
+    /// now count as written to the snapshot, so their later changes are not saved. Returns `None`
+    /// if the build was cancelled.
     pub(crate) fn take_before_images(
         &self,
         builder: u64,
@@ -115,7 +115,7 @@ impl MachineState {
         Some(images)
     }
 
-    /// `true` unless the build was cancelled.
+    /// Returns `true` unless the build was cancelled.
     pub(super) fn is_current(&self, start: &SnapshotStart) -> bool {
         let before_images = self.before_images();
         before_images
@@ -123,8 +123,7 @@ impl MachineState {
             .is_some_and(|before_images| before_images.builder == start.id)
     }
 
-    /// Ends a build and takes the before-images that are left. None if it was
-    /// cancelled.
+    /// Ends a build and returns its remaining before-images, or `None` if it was cancelled.
     pub(super) fn end_before_images(&self, builder: u64) -> Option<BTreeMap<RowKey, Option<Row>>> {
         self.before_images()
             .take_if(|before_images| before_images.builder == builder)

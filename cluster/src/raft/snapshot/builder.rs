@@ -1,9 +1,8 @@
 //! Snapshot builder: writes all refs to a file while entries are applied.
 //!
-//! openraft ends Raft on this node for a build that fails. Most failures pass:
-//! there is no room on the volume, or the build was cancelled for a snapshot of
-//! the leader's. So such a build begins anew after a while, as of the position
-//! then, and the log stays uncut until it has succeeded.
+//! openraft stops Raft on this node if a build fails. But most failures are temporary: the volume
+//! is full, or the build was cancelled by a snapshot from the leader. Such a build is retried after
+//! a pause, at the log position reached by then, and the log is not compacted until it succeeds.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,13 +21,13 @@ use super::{
 };
 use crate::raft::{ref_store::DamagedBase, state_machine::MachineState, types::TypeConfig};
 
-/// Pause between attempts: each may write all refs.
+/// Pause between attempts to build a snapshot, each of which may write all refs.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Builder of one snapshot. While it exists, before-images are saved.
+/// Builds one snapshot. Before-images are saved for as long as it exists.
 pub(crate) struct Builder {
     shared: Arc<MachineState>,
-    /// None if it could not begin yet.
+    /// The starting point of the build, or `None` if it could not start yet.
     start: Option<SnapshotStart>,
 }
 
@@ -38,11 +37,11 @@ impl Builder {
     }
 }
 
-/// A snapshot build that did not finish.
+/// The reason why a snapshot build did not finish.
 enum BuildError {
-    /// Another snapshot took its place, or the rows were lost.
+    /// Another snapshot replaced this one, or the ref store was discarded.
     Superseded,
-    /// The rows are damaged, until compaction has mended them.
+    /// The ref store is damaged, and compaction has not repaired it yet.
     Damaged,
     Io(io::Error),
 }
@@ -72,7 +71,7 @@ impl MachineState {
         loop {
             let page = match start.rows.rows_after(after.as_ref(), REFS_PER_FRAME) {
                 Ok(page) => page,
-                // Rows of a cancelled build need not be readable.
+                // The database of a cancelled build may no longer be readable.
                 Err(_) if !self.is_current(start) => return Err(BuildError::Superseded),
                 Err(error) => return Err(error.into()),
             };
@@ -94,7 +93,8 @@ impl MachineState {
         writer: &mut Writer,
     ) -> Result<(), BuildError> {
         for (key, row) in page {
-            // After the row was read: whoever changes it saves the old one first.
+            // Do this after reading the row: a concurrent writer saves the old value before
+            // changing it.
             let images = self
                 .take_before_images(start.id, &key)
                 .ok_or(BuildError::Superseded)?;
@@ -108,7 +108,7 @@ impl MachineState {
     }
 }
 
-/// Writes before-images to the snapshot; rows that did not exist are left out.
+/// Writes before-images to the snapshot, skipping rows that did not exist when it started.
 fn write_images(
     images: impl IntoIterator<Item = (RowKey, Option<Row>)>,
     writer: &mut Writer,
@@ -139,7 +139,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 let shared = Arc::clone(&self.shared);
                 let building = blocking::run(move || shared.build(&start));
                 let built = building.await.map_err(io::Error::other)?;
-                // Before-images of a build that ended are of no use.
+                // The build has ended, so discard its before-images.
                 self.shared.end_before_images(id);
                 match built {
                     Ok(file) => {
@@ -159,7 +159,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             }
             tokio::time::sleep(PAUSE).await;
             let shared = Arc::clone(&self.shared);
-            // It waits for entries that are being applied.
+            // This blocks while entries are being applied.
             let beginning = blocking::run(move || shared.begin(false));
             self.start = beginning.await.map_err(io::Error::other)?;
         }

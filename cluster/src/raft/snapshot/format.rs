@@ -3,11 +3,11 @@
 //! ```text
 //!   "WEIRSNAP" version:u32
 //!   frame(SnapshotHeader)       position, cluster state, recent requests
-//!   frame(Vec<(RefKey, Ref)>)   refs, some hundred a frame, in the order of their keys
+//!   frame(Vec<(RefKey, Ref)>)   refs, a few hundred per frame, in key order
 //!   …
 //!   frame("R" Vec<(RecordKey, Record)>)   records in the same way, from cluster version 12
 //!   …
-//!   frame([])                   the end: a file without it is torn
+//!   frame([])                   end marker: a file without it is incomplete
 //!
 //!   frame(x) = len:u32 crc32c:u32 x       integers are little-endian
 //! ```
@@ -35,31 +35,32 @@ use crate::raft::{
 
 const MAGIC: &[u8; 8] = b"WEIRSNAP";
 const VERSION: u32 = 1;
-/// Bytes before the first frame.
+/// Length of the magic number and version that precede the first frame.
 pub(crate) const PREFIX_BYTES: u64 = 12;
 
-/// Refs in one frame: less than a millisecond of work, for which a request may wait.
+/// Number of refs in one frame. A frame takes less than a millisecond to process, which is an
+/// acceptable delay for a request.
 pub(super) const REFS_PER_FRAME: usize = 256;
 
-/// Records in one frame. A history entry can be a hundred times as large as a ref.
+/// Number of records in one frame. A history entry can be a hundred times as large as a ref.
 pub(crate) const RECORDS_PER_FRAME: usize = 32;
 
 /// The first byte of a frame of records. A frame of refs begins with [`codec::VERSION`].
 const RECORDS: u8 = b'R';
 
-/// Largest frame that is read: the head of a cluster of a thousand nodes with
-/// all its recent requests is a tenth of it.
+/// Maximum size of a frame. The header for a cluster of a thousand nodes, including all recent
+/// requests, is a tenth of this.
 const FRAME_LIMIT_BYTES: u32 = 64 << 20;
 
-/// Bytes between syncs of a file that is being written. All of a large one at the
-/// end would hold up Raft's journal, which is on the same disk, for as long.
+/// Number of bytes written to a file between syncs. Syncing a large file only at the end would
+/// stall the Raft journal, which is on the same disk, for the whole sync.
 pub(crate) const SYNC_BYTES: u64 = 512 << 10;
 
-/// Free bytes that a snapshot leaves: more than the journal writes ahead. A snapshot that does
-/// not fit is tried again, but a write of the journal that does not ends Raft on this node.
+/// Free space that writing a snapshot must leave, which is more than the journal writes ahead. A
+/// snapshot that does not fit is retried, but a failed journal write stops Raft on this node.
 const JOURNAL_HEADROOM_BYTES: u64 = 6 << 20;
 
-/// Everything in a snapshot but the refs.
+/// The contents of a snapshot other than its rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct SnapshotHeader {
     pub(crate) position: Position,
@@ -67,7 +68,7 @@ pub(crate) struct SnapshotHeader {
     pub(crate) recent: Vec<RequestBatch>,
 }
 
-/// Writer of one snapshot file.
+/// Writes one snapshot file.
 pub(crate) struct Writer {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) written: TemporarySnapshot,
@@ -75,9 +76,9 @@ pub(crate) struct Writer {
     pub(super) records: Vec<(RecordKey, Record)>,
 }
 
-/// Reader of one snapshot file: refs in lots as they were written, checked as it
-/// goes. Damage is an error of kind [`io::ErrorKind::InvalidData`]; what another version
-/// wrote is [`io::ErrorKind::Unsupported`].
+/// Reads and verifies one snapshot file, and yields its rows one frame at a time. Damage is
+/// reported as [`io::ErrorKind::InvalidData`], and data from another version as
+/// [`io::ErrorKind::Unsupported`].
 pub(crate) struct Reader {
     file: Arc<dyn DiskFile>,
     path: PathBuf,
@@ -86,24 +87,24 @@ pub(crate) struct Reader {
 }
 
 impl Writer {
-    /// Writes what comes before the refs.
+    /// Writes the magic number, the format version and the header.
     pub(super) fn begin(&mut self, header: &SnapshotHeader) -> io::Result<()> {
         self.append(MAGIC)?;
         self.append(&VERSION.to_le_bytes())?;
         self.frame(&codec::encode(header))
     }
 
-    /// Bytes written so far.
+    /// Returns the number of bytes written so far.
     pub(crate) fn len(&self) -> u64 {
         self.written.len
     }
 
-    /// A reader of the bytes written so far.
+    /// Returns a reader of the bytes written so far.
     pub(crate) fn reader(&self) -> io::Result<Reader> {
         Reader::begin(Arc::clone(&self.file), &self.written.path)
     }
 
-    /// Adds a row. Rows have to come in the order of their keys.
+    /// Appends a row. Rows must be added in ascending key order.
     pub(crate) fn push(&mut self, row: (RowKey, Row)) -> io::Result<()> {
         match row {
             (RowKey::Ref(key), Row::Ref(found)) => self.refs.push((key, found)),
@@ -116,7 +117,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds bytes of a file that another node has written.
+    /// Appends raw bytes, such as part of a snapshot from another node, and syncs at intervals.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = self.written.len;
         let more = bytes.len() as u64;
@@ -132,7 +133,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Fails unless so many bytes are free, if need be from the reserve.
+    /// Ensures that `bytes` bytes are free, releasing the disk's reserve if necessary. Fails
+    /// otherwise.
     fn free_space(&self, bytes: u64) -> io::Result<()> {
         let disk = &self.written.disk;
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
@@ -143,14 +145,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends a snapshot of this node's own.
+    /// Completes a locally built snapshot: writes the remaining rows and the end marker, and syncs.
     pub(crate) fn finish(mut self) -> io::Result<TemporarySnapshot> {
         self.flush_rows()?;
         self.frame(&[])?;
         self.close()
     }
 
-    /// Makes the file durable as it is.
+    /// Syncs the file without writing anything more.
     pub(crate) fn close(self) -> io::Result<TemporarySnapshot> {
         self.file.sync()?;
         Ok(self.written)
@@ -189,7 +191,8 @@ impl Reader {
         Ok((head, reader))
     }
 
-    /// Begins with a file that has the first [`PREFIX_BYTES`] at least.
+    /// Checks the magic number and version, and returns a reader. The file must have at least
+    /// [`PREFIX_BYTES`] bytes.
     fn begin(file: Arc<dyn DiskFile>, path: &Path) -> io::Result<Self> {
         let prefix = read_exact_at(&*file, PREFIX_BYTES as usize, 0)?;
         if prefix[..8] != *MAGIC {
@@ -207,22 +210,24 @@ impl Reader {
         })
     }
 
-    /// Reads the header, which comes first.
+    /// Reads the snapshot header, which is the first frame.
     pub(crate) fn head(&mut self) -> io::Result<SnapshotHeader> {
         decode(&self.frame()?.ok_or_else(|| damaged("no header"))?)
     }
 
-    /// Reports whether the next frame is within the first `len` bytes of the file.
+    /// Returns `true` if the next frame lies entirely within the first `len` bytes of the file.
     pub(crate) fn has_next(&self, len: u64) -> io::Result<bool> {
         Ok(self.offset + 8 <= len && self.offset + 8 + u64::from(self.next_frame()?.0) <= len)
     }
 
-    /// Reports whether all of a file of this length was read, its end included.
+    /// Returns `true` if the end marker has been read and the file has no further bytes, given its
+    /// length `len`.
     pub(crate) fn is_whole(&self, len: u64) -> bool {
         self.ended && self.offset == len
     }
 
-    /// The next frame's content; none at the end. An error says where it is.
+    /// Returns the contents of the next frame, or `None` at the end marker. Errors include the path
+    /// and offset.
     pub(super) fn frame(&mut self) -> io::Result<Option<Vec<u8>>> {
         self.read_frame().map_err(|error| {
             let (path, offset) = (self.path.display(), self.offset);
@@ -240,7 +245,7 @@ impl Reader {
         Ok((len > 0).then_some(content))
     }
 
-    /// Length and checksum of the next frame.
+    /// Returns the length and checksum of the next frame.
     fn next_frame(&self) -> io::Result<(u32, u32)> {
         let head = read_exact_at(&*self.file, 8, self.offset)?;
         let (len, crc) = head.split_at(4);

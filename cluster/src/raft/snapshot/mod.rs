@@ -2,17 +2,17 @@
 //!
 //! ```text
 //!   state machine ─► builder (copy-on-write: before_images) ─► file ─► sent to other nodes
-//!   another node  ─► receive: file and new rows ─► state machine installs both
+//!   another node  ─► receive: file and new database ─► state machine installs both
 //!   after a start, or when another node finds damage: repair
 //! ```
 //!
-//! Invariants: a snapshot is written under a temporary name, synced, renamed
-//! and its directory synced, before anybody uses it; there is one current snapshot,
-//! and the older ones go only after it is durable.
+//! Invariants: before a snapshot is used, it is written under a temporary name, synced and renamed,
+//! and its directory is synced. There is one current snapshot, and older ones are only removed once
+//! it is durable.
 //!
-//! Whoever reads a snapshot checks it as it goes. One that nobody reads is read
-//! only by [`repair`], and never to find out which is the newest: that would cost
-//! as much as there are refs.
+//! Every reader verifies a snapshot while reading it, and [`repair`] verifies snapshots that are
+//! otherwise unused. Finding the newest snapshot does not read whole files, because that would take
+//! time proportional to the number of refs.
 
 mod before_images;
 mod builder;
@@ -44,26 +44,25 @@ pub(crate) use builder::Builder;
 pub(crate) use format::{RECORDS_PER_FRAME, Reader, SYNC_BYTES, SnapshotHeader};
 pub(crate) use receive::Received;
 
-/// A snapshot in openraft's terms: metadata and [`SnapshotData`].
+/// openraft's snapshot type, which consists of metadata and [`SnapshotData`].
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// Content of a snapshot, by its origin.
+/// The contents of a snapshot, which was either built locally or received.
 pub(crate) enum SnapshotData {
-    /// A snapshot that this node made.
+    /// A snapshot that this node built.
     Own(SnapshotFile),
     /// A snapshot from another node, ready to be installed.
     Received(Box<BackgroundDrop<Received>>),
 }
 
-/// A snapshot file, synced and whole. The path is relative to the disk.
+/// A complete, synced snapshot file. The path is relative to the disk's root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) len: u64,
 }
 
-/// Temporary file of an unfinished snapshot; removed when it is dropped before it
-/// is published.
+/// The temporary file of an unfinished snapshot. It is removed on drop unless it was published.
 pub(crate) struct TemporarySnapshot {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -71,7 +70,7 @@ pub(crate) struct TemporarySnapshot {
     is_published: bool,
 }
 
-/// Snapshot directory of a node. Clones share it.
+/// A node's snapshot directory. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
@@ -82,12 +81,12 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     const DIR: &str = "snapshots";
 
-    /// The disk that holds the snapshots and all other files of Raft.
+    /// Returns the disk that holds the snapshots and all other Raft files.
     pub(crate) fn disk(&self) -> &dyn Disk {
         &*self.disk
     }
 
-    /// Opens the directory; removes what unfinished writes left.
+    /// Opens the snapshot directory, and removes the leftovers of unfinished writes.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> io::Result<Self> {
         let dir = Path::new(Self::DIR);
         disk.create_dir(dir)?;
@@ -101,19 +100,19 @@ impl Snapshots {
         Ok(Self { disk, check })
     }
 
-    /// Requests a check of the newest snapshot: another node found it damaged, or
-    /// it has not been read since this one started.
+    /// Requests verification of the newest snapshot, because another node found it damaged or
+    /// because it has not been read since this node started.
     pub(crate) fn request_check(&self) {
         self.check.notify_one();
     }
 
-    /// Waits for [`Self::request_check`]. Requests made while nobody waits count as
+    /// Waits for [`Self::request_check`]. Requests made while no task is waiting are merged into
     /// one.
     pub(crate) async fn check_requested(&self) {
         self.check.notified().await;
     }
 
-    /// The newest snapshot whose header is intact; an error if another version wrote it.
+    /// Returns the newest snapshot whose header is intact. Fails if another version wrote it.
     pub(crate) fn newest(&self) -> io::Result<Option<(SnapshotFile, SnapshotHeader)>> {
         let mut names: Vec<_> = self.names()?;
         while let Some(entry) = names.pop() {
@@ -135,12 +134,12 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Reports whether there is a snapshot file, readable or not.
+    /// Returns `true` if any snapshot file exists, even an unreadable one.
     pub(crate) fn has_any(&self) -> io::Result<bool> {
         Ok(!self.names()?.is_empty())
     }
 
-    /// Snapshot files, oldest first.
+    /// Lists the snapshot files, oldest first.
     fn names(&self) -> io::Result<Vec<weir_core::disk::DirEntry>> {
         let mut names = self.disk.list(Path::new(Self::DIR))?;
         names.retain(|entry| entry.name.ends_with(".snapshot"));
@@ -148,13 +147,13 @@ impl Snapshots {
         Ok(names)
     }
 
-    /// Opens a snapshot: its header, and a reader of its refs.
+    /// Opens a snapshot, and returns its header and a reader of its rows.
     pub(crate) fn read(&self, file: &SnapshotFile) -> io::Result<(SnapshotHeader, Reader)> {
         Reader::open(&*self.disk, &file.path)
     }
 
-    /// Reads the newest snapshot to its end and returns the damage found. None if it
-    /// is whole, and if there is none.
+    /// Reads the whole of the newest snapshot, and returns the first damage found. Returns `None`
+    /// if the snapshot is intact or there is none.
     pub(crate) fn find_damage(&self) -> io::Result<Option<io::Error>> {
         let Some(newest) = self.names()?.pop() else {
             return Ok(None);
@@ -163,20 +162,21 @@ impl Snapshots {
         let read = Reader::open(&*self.disk, &path);
         let checked = read.and_then(|(_, mut rest)| while_some(|| rest.frame()));
         Ok(match checked {
-            // A newer one took its place meanwhile.
+            // A newer snapshot has replaced it in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             checked => checked.err(),
         })
     }
 
-    /// Begins a snapshot of this node's own.
+    /// Creates a temporary file for a locally built snapshot, and writes its header.
     pub(crate) fn write(&self, head: &SnapshotHeader) -> io::Result<Writer> {
         let mut writer = self.temporary()?;
         writer.begin(head)?;
         Ok(writer)
     }
 
-    /// Begins a file for a snapshot that comes from another node.
+    /// Creates an empty temporary snapshot file, for example to receive a snapshot from another
+    /// node.
     pub(crate) fn temporary(&self) -> io::Result<Writer> {
         let name = format!("{:016x}.temporary", entropy::random::<u64>());
         let path = Path::new(Self::DIR).join(name);
@@ -193,7 +193,7 @@ impl Snapshots {
         })
     }
 
-    /// Makes a finished file the current snapshot and removes the others.
+    /// Makes a finished file the current snapshot, and removes the older ones.
     pub(crate) fn publish(
         &self,
         position: &Position,
@@ -217,7 +217,7 @@ impl Snapshots {
         Ok(SnapshotFile { path, len })
     }
 
-    /// Opens a snapshot as plain bytes, to send it.
+    /// Opens a snapshot as a raw file, for sending it to another node.
     pub(crate) fn open_file(&self, file: &SnapshotFile) -> io::Result<Arc<dyn DiskFile>> {
         self.disk.open(&file.path)
     }
@@ -234,7 +234,7 @@ impl Drop for TemporarySnapshot {
     }
 }
 
-/// Calls `next` until it returns none, with rests.
+/// Calls `next` until it returns `None`, with throttling pauses between the calls.
 fn while_some<T>(mut next: impl FnMut() -> io::Result<Option<T>>) -> io::Result<()> {
     let mut throttle = Throttle::start();
     while next()?.is_some() {
@@ -243,7 +243,7 @@ fn while_some<T>(mut next: impl FnMut() -> io::Result<Option<T>>) -> io::Result<
     Ok(())
 }
 
-/// Metadata of a snapshot as of a position.
+/// Returns openraft's metadata for a snapshot at `position`.
 pub(crate) fn snapshot_meta(position: &Position) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: position.last,

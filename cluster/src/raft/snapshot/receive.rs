@@ -1,17 +1,17 @@
-//! Receiver of a snapshot from another node: fills new rows while blocks arrive.
+//! Receives a snapshot from another node, and fills a new database as the blocks arrive.
 //!
 //! ```text
-//!   blocks ─► file ─► lots of refs ─► new rows beside the current ones ─┐
-//!               └──────────── whole, synced ────────────────────────────┴► Raft ─► both installed
+//!   blocks ─► file ─► rows, by frame ─► new database, not yet current ──┐
+//!               └─────────── complete, synced ──────────────────────────┴► Raft ─► both installed
 //! ```
 //!
-//! Filling rows takes as long as there are refs, and Raft neither votes nor
-//! appends on a node while it installs a snapshot. So all of it happens before
-//! Raft sees the snapshot. The sender sees it as the pace at which blocks are
-//! taken, and so it needs no limit on how long the whole may last.
+//! Filling the database takes time proportional to the number of refs, and a node neither votes nor
+//! appends while Raft installs a snapshot. So the database is filled before Raft sees the snapshot.
+//! The sender only observes the rate at which blocks are accepted, and therefore needs no timeout
+//! for the whole transfer.
 //!
-//! A snapshot that is not installed, because a block was damaged, the sender
-//! vanished or Raft has no use for it any more, is removed when it is dropped.
+//! A snapshot that is never installed is removed when it is dropped. That happens if a block is
+//! damaged, the sender disappears, or Raft no longer needs the snapshot.
 
 use std::{io, sync::Arc};
 
@@ -27,23 +27,23 @@ use crate::raft::{
     types::LogId,
 };
 
-/// A whole snapshot from another node, and the applied state that follows from it.
+/// A complete snapshot from another node, and the applied state loaded from it.
 pub(crate) struct Received {
     pub(crate) file: TemporarySnapshot,
     pub(crate) applied: AppliedState,
 }
 
-/// A snapshot that is being received. Every call blocks.
+/// A snapshot that is being received. All methods block.
 pub(crate) struct Receiving {
     writer: Writer,
-    /// Reads behind the writer; none before the first bytes are there.
+    /// Reads back what `writer` has written. `None` until the file's prefix has arrived.
     reader: Option<Reader>,
     head: Option<SnapshotHeader>,
     rows: Arc<dyn RowStore>,
 }
 
 impl StateMachine {
-    /// Begins to receive a snapshot.
+    /// Starts receiving a snapshot into a temporary file and a spare database.
     pub(crate) fn receive(&self) -> io::Result<BackgroundDrop<Receiving>> {
         Ok(BackgroundDrop::new(Receiving {
             writer: self.snapshots().temporary()?,
@@ -55,8 +55,8 @@ impl StateMachine {
 }
 
 impl Receiving {
-    /// Writes the next bytes of the file, and fills the rows from the frames that
-    /// are whole by now. An error of kind [`io::ErrorKind::InvalidData`] is damage.
+    /// Appends `bytes` to the file, and loads all newly completed frames into the database. Damage
+    /// is reported as [`io::ErrorKind::InvalidData`].
     pub(crate) fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut throttle = Throttle::start();
         self.writer.append(bytes)?;
@@ -80,8 +80,8 @@ impl Receiving {
         Ok(())
     }
 
-    /// Ends the transfer: checks that the file is whole and as of `last`, and syncs
-    /// it.
+    /// Completes the transfer: checks that the file is complete and ends at the log entry `last`,
+    /// and syncs it.
     pub(crate) fn finish(self, last: Option<LogId>) -> io::Result<SnapshotData> {
         let written = self.writer.len();
         let is_whole = self.reader.is_some_and(|reader| reader.is_whole(written));

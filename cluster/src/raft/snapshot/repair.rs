@@ -1,11 +1,10 @@
-//! Snapshot repair: a damaged snapshot is replaced by one made from the rows.
+//! Snapshot repair: replaces a damaged snapshot with one built from the ref store.
 //!
-//! Raft does not miss a snapshot until a node needs it, or until a power cut
-//! took the rows; then nothing else has what was cut from the log. So it is read
-//! once after a start, and again when a node that was sent it reports damage.
-//! That takes as long as there are refs, and so it happens here and not where
-//! entries are applied. However many nodes report the same damage, one check
-//! answers them all.
+//! Raft only reads a snapshot when another node needs it, or when a power failure has destroyed the
+//! ref store. By then it is the only copy of the entries purged from the log. So it is verified
+//! once after startup, and again whenever a receiver reports damage. Verification takes time
+//! proportional to the number of refs, so it runs here and does not delay applying entries. One
+//! check serves all nodes that report the same damage.
 
 use std::{io, time::Duration};
 
@@ -14,10 +13,10 @@ use weir_core::{background::Task, blocking};
 
 use crate::raft::state_machine::StateMachine;
 
-/// Pause between checks of the snapshot: reports may come as often as it is sent.
+/// Minimum pause between snapshot checks. Damage may be reported each time the snapshot is sent.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Checks and repairs the newest snapshot on request, for ever.
+/// Runs forever, and verifies and repairs the newest snapshot whenever that is requested.
 pub(crate) async fn run(machine: StateMachine, task: Task) {
     loop {
         machine.snapshots().check_requested().await;
@@ -31,8 +30,8 @@ pub(crate) async fn run(machine: StateMachine, task: Task) {
 }
 
 impl StateMachine {
-    /// Reads the newest snapshot to its end and replaces it if it is damaged; `true`
-    /// if it did. A snapshot that is being built anyway will do.
+    /// Verifies the newest snapshot and rebuilds it if it is damaged. Returns `true` if it was
+    /// rebuilt. Does not start a build if one is already running.
     pub(crate) async fn repair_snapshot(&self) -> io::Result<bool> {
         let snapshots = self.snapshots().clone();
         let reading = blocking::run(move || snapshots.find_damage());

@@ -1,4 +1,4 @@
-//! [`RaftStateMachine`], openraft's interface to the state machine.
+//! Implementation of [`RaftStateMachine`], openraft's interface to the state machine.
 
 use std::{io, sync::Arc};
 
@@ -51,7 +51,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             self.wait_for_space().await;
             let machine = self.clone();
-            // Raft's threads send heartbeats: none of them waits for the disk.
+            // Raft's threads send heartbeats, so they must not block on the disk.
             let apply = move || machine.apply_batch(applying);
             let applied = self.shared.apply_thread.run(apply).await;
             let responses = match applied.map_err(io::Error::other)? {
@@ -94,7 +94,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 let installed = blocking::run(installing).await;
                 installed.map_err(io::Error::other)??
             }
-            // This node's own snapshot: the rows are restored from it.
+            // This is a local snapshot, so the ref store is restored from it below.
             SnapshotData::Own(_) => None,
         };
         if installed.is_none() {
@@ -106,8 +106,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let shared = Arc::clone(&self.shared);
-        // No entry is applied meanwhile, so the head is all that is read: a
-        // receiver finds damage further on, and says so.
+        // No entries are applied during this call, so only the header is read. The receiver detects
+        // and reports damage in the remainder of the file.
         let newest = move || -> io::Result<_> {
             let newest = shared.snapshots.newest()?;
             let is_damaged = newest.is_none() && shared.snapshots.has_any()?;
@@ -115,8 +115,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         let newest = blocking::run(newest);
         let (newest, is_damaged) = newest.await.map_err(io::Error::other)??;
-        // One that is being built takes its place in a moment. Without any at all
-        // openraft would take the disk for broken: the one being built is given up.
+        // With no snapshot at all, openraft would consider the disk broken. So a new one is built
+        // now, which cancels any build in progress.
         if is_damaged && (newest.is_none() || self.shared.before_images().is_none()) {
             tracing::warn!("the newest snapshot is damaged; making another");
             return self.builder().build_snapshot().await.map(Some);
@@ -129,12 +129,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 impl StateMachine {
-    /// A snapshot builder that replaces the one at work, if any.
+    /// Returns a snapshot builder, and cancels the build in progress, if any.
     fn builder(&self) -> Builder {
         Builder::new(Arc::clone(&self.shared), self.shared.begin(true))
     }
 
-    /// A snapshot builder, if none is at work.
+    /// Returns a snapshot builder, or `None` if a build is already in progress.
     pub(crate) fn idle_builder(&self) -> Option<Builder> {
         let begun = self.shared.begin(false)?;
         Some(Builder::new(Arc::clone(&self.shared), Some(begun)))

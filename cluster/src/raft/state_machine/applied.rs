@@ -1,7 +1,7 @@
-//! Applied state of a node: the rows, and what is kept in memory beside them.
+//! A node's applied state: the ref store, and the related data held in memory.
 //!
-//! It follows from a snapshot file and the journal alone, and can be made anew
-//! from these at any time: at a start, or in a process whose rows are lost.
+//! It is derived entirely from a snapshot file and the journal, and can be rebuilt from them at any
+//! time: at startup, or in a running process whose ref store has failed.
 
 use std::{io, ops::Range, sync::Arc};
 
@@ -25,21 +25,21 @@ use crate::raft::{
     types::{Entry, StoredMembership, TypeConfig},
 };
 
-/// Reads entries of a range from the log, in order from its start: as many as are
-/// convenient, but at least one.
+/// Reads log entries in order from the start of a range. It may return fewer than requested, but
+/// returns at least one.
 pub(crate) type EntryReader =
     Arc<dyn Fn(Range<u64>) -> BoxFuture<'static, io::Result<Vec<Entry>>> + Send + Sync>;
 
-/// The log and the cached cluster state that a start finds on disk.
+/// The log and the cached cluster state that the state machine starts from.
 pub(crate) struct LogHistory {
     pub(crate) entries: EntryReader,
-    /// Index of the last entry that is on disk, or was before it was cut off.
+    /// Index of the last log entry on disk, or of the last purged entry if the log is empty.
     pub(crate) last: u64,
     pub(crate) state_cache: StateCache,
     pub(crate) removed_refs: RemovedRefsSink,
 }
 
-/// Reads the end of a log and prepares reads of its entries.
+/// Builds the `LogHistory` of `log`: its last index, and a function that reads its entries.
 pub(crate) async fn log_history(
     log: &mut impl RaftLogStorage<TypeConfig>,
     state_cache: StateCache,
@@ -63,33 +63,33 @@ pub(crate) async fn log_history(
     })
 }
 
-/// Rows, position in the log and cluster state as of one entry.
+/// The ref store, log position and cluster state as of one log entry.
 pub(crate) struct AppliedState {
     pub(crate) rows: Arc<dyn RowStore>,
     pub(crate) position: Position,
     recent: AppliedRequests,
     pub(crate) state: Arc<ClusterState>,
-    /// Of the entries that were applied last, up to the position.
+    /// Checkpoints of the most recently applied batch of entries, ending at `position`.
     pub(super) checkpoints: Vec<Checkpoint>,
 }
 
 impl AppliedState {
-    /// Opens the current rows. Where they are damaged, or older than the newest
-    /// snapshot, they are restored from it; the journal has the rest.
+    /// Opens the current ref store. If it is damaged or older than the newest snapshot, it is
+    /// restored from that snapshot. Later entries are in the journal.
     pub(crate) fn open(stores: &dyn RowStores, snapshots: &Snapshots) -> io::Result<Self> {
         let rows = stores.open()?;
         let applied = rows.position()?.last;
         let newest = snapshots.newest()?;
         if newest.is_some_and(|(_, head)| head.position.last > applied) {
-            // The old ones hold a lock.
+            // The old database holds a file lock, which must be released first.
             drop(rows);
             return Self::restore(stores, snapshots);
         }
         Self::of(rows)
     }
 
-    /// Replaces the current rows by new ones, filled from the newest snapshot if
-    /// there is one.
+    /// Replaces the current ref store with a new one, filled from the newest snapshot if there is
+    /// one.
     pub(crate) fn restore(stores: &dyn RowStores, snapshots: &Snapshots) -> io::Result<Self> {
         let rows = stores.recreate()?;
         if let Some((file, _)) = snapshots.newest()? {
@@ -104,7 +104,7 @@ impl AppliedState {
         Self::of(rows)
     }
 
-    /// Reads the state that these rows hold.
+    /// Loads the applied state from the database `rows`.
     pub(crate) fn of(rows: Arc<dyn RowStore>) -> io::Result<Self> {
         let position = rows.position()?;
         Ok(Self {
@@ -116,7 +116,7 @@ impl AppliedState {
         })
     }
 
-    /// Header of a snapshot as of this state.
+    /// Returns the header for a snapshot of this state.
     pub(crate) fn head(&self) -> SnapshotHeader {
         SnapshotHeader {
             position: self.position.clone(),
@@ -125,9 +125,9 @@ impl AppliedState {
         }
     }
 
-    /// Applies entries in one transaction and returns a response for each.
-    /// `before_change` sees the batch before it is written. After an error the rows
-    /// are lost: they may hold a part.
+    /// Applies entries in one transaction, and returns a response for each. `before_change` is
+    /// called with the batch before it is written. After an error the ref store must be discarded,
+    /// because it may hold part of the batch.
     pub(crate) fn apply(
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
@@ -164,7 +164,7 @@ impl AppliedState {
                         changed |= effects.changed;
                         overlay.batch.refs.extend(effects.rows);
                         overlay.batch.records.extend(effects.records);
-                        // A rejection changed nothing; it may be judged again.
+                        // A rejected command changed nothing, so a retry may be evaluated again.
                         if matches!(effects.response, Response::Done { .. }) {
                             overlay.batch.requests.push((index, request));
                         }
@@ -192,7 +192,7 @@ impl AppliedState {
     }
 }
 
-/// Rows with the changes of an unwritten batch on top.
+/// A view of the ref store that includes the changes of a batch that is not written yet.
 struct Overlay<'a> {
     rows: &'a dyn RowStore,
     batch: Batch,

@@ -1,8 +1,8 @@
-//! The one thread on which a state machine applies entries.
+//! The dedicated thread on which a state machine applies entries.
 //!
-//! Tokio's pool would give each batch to another of up to hundreds of threads. sled and the
-//! allocator both hold freed memory for each thread until that thread works again, so large batches
-//! would leave megabytes behind on every one of them.
+//! Tokio's blocking pool would run each batch on any of up to hundreds of threads. Both sled and
+//! the allocator hold freed memory per thread until that thread runs again, so large batches would
+//! leave megabytes behind on every one of them.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use tokio::{
 };
 use weir_core::blocking;
 
-/// A pool with a single thread. It is `None` only while it is dropped.
+/// A blocking pool with a single thread. The option is only `None` during drop.
 pub(super) struct ApplyThread(Option<Runtime>);
 
 impl ApplyThread {
@@ -24,21 +24,23 @@ impl ApplyThread {
         Ok(Self(Some(pool)))
     }
 
-    /// As [`blocking::run`].
+    /// Like [`blocking::run`], but runs `work` on the dedicated thread.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         match (&self.0, Handle::current().runtime_flavor()) {
             (Some(pool), RuntimeFlavor::MultiThread) => pool.spawn_blocking(work).await,
-            // A runtime with one thread may have a paused clock, which waits only for its own pool.
+            // A single-threaded runtime may have a paused clock, which only waits for that
+            // runtime's pool.
             _ => blocking::run(work).await,
         }
     }
 }
 
 impl Drop for ApplyThread {
-    /// A runtime that is simply dropped waits for its threads, which async code must not do.
+    /// Shuts down in the background, because dropping a runtime normally waits for its threads,
+    /// which async code must not do.
     fn drop(&mut self) {
         if let Some(pool) = self.0.take() {
             pool.shutdown_background();

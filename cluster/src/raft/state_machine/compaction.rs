@@ -1,7 +1,7 @@
-//! Compaction of the rows: after each snapshot, its refs become their base.
+//! Ref store compaction: after each snapshot, the snapshot's refs become the new base table.
 //!
-//! The same step replaces a base that is damaged. Snapshot and base are two copies of the
-//! refs, and each is made again from the other ([`crate::raft::snapshot::repair`]).
+//! The same step replaces a damaged base table. The snapshot and the base table are two copies of
+//! the refs, and each can be rebuilt from the other ([`crate::raft::snapshot::repair`]).
 
 use std::{io, time::Duration};
 
@@ -9,11 +9,12 @@ use weir_core::{background::Task, blocking};
 
 use super::{StateMachine, rebuild::APPLY_HEADROOM_BYTES};
 
-/// Pause after an attempt that failed: each may write all refs.
+/// Pause after a failed compaction, because each attempt may write all refs.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 impl StateMachine {
-    /// Checks the rows once, and compacts them whenever that is due, for ever.
+    /// Verifies the ref store once, and then compacts it whenever that is due. Runs until Raft
+    /// stops.
     pub(crate) async fn keep_compact(self, task: Task) {
         if let Some(rows) = self.shared.rows()
             && let Ok(Err(error)) = blocking::run(move || rows.verify()).await
@@ -38,7 +39,7 @@ impl StateMachine {
         }
     }
 
-    /// Compacts the rows with the newest snapshot, if they gain by it. Blocks.
+    /// Compacts the ref store with the newest snapshot, if that is useful. Blocks.
     pub(super) fn compact(&self) -> io::Result<()> {
         let Some(rows) = self.shared.rows() else {
             return Ok(());

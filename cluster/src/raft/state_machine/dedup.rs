@@ -1,9 +1,11 @@
-//! Deduplication of proposals that are sent again, by their request ids.
+//! Deduplicates resent proposals by their request ids.
 //!
-//! Part of the agreed state: every node decides alike, by distance in the log.
+//! This is part of the replicated state. The window is measured in log entries, so every node makes
+//! the same decision.
 //!
-//! The window takes hours to turn over on a quiet cluster. So it is two flat allocations, whose size
-//! does not depend on how entries were batched: small ones that live so long fragment the heap.
+//! On a quiet cluster the window takes hours to turn over, and small allocations that live so long
+//! fragment the heap. So it is stored in two flat allocations, whose size does not depend on how
+//! entries were batched.
 
 use std::{
     collections::VecDeque,
@@ -15,22 +17,22 @@ use weir_state::RequestId;
 
 use crate::raft::ref_store::RequestBatch;
 
-/// Deduplication window in log entries: a proposal that is sent again within it is
-/// not applied again. At 30,000 entries a second it covers four seconds of retries;
-/// part of the agreed state, so never to be changed on one node alone.
+/// Size of the deduplication window, in log entries. A proposal that is resent within the window is
+/// not applied again. At 30,000 entries per second it covers four seconds of retries. All nodes
+/// must use the same value, because it affects the replicated state.
 const WINDOW_ENTRIES: u64 = 131_072;
 
-/// Requests by which the queue grows. Doubling it would waste up to a window.
+/// Number of requests by which the queue's capacity grows. Doubling could waste a whole window.
 const GROWTH: usize = 4_096;
 
 /// Request ids of the proposals applied within the window, with their revisions.
 #[derive(Default)]
 pub(crate) struct AppliedRequests {
-    /// In log order.
+    /// The applied requests, in log order.
     queue: VecDeque<Applied>,
-    /// The number of the first in the queue. Numbers wrap around.
+    /// Sequence number of the first request in `queue`. Sequence numbers wrap around.
     first: u32,
-    /// The number of the latest application of each request.
+    /// The sequence number of each request's latest entry in `queue`.
     numbers: HashTable<u32>,
     hasher: RandomState,
 }
@@ -38,7 +40,8 @@ pub(crate) struct AppliedRequests {
 struct Applied {
     request: RequestId,
     index: u64,
-    /// Batches are stored and forgotten as a whole, by the index of their last request.
+    /// `true` for the last request of a batch. Batches are stored and removed as a whole, keyed by
+    /// that request's index.
     ends_batch: bool,
 }
 
@@ -51,7 +54,7 @@ impl AppliedRequests {
         recent
     }
 
-    /// All batches within the window, for a snapshot.
+    /// Returns all batches within the window, for inclusion in a snapshot.
     pub(crate) fn batches(&self) -> Vec<RequestBatch> {
         let (mut batches, mut requests) = (Vec::new(), Vec::new());
         for applied in &self.queue {
@@ -64,9 +67,9 @@ impl AppliedRequests {
         batches
     }
 
-    /// The revision that a request got when it was applied, in the current
-    /// `batch` or before; none if it is new. The distance decides, and not what
-    /// happens to be in memory, so that all nodes decide alike.
+    /// Returns the revision at which `request` was applied, in the current `batch` or earlier, or
+    /// `None` if it is new. Only requests within the window before index `now` count, even if older
+    /// ones are still in memory, so that all nodes make the same decision.
     pub(crate) fn find(
         &self,
         request: RequestId,
@@ -89,8 +92,7 @@ impl AppliedRequests {
         Some(applied(number).index)
     }
 
-    /// Batches that are outside the window at index `now`, by the last index of
-    /// each.
+    /// Returns the last log index of each batch that is outside the window at index `now`.
     pub(crate) fn outdated(&self, now: u64) -> Vec<u64> {
         let outside = self
             .queue
@@ -102,8 +104,8 @@ impl AppliedRequests {
             .collect()
     }
 
-    /// Adds the requests of a batch and removes the oldest batches, as many as
-    /// `forget` names.
+    /// Adds the requests of a batch, and removes one of the oldest batches for each element of
+    /// `forget`.
     pub(crate) fn advance(&mut self, requests: &[(u64, RequestId)], forget: &[u64]) {
         for _ in forget {
             while self.pop().is_some_and(|it| !it.ends_batch) {}

@@ -1,16 +1,15 @@
-//! Raft's state machine: applies committed entries to the rows.
+//! The Raft state machine, which applies committed entries to the ref store.
 //!
-//! One batch of entries is one transaction of the rows, with the position in the
-//! log in it. Entries are answered after the transaction.
+//! Each batch of entries is one ref store transaction, which includes the log position. Responses
+//! are sent after the transaction.
 //!
-//! A snapshot is built while further entries are applied, by copy-on-write: the
-//! builder walks the rows as they are, and whoever changes a row meanwhile first
-//! saves its before-image ([`crate::raft::snapshot`]). The tempting alternative, a
-//! copy of all refs in memory, costs as much memory as there are refs.
+//! Snapshots are built with copy-on-write while further entries are applied: the builder scans the
+//! live rows, and the old value of a row is saved before it is changed ([`crate::raft::snapshot`]).
+//! The tempting alternative, copying all refs first, needs memory proportional to their number.
 //!
-//! Rows whose database has failed are rebuilt in the running process
-//! ([`rebuild`]). Until then refs cannot be read here, and committed entries wait;
-//! Raft votes and appends meanwhile.
+//! If the ref store fails, it is rebuilt in the running process ([`rebuild`]). Until that finishes,
+//! refs cannot be read on this node and committed entries wait, but Raft continues to vote and
+//! append.
 
 mod adapter;
 mod applied;
@@ -54,7 +53,8 @@ pub use state_cache::StateCache;
 pub(crate) use state_cache::{AnyState, CommittedState};
 pub(crate) use trail::Checkpoint;
 
-/// Most entries in one transaction. More would delay answers more than it saves.
+/// Maximum number of entries applied in one transaction. Larger batches would add more latency than
+/// they save.
 const BATCH_ENTRIES: usize = 512;
 
 /// The state machine of one node. Clones share it.
@@ -69,40 +69,40 @@ pub(crate) struct MachineState {
     pub(crate) snapshots: Snapshots,
     entries: EntryReader,
     apply_thread: ApplyThread,
-    /// Current rows, for readers; none while they are being rebuilt. A blocking lock:
-    /// held to clone or store it.
+    /// The current ref store, for readers, or `None` while it is being rebuilt. A blocking lock,
+    /// held only to clone or replace it.
     rows: RwLock<Option<Arc<dyn RowStore>>>,
-    /// State after the last applied entry; none while it is being rebuilt. A blocking
-    /// mutex: held while a batch is applied or a snapshot installed, by a thread
-    /// that may block. Taken before `before_images`.
+    /// The state after the last applied entry, or `None` while it is being rebuilt. A blocking
+    /// mutex, held on a blocking thread while a batch is applied or a snapshot is installed. Lock
+    /// it before `before_images`.
     applied_state: Mutex<Option<AppliedState>>,
-    /// Of the snapshot that is being built. A blocking mutex: held for short
-    /// synchronous sections.
+    /// Before-images for the snapshot that is being built, if any. A blocking mutex, held only for
+    /// short synchronous sections.
     before_images: Mutex<Option<BeforeImages>>,
-    /// Notified after a snapshot, and after a read that failed.
+    /// Wakes the compaction task after a snapshot or a failed read.
     pub(crate) compaction_due: Notify,
     state_cache: StateCache,
     /// Index of the last entry applied.
     applied: watch::Sender<u64>,
-    /// A blocking mutex: held for short synchronous sections.
+    /// Recent log checkpoints. A blocking mutex, held only for short synchronous sections.
     trail: Mutex<Trail>,
     removed_refs: RemovedRefsSink,
 }
 
 impl StateMachine {
-    /// Opens the applied state in `dir`. RefStore that are damaged, or older than
-    /// the newest snapshot, are restored from it; the rest is read from the
-    /// log, by Raft now and by [`Self::rebuild`] when rows are lost later.
+    /// Opens the applied state in `dir`. A ref store that is damaged or older than the newest
+    /// snapshot is restored from that snapshot. Later entries are replayed from the log: by Raft at
+    /// startup, and by [`Self::rebuild`] if the store fails afterwards.
     ///
-    /// Rows that are ahead of the log on this disk are made anew. A follower
-    /// applies what a majority has before it has written that itself; Raft
-    /// would take the log for one that was cut off at the rows, with no
-    /// snapshot of what is missing.
+    /// A ref store that is ahead of the local log is rebuilt too. That can happen because a
+    /// follower may apply entries that a majority has before writing them itself. Raft would
+    /// otherwise assume that the log was purged up to the applied index, with no snapshot of the
+    /// missing entries.
     pub(crate) fn open(dir: &Path, disk: Arc<dyn Disk>, history: LogHistory) -> io::Result<Self> {
         Self::over(Arc::new(RefStoreDirectory::open(dir)?), disk, history)
     }
 
-    /// Opens the applied state over any implementation of the rows.
+    /// Opens the applied state on any implementation of the ref store.
     pub(crate) fn over(
         stores: Arc<dyn RowStores>,
         disk: Arc<dyn Disk>,
@@ -121,10 +121,10 @@ impl StateMachine {
                 log = history.last,
                 "applied state is ahead of the log on this disk; rebuilding it"
             );
-            // It was committed all the same, and tells a node without a log who its peers are.
+            // This state was still committed, and it tells a node without a log who its peers are.
             let state_cache = &history.state_cache;
             state_cache.publish(snapshots.disk(), index, &applied.state);
-            // The old ones hold a lock.
+            // The old database holds a file lock, which must be released first.
             drop(applied);
             applied = AppliedState::restore(&*stores, &snapshots)?;
         }
@@ -149,12 +149,12 @@ impl StateMachine {
         })
     }
 
-    /// The cluster state as applied here, and its changes.
+    /// Returns a watch channel with the cluster state as applied on this node.
     pub(crate) fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.shared.state_cache.state.subscribe()
     }
 
-    /// Index of the last entry applied, and its changes.
+    /// Returns a watch channel with the index of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
     }
@@ -164,7 +164,8 @@ impl StateMachine {
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
     }
 
-    /// The checkpoint of an applied entry, or else the nearest one that is still known.
+    /// Returns the checkpoint of the applied entry at `index`, or else the nearest retained
+    /// checkpoint.
     pub(crate) fn checkpoint_near(&self, index: u64) -> Option<Checkpoint> {
         self.shared.trail.lock().nearest(index)
     }
@@ -178,8 +179,8 @@ impl StateMachine {
         }
     }
 
-    /// The cluster state and the index that it follows from. Blocks while a batch
-    /// is applied; none while the state is being rebuilt.
+    /// Returns the cluster state with its log index, or `None` while the state is being rebuilt.
+    /// Blocks while a batch is being applied.
     pub(crate) fn agreed(&self) -> Option<CommittedState> {
         let applied = self.shared.applied_state();
         applied.as_ref().map(|applied| CommittedState {
@@ -188,13 +189,13 @@ impl StateMachine {
         })
     }
 
-    /// Publishes the cluster state that another node has applied, for a node whose
-    /// own part in Raft has ended. Blocks when a new epoch begins, to write it down.
+    /// Publishes a cluster state that another node has applied. This is used after Raft has failed
+    /// on this node. If the state starts a new epoch, blocks to write it to disk.
     pub(crate) fn adopt(&self, CommittedState { index, state }: CommittedState) {
         self.shared.publish_state(index, &Arc::new(state));
     }
 
-    /// A page of at most `most` refs from behind the key `after`. Blocks.
+    /// Returns up to `most` refs whose keys follow `after`. Blocks.
     pub(crate) fn refs_after(
         &self,
         after: Option<&RefKey>,
@@ -211,7 +212,7 @@ impl StateMachine {
         record.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 
-    /// A page of at most `most` records from behind the key `after`. Blocks.
+    /// Returns up to `most` records whose keys follow `after`. Blocks.
     pub(crate) fn records_after(
         &self,
         after: Option<&RecordKey>,
@@ -226,12 +227,12 @@ impl StateMachine {
         &self.shared.snapshots
     }
 
-    /// Empty rows, to be filled and then made the current ones.
+    /// Creates an empty database that can be filled and then made current.
     pub(crate) fn spare_rows(&self) -> io::Result<Arc<dyn RowStore>> {
         self.shared.stores.create_spare()
     }
 
-    /// Writes the cluster state to its cache whenever it changes.
+    /// Writes the cluster state to its cache file whenever it changes.
     pub(crate) async fn persist_state(self) {
         let mut states = self.state();
         states.mark_changed();
@@ -244,17 +245,17 @@ impl StateMachine {
         }
     }
 
-    /// Makes the rows durable, so that the next start may trust them. Only after
-    /// Raft has stopped.
+    /// Syncs the ref store and marks it as clean, so that the next start can trust it. Call this
+    /// only after Raft has stopped.
     pub(crate) fn close(&self) -> io::Result<()> {
         match self.shared.rows() {
             Some(rows) => rows.close(),
-            // The next start finds none and rebuilds them.
+            // The store is being rebuilt, and the next start will rebuild it again.
             None => Ok(()),
         }
     }
 
-    /// Applies entries in one transaction; one answer for each.
+    /// Applies entries in one transaction, and returns a response for each.
     fn apply_batch(&self, entries: Vec<Entry>) -> io::Result<Vec<Response>> {
         let mut slot = self.shared.applied_state();
         let applied = slot.as_mut().ok_or_else(being_rebuilt)?;
@@ -275,7 +276,7 @@ impl StateMachine {
     }
 }
 
-/// The removal in an entry, if it says why.
+/// Returns the refs that an entry removes, if it is a removal that states a reason.
 fn removal(entry: &Entry) -> Option<RemovedRefs> {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return None;
@@ -307,10 +308,11 @@ impl MachineState {
         self.before_images.lock()
     }
 
-    /// Publishes state and index to those who wait for them. Blocks when a new
-    /// epoch begins, to write it down.
+    /// Publishes the cluster state and the applied index to their watchers. If the state starts a
+    /// new epoch, blocks to write it to disk.
     fn publish(&self, applied: &AppliedState) {
-        // State first: whoever waits for an index then finds its state.
+        // Publish the state first, so that a task waiting for an index then sees the matching
+        // state.
         let index = applied.position.index();
         self.publish_state(index, &applied.state);
         self.trail.lock().extend(&applied.checkpoints);
@@ -322,24 +324,23 @@ impl MachineState {
             .publish(self.snapshots.disk(), index, state);
     }
 
-    /// Discards rows that failed: nobody reads them any more, and no snapshot of
-    /// them is finished.
+    /// Discards a failed ref store, which stops new reads and cancels any snapshot being built from
+    /// it.
     fn discard_rows(&self, applied: &mut Option<AppliedState>) {
         *applied = None;
         self.set_rows(None);
         *self.before_images() = None;
     }
 
-    /// Installs a received snapshot and the rows that were filled from it: two
-    /// renames, however many refs there are. Blocks. None if the rows were lost
-    /// over it: then they have to be rebuilt, from this snapshot.
+    /// Installs a received snapshot and the database filled from it. This takes two renames,
+    /// regardless of the number of refs. Returns `None` if the database failed in the process and
+    /// must be rebuilt from the snapshot. Blocks.
     fn install(&self, received: Received) -> io::Result<Option<()>> {
         let Received { file, applied } = received;
         let mut slot = self.applied_state();
-        // A snapshot that is being built would mix the rows of before and
-        // after under the position of before.
+        // Cancel any snapshot build, which would mix old and new rows under the old log position.
         *self.before_images() = None;
-        // Durable first: from here a restart finds it and installs it.
+        // Make the snapshot durable first, so that a restart from here on finds and installs it.
         self.snapshots.publish(&applied.position, file)?;
         if let Err(error) = applied.rows.make_current() {
             warn_of_lost_rows(&error);

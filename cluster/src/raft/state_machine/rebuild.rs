@@ -1,11 +1,10 @@
-//! Rebuild of lost rows in the running process.
+//! Rebuilds a failed ref store in the running process.
 //!
-//! sled is lost to a process once one of its writes failed, and it also writes
-//! on threads of its own, whenever it likes. So rows that fail are rebuilt where
-//! they stand, from the newest snapshot and the journal, as a start does with
-//! damaged ones, and as soon as there is room. The tempting alternative, to keep
-//! room free whenever sled writes, cannot be had: others fill the volume between
-//! the check and the write.
+//! A sled database is unusable after one failed write, and sled also writes from its own threads at
+//! unpredictable times. So a failed store is rebuilt in place from the newest snapshot and the
+//! journal, as it would be at startup, as soon as there is free space. The tempting alternative is
+//! to ensure free space before each write. That is impossible, because other writers can fill the
+//! volume between the check and the write.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -15,23 +14,23 @@ use weir_state::Response;
 
 use super::{BATCH_ENTRIES, StateMachine, applied::AppliedState};
 
-/// Least free space before rows are written: a transaction and what sled writes on
-/// its own, several times over.
+/// Minimum free space required before writing to the ref store. It is several times the size of a
+/// transaction plus sled's background writes.
 pub(super) const APPLY_HEADROOM_BYTES: u64 = 4 << 20;
 /// Pause between checks of the free space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Pause between attempts to rebuild the rows: each may read all refs.
+/// Pause between attempts to rebuild the ref store, each of which may read all refs.
 const REBUILD_PAUSE: Duration = Duration::from_secs(1);
 
 impl StateMachine {
-    /// Waits until the volume has room for a transaction, which spares the rows
-    /// most failures on a full disk. Raft votes and appends meanwhile, from its
-    /// reserve, and the entries are applied when there is room.
+    /// Waits until the volume has enough free space for a transaction, which avoids most ref store
+    /// failures on a full disk. In the meantime Raft continues to vote and append, using its
+    /// reserved space.
     pub(super) async fn wait_for_space(&self) {
         let disk = self.shared.snapshots.disk();
         let mut warned = false;
         loop {
-            // If that is unknown, the write itself fails on a full disk.
+            // If the free space is unknown, proceed: on a full disk the write itself fails.
             let free = disk.free_bytes().unwrap_or(u64::MAX);
             if free >= APPLY_HEADROOM_BYTES || disk.release_reserve() {
                 return;
@@ -47,9 +46,8 @@ impl StateMachine {
         }
     }
 
-    /// Rebuilds the rows from the newest snapshot and the journal up to the entry
-    /// `last`; tries again while the disk is full. Returns the responses to the
-    /// entries from `first` on.
+    /// Rebuilds the ref store from the newest snapshot and the journal, up to the entry `last`.
+    /// Retries while the disk is full. Returns the responses to the entries from `first` onwards.
     pub(super) async fn rebuild(&self, first: u64, last: u64) -> io::Result<Vec<Response>> {
         loop {
             self.wait_for_space().await;
@@ -65,12 +63,12 @@ impl StateMachine {
 
     async fn try_rebuild(&self, first: u64, last: u64) -> io::Result<Vec<Response>> {
         let shared = Arc::clone(&self.shared);
-        // Readers of the lost rows go on in files that have no name any more.
+        // Readers of the failed database continue to use its unlinked files.
         let restoring = move || AppliedState::restore(&*shared.stores, &shared.snapshots);
         let restored = blocking::run(restoring).await;
         let mut applied = restored.map_err(io::Error::other)??;
         let mut responses = Vec::new();
-        // The log begins at 0, with the only entry that names the voter of a single node.
+        // The log starts at index 0, the only entry that names the voter of a single-node cluster.
         while applied.position.last.next_index() <= last {
             let next = applied.position.last.next_index();
             let mut entries = (self.shared.entries)(next..last + 1).await?;

@@ -1,14 +1,14 @@
-//! Cache of the cluster state on disk, for the time before refs are open.
+//! On-disk cache of the cluster state, used until the ref store is open.
 //!
-//! It is small and read at once, while the refs beside it may take minutes to be
-//! opened or rebuilt: until then blobs are served by it.
+//! The cache is small and loads immediately, whereas opening or rebuilding the ref store may take
+//! minutes. Blobs are served from the cached state in the meantime.
 //!
-//! Invariant: a new epoch is durable here before anybody on this node sees it. So
-//! a node that was killed never goes back behind an epoch from which it gave an
-//! account of its blobs, and takes no write under an older one. The same holds for the
-//! cluster version: before anything is written in a new format, the file tells programs that
-//! do not know it. And for a purge, whose blob must not be served after a restart. All else follows
-//! in the background: entries would wait for the disk at each change.
+//! Invariant: a new epoch is written to this cache before anything on this node sees it. A node
+//! that was killed therefore never returns to an epoch older than one in which it listed its blobs,
+//! and never accepts a write under such an epoch. The same applies to the cluster version, so that
+//! older programs are stopped before anything is written in a new format, and to purges, whose
+//! blobs must not be served after a restart. All other changes are written in the background, so
+//! that applying entries does not wait for the disk.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -24,26 +24,28 @@ use crate::raft::{
 };
 
 const NAME: &str = "agreed";
-/// Version of the file format: version, checksum, [`CommittedState`].
+/// Version of the cache file's format. The file holds this byte, a checksum and a
+/// [`CommittedState`].
 const VERSION: u8 = 1;
 const PREFIX_BYTES: usize = 5;
 
-/// The newest cluster state that this node has seen, in memory and on disk, from
-/// the start of the process on. Clones share it.
+/// The newest cluster state that this node has seen, held in memory and on disk. It is available as
+/// soon as the process starts. Clones share it.
 #[derive(Clone, Default)]
 pub struct StateCache {
     pub(crate) state: watch::Sender<Arc<ClusterState>>,
-    /// A blocking mutex: held while a small file is written, by threads that may block.
+    /// The log position of the published state. A blocking mutex, held on blocking threads while
+    /// the small cache file is written.
     published: Arc<Mutex<Published>>,
-    /// Index that the file follows from.
+    /// Log index of the state in the cache file.
     written: Arc<Mutex<u64>>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Published {
-    /// Index of the entry that the state follows from.
+    /// Index of the last log entry that the published state reflects.
     index: u64,
-    /// `true` once another cache publishes the state.
+    /// `true` once another `StateCache` has taken over publishing the state.
     is_superseded: bool,
 }
 
@@ -57,8 +59,8 @@ impl Published {
 }
 
 impl StateCache {
-    /// Reads the cached state; an empty one if the node is new or the file is
-    /// damaged. Fails if the cluster has a version that this program does not support.
+    /// Loads the cached state, or an empty state if the node is new or the file is damaged. Fails
+    /// if the cluster has a version that this program does not support.
     pub fn load(disk: &dyn Disk) -> io::Result<Self> {
         Ok(match read(disk) {
             Ok(CommittedState { index, state }) => Self {
@@ -76,9 +78,8 @@ impl StateCache {
         })
     }
 
-    /// Publishes the leader's state in place of one that has diverged from it, although that may be
-    /// a step back. Returns the cache for the next start of Raft: this one accepts nothing any more.
-    /// Blocks.
+    /// Replaces a diverged state with the leader's, even if that is older. Returns the cache to use
+    /// when Raft restarts; this one ignores all further updates. Blocks.
     #[must_use]
     pub fn supersede(&self, divergence: &Divergence) -> Self {
         let CommittedState { index, state } = CommittedState::clone(&divergence.agreed);
@@ -91,9 +92,9 @@ impl StateCache {
         }
     }
 
-    /// Publishes the state as of an entry, unless a newer one was published: after a
-    /// start entries are applied again. Blocks where a new epoch begins, to write it
-    /// down.
+    /// Publishes the state as of log entry `index`, unless a newer one has been published, which
+    /// happens when entries are replayed after a restart. Blocks to write the file if the epoch,
+    /// the cluster version or the latest purge has changed.
     pub(crate) fn publish(&self, disk: &dyn Disk, index: u64, state: &Arc<ClusterState>) {
         let mut published = self.published.lock();
         if index < published.index || published.is_superseded {
@@ -132,7 +133,7 @@ impl StateCache {
             Ok(()) => *written = index,
             Err(error) => {
                 tracing::warn!(%error, "the cluster state cannot be cached on disk");
-                // Better none than an older one.
+                // Having no cache file is safer than having a stale one.
                 let forgotten = disk.remove(Path::new(NAME));
                 let _ = forgotten.and_then(|()| disk.sync_dir(Path::new("")));
             }
@@ -140,14 +141,15 @@ impl StateCache {
     }
 }
 
-/// Fails with [`io::ErrorKind::Unsupported`] if the cluster has an unsupported version.
+/// Reads the cache file. Fails with [`io::ErrorKind::Unsupported`] if the cluster has an
+/// unsupported version.
 fn read(disk: &dyn Disk) -> io::Result<CommittedState> {
     let file = disk.open(Path::new(NAME))?;
     let bytes = read_exact_at(&*file, file.len()? as usize, 0)?;
     let damaged = |what| io::Error::new(io::ErrorKind::InvalidData, what);
     match bytes.split_at_checked(PREFIX_BYTES) {
         Some(([VERSION, crc @ ..], content)) if *crc == crc32c::crc32c(content).to_le_bytes() => {
-            // First, since the state of a later version may have fields that are not known here.
+            // Check the version first, because a later version's state may have unknown fields.
             if let Ok(AnyState { state }) = decode(content) {
                 let supported = state.version.check();
                 supported.map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
@@ -168,7 +170,7 @@ fn write(disk: &dyn Disk, index: u64, state: &ClusterState) -> io::Result<()> {
 }
 
 impl CommittedState {
-    /// The content of the cache file; none if that is missing or damaged.
+    /// Reads the state from the cache file, or returns `None` if that is missing or damaged.
     pub(crate) fn cached(disk: &dyn Disk) -> io::Result<Option<Self>> {
         match read(disk) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
@@ -176,17 +178,17 @@ impl CommittedState {
         }
     }
 
-    /// Writes the cache file of a node that does not run.
+    /// Writes this state to the cache file of a stopped node.
     pub(crate) fn cache(&self, disk: &dyn Disk) -> io::Result<()> {
         write(disk, self.index, &self.state)
     }
 }
 
-/// Cluster state as of a log entry: content of the cache file, and answer to nodes
-/// whose own part in Raft has ended.
+/// The cluster state as of one log entry. It is stored in the cache file, and sent to nodes on
+/// which Raft has failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct CommittedState {
-    /// Index of the last entry that the state follows from.
+    /// Index of the last log entry that the state reflects.
     pub(crate) index: u64,
     pub(crate) state: ClusterState,
 }
@@ -226,12 +228,12 @@ mod tests {
         let state_cache = StateCache::load(&disk).unwrap();
         let published = |state_cache: &StateCache| state_cache.state.borrow().cluster;
         assert_eq!(published(&state_cache), Some(ClusterId(2)));
-        // Entries that are applied again tell nothing new.
+        // Replayed entries do not replace a newer state.
         state_cache.publish(&disk, 5, &state(1));
         assert_eq!(published(&state_cache), Some(ClusterId(2)));
         state_cache.publish(&disk, 8, &state(3));
         assert_eq!(published(&state_cache), Some(ClusterId(3)));
-        // An epoch that was seen is known to the next start.
+        // A published epoch survives a restart.
         state_cache.publish(&disk, 9, &state_of(&["a"], 3, 2));
         let epochs = StateCache::load(&disk)
             .unwrap()
@@ -249,7 +251,7 @@ mod tests {
         let version = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
         let mut state = ClusterState::clone(&state(1));
         state.version = version;
-        // At once, and not when the next epoch begins.
+        // The new version is written immediately, not only with the next epoch.
         state_cache.publish(&disk, 5, &Arc::new(state));
         let error = StateCache::load(&disk).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported);

@@ -40,11 +40,11 @@ impl Node {
     }
 
     fn open(&mut self) {
-        // sled's lock goes with the last handle.
+        // sled releases its lock when the last handle is dropped.
         self.machine = None;
         let disk = Arc::new(RealDisk::new(self.dir.path().join("raft")));
         let log = Arc::clone(&self.log);
-        // A few at a time, so that more than one batch has to be read.
+        // Return only a few entries per call, so that several batches have to be read.
         let entries: EntryReader = Arc::new(move |range| {
             let log = log.lock();
             let entries = log.iter().filter(|e| range.contains(&e.log_id.index));
@@ -67,7 +67,7 @@ impl Node {
         self.machine.as_mut().unwrap()
     }
 
-    /// Applies one command; what the entry answers is in the rows.
+    /// Applies one command. Tests check its effect in the ref store, not its response.
     async fn apply(&mut self, index: u64, request: u128, command: Command) {
         let request = RequestId(request);
         let (log_id, payload) = (
@@ -108,7 +108,7 @@ impl Node {
         builder.build_snapshot().await.unwrap()
     }
 
-    /// Takes over a snapshot of another node, as if it had come by the network.
+    /// Installs another node's snapshot, as if it had been received over the network.
     async fn install(&mut self, from: &Node, snapshot: &Snapshot) -> io::Result<()> {
         let mut receiving = self.machine().receive()?;
         for chunk in std::fs::read(from.path_of(snapshot))?.chunks(100) {
@@ -231,7 +231,7 @@ async fn a_proposal_that_is_sent_again_is_applied_once() {
         revisions(&[(1, 3)]),
         "the newer push was undone"
     );
-    // Also after a restart, and on a node that came by a snapshot.
+    // Deduplication also works after a restart, and on a node that installed a snapshot.
     node.open();
     node.apply(5, 77, set(1, 1)).await;
     assert_eq!(node.rows(), revisions(&[(1, 3)]), "forgotten by a restart");
@@ -252,7 +252,7 @@ async fn a_snapshot_holds_what_was_applied_when_it_began() {
     node.set(2, 1).await;
     node.set(3, 2).await;
     let mut builder = node.machine().get_snapshot_builder().await;
-    // One changed, one added, one removed, all before the builder looks.
+    // Change, add and remove one row each before the builder reads them.
     node.set(4, 1).await;
     node.set(5, 3).await;
     let remove = Command::RemoveRefs {
@@ -269,7 +269,7 @@ async fn a_snapshot_holds_what_was_applied_when_it_began() {
     assert_eq!(node.rows(), revisions(&[(1, 4), (3, 5)]));
 }
 
-/// Before-images take less memory the further a build has come.
+/// Before-images take less memory as a build progresses.
 #[tokio::test]
 async fn only_rows_that_a_snapshot_has_not_come_to_are_noted() {
     let mut node = Node::new();
@@ -311,8 +311,8 @@ async fn a_snapshot_under_way_is_given_up_for_one_that_is_installed() {
     leader.set(3, 2).await;
     let newer = leader.snapshot().await;
     node.install(&leader, &newer).await.unwrap();
-    // It would hold row 2 under a position before it. An error would end Raft
-    // here: it begins anew.
+    // The old build would include row 2 at a position before it was written. An error would stop
+    // Raft, so the build restarts instead.
     let again = builder.build_snapshot().await.unwrap();
     assert_eq!(again.meta, newer.meta);
     let mut other = Node::new();
@@ -360,7 +360,7 @@ async fn rows_lost_to_a_power_cut_come_back_from_the_snapshot() {
     node.set(3, 2).await;
     std::fs::write(node.dir.path().join("state/current"), "open another-boot").unwrap();
     node.open();
-    // The snapshot gives what it has; openraft applies the rest from the log.
+    // The ref store is restored from the snapshot, and openraft applies later entries from the log.
     assert_eq!(node.rows(), revisions(&[(1, 2)]));
     let (last, _) = node.machine().applied_state().await.unwrap();
     assert_eq!(last, Some(log_id(2)));
@@ -368,8 +368,8 @@ async fn rows_lost_to_a_power_cut_come_back_from_the_snapshot() {
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
 }
 
-/// A follower that is killed may have applied what it had not written yet.
-/// Found by the simulation: such a node could not start again.
+/// A follower that is killed may have applied entries that it had not written yet. The simulation
+/// found that such a node could not restart.
 #[tokio::test]
 async fn rows_ahead_of_the_log_are_made_anew() {
     let mut node = Node::new();
@@ -378,7 +378,7 @@ async fn rows_ahead_of_the_log_are_made_anew() {
     node.snapshot().await;
     node.set(3, 2).await;
     node.set(4, 3).await;
-    // The last one was not written; what is in the log is applied by openraft.
+    // The last entry was not written. openraft applies the entries that are in the log.
     let lost = node.log.lock().pop();
     node.open();
     assert_eq!(node.rows(), revisions(&[(1, 2)]));
@@ -388,7 +388,7 @@ async fn rows_ahead_of_the_log_are_made_anew() {
     node.set(3, 2).await;
     node.open();
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));
-    // What is in a snapshot needs not be in the log.
+    // Entries that a snapshot covers need not be in the log.
     node.snapshot().await;
     node.log.lock().clear();
     node.open();
@@ -415,8 +415,8 @@ async fn rows_are_not_rebuilt_around_a_hole() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
 }
 
-/// A node that needs it would reject it, for as long as no other is made. Nobody
-/// finds out by asking for the newest, since no entry is applied meanwhile.
+/// Until the snapshot is rebuilt, every node that needs it would reject it. Requesting the newest
+/// snapshot does not verify it, because no entries are applied during that call.
 #[tokio::test]
 async fn a_snapshot_that_is_damaged_at_rest_is_made_anew_apart_from_applying() {
     let mut node = Node::new();
@@ -428,7 +428,7 @@ async fn a_snapshot_that_is_damaged_at_rest_is_made_anew_apart_from_applying() {
     let path = node.path_of(&made);
     let whole = std::fs::read(&path).unwrap();
     assert!(!node.machine().repair_snapshot().await.unwrap());
-    // A node that has nothing else says where the damage is.
+    // A node with no other copy reports the location of the damage.
     let mut damaged = whole.clone();
     let last = damaged.len() - 9;
     damaged[last] ^= 1;
@@ -436,7 +436,7 @@ async fn a_snapshot_that_is_damaged_at_rest_is_made_anew_apart_from_applying() {
     let mut rows = node.machine().snapshots().read(file(&made)).unwrap().1;
     let error = rows.find_map(Result::err).unwrap().to_string();
     assert!(error.contains(".snapshot at offset "), "{error}");
-    // In the head, among the rows, at the end.
+    // Damage the header, the rows and the end marker in turn.
     for place in [20, whole.len() / 2, whole.len() - 1] {
         let mut damaged = whole.clone();
         damaged[place] ^= 1;
@@ -454,8 +454,7 @@ async fn a_snapshot_that_is_damaged_at_rest_is_made_anew_apart_from_applying() {
     }
 }
 
-/// No snapshot at all is a broken disk to openraft, and ends the leader's part in
-/// Raft.
+/// openraft treats a missing snapshot as a broken disk, which would stop Raft on the leader.
 #[tokio::test]
 async fn a_damaged_snapshot_is_made_anew_while_another_is_being_built() {
     let mut node = Node::new();
@@ -490,7 +489,7 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
     std::fs::write(&table, bytes).unwrap();
     node.machine().get_ref(&key(1)).unwrap_err();
 
-    // The next snapshot waits for the repair: an error would end Raft.
+    // The next snapshot waits for the repair, because an error would stop Raft.
     tokio::spawn(
         node.machine()
             .clone()
@@ -503,8 +502,8 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
 mod slow {
     use super::*;
 
-    /// P10, P12: what a full disk does to the rows lasts no longer than it. Losing
-    /// them is what `apply` does when they fail.
+    /// Guarantees P10 and P12: the ref store recovers as soon as the disk is no longer full. The
+    /// test discards the store, as `apply` does after a failure.
     #[tokio::test]
     async fn lost_rows_are_rebuilt_in_the_running_process() {
         for snapshot_at in [None, Some(2), Some(5), Some(9)] {
@@ -524,23 +523,22 @@ mod slow {
                 machine.shared.discard_rows(&mut applied);
             };
             lose(node.machine());
-            // No answer rather than an old one, or none where there is a ref.
+            // A read must fail rather than return a stale value or a false miss.
             let error = node.machine().get_ref(&key(2)).unwrap_err();
             assert!(matches!(error, Error::Io { .. }), "{error}");
-            // The next batch finds that they are gone. A proposal that is sent again
-            // is known still.
+            // The next batch triggers the rebuild. A resent proposal is still recognized.
             node.apply(10, 9, set(3, 3)).await;
             assert_eq!(node.rows(), revisions(&expected), "{snapshot_at:?}");
             assert_eq!(*node.machine().applied().borrow(), 10);
             assert_eq!(node.machine().state().borrow().cluster, Some(ClusterId(1)));
-            // Entries that were under way are answered as if nothing had happened.
+            // Entries that were in flight get their responses as if nothing had happened.
             node.set(11, 11).await;
             node.set(12, 11).await;
             lose(node.machine());
             let responses = node.machine().rebuild(11, 12).await.unwrap();
             let done = |revision| Response::Done { revision };
             assert_eq!(responses, [done(11), done(12)]);
-            // The snapshot that was begun on the lost rows is one of the new ones.
+            // The snapshot that was started on the failed store is built from the new one.
             let mut builder = builder;
             let snapshot = builder.build_snapshot().await.unwrap();
             assert_eq!(snapshot.meta.last_log_id, Some(log_id(12)));
@@ -548,7 +546,7 @@ mod slow {
             let mut other = Node::new();
             other.install(&node, &snapshot).await.unwrap();
             assert_eq!(other.rows(), revisions(&expected));
-            // And a start believes what was rebuilt.
+            // A restart trusts the rebuilt store.
             node.open();
             assert_eq!(node.rows(), revisions(&expected));
         }

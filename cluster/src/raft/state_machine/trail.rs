@@ -1,9 +1,9 @@
 //! Running checksum of the applied log, and its recent values.
 //!
-//! Raft takes two entries with the same term and index for the same entry, and never looks at
-//! what a node has applied. Restored volumes break both assumptions. The checksum covers every
-//! entry since the cluster reached [`ClusterVersion::CHECKSUMS`], and the cluster state at that
-//! entry; before that version only terms can be compared.
+//! Raft assumes that two entries with the same term and index are identical, and never checks what
+//! a node has applied. Restored volumes break both assumptions. The checksum covers every entry
+//! since the cluster reached [`ClusterVersion::CHECKSUMS`], and the cluster state at that entry.
+//! Before that version, only terms can be compared.
 
 use std::collections::VecDeque;
 
@@ -12,11 +12,11 @@ use weir_state::{ClusterState, ClusterVersion};
 
 use crate::raft::{codec, ref_store::Position, types::Entry};
 
-/// Most checkpoints that are kept, in 256 KiB. A follower that is further behind is compared
-/// when it has caught up.
+/// Maximum number of retained checkpoints, which take 256 KiB. A follower that is further behind is
+/// compared once it has caught up.
 const CHECKPOINTS: usize = 8_192;
 
-/// An applied entry, and the checksum of the log up to it.
+/// The id of an applied entry, and the checksum of the log up to that entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     pub(crate) term: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// None before the first entry.
+    /// Returns the checkpoint for `position`, or `None` if no entry has been applied.
     pub(crate) fn of(position: &Position) -> Option<Self> {
         position.last.map(|last| Self {
             term: last.leader_id.term,
@@ -35,12 +35,12 @@ impl Checkpoint {
     }
 }
 
-/// The checksum after one more entry.
+/// Returns the running checksum after adding `entry`.
 pub(super) fn advance(checksum: u64, entry: &Entry) -> u64 {
     hash(checksum, &codec::encode(entry))
 }
 
-/// The first checksum; none until the cluster version has checksums.
+/// Returns the initial checksum, or `None` if the cluster version predates checksums.
 pub(super) fn begin(state: &ClusterState) -> Option<u64> {
     (state.version >= ClusterVersion::CHECKSUMS).then(|| hash(0, &codec::encode(state)))
 }
@@ -58,7 +58,8 @@ fn hash(before: u64, bytes: &[u8]) -> u64 {
 pub(crate) struct Trail(VecDeque<Checkpoint>);
 
 impl Trail {
-    /// Adds checkpoints. One that does not follow the last, as after a snapshot, restarts the trail.
+    /// Appends checkpoints. A gap in their indices, as after installing a snapshot, clears the
+    /// older ones.
     pub(crate) fn extend(&mut self, checkpoints: &[Checkpoint]) {
         for next in checkpoints {
             if self.last().is_some_and(|last| last.index + 1 != next.index) {
@@ -75,7 +76,7 @@ impl Trail {
         self.0.back().copied()
     }
 
-    /// The checkpoint of an entry, or else the nearest one.
+    /// Returns the checkpoint at `index`, or else the nearest retained one.
     pub(crate) fn nearest(&self, index: u64) -> Option<Checkpoint> {
         let offset = index.saturating_sub(self.0.front()?.index);
         self.0.get(offset as usize).copied().or_else(|| self.last())
@@ -108,7 +109,8 @@ mod tests {
         assert_eq!(nearest(&trail, 500), Some(50_000));
     }
 
-    /// Nodes of different versions compare checksums: another value makes all followers reload.
+    /// Nodes of different versions compare checksums, so changing the algorithm would make all
+    /// followers reload their state.
     #[test]
     fn checksums_stay_as_they_are() {
         assert_eq!(hash(7, b"entry"), 3_929_399_673_257_802_862);

@@ -1,10 +1,9 @@
-//! Admission of Raft's messages.
+//! Decides which incoming messages may reach Raft.
 //!
-//! A message that means another node or another cluster is rejected before it
-//! is read: an address may be reused, and a vote for the wrong node is how a
-//! cluster splits. So is one from a node that was removed, one that the
-//! [gate](crate::raft::membership::gate) does not pass, and one from
-//! [another history](crate::raft::membership::comparison).
+//! A message addressed to another node or cluster is rejected before it is decoded, because
+//! addresses can be reused and a vote from the wrong node can split a cluster. Messages are also
+//! rejected if they come from a removed node, if the [gate](crate::raft::membership::gate) blocks
+//! them, or if they belong to [another history](crate::raft::membership::comparison).
 
 use openraft::{ServerState, async_runtime::WatchReceiver};
 use tonic::{Status, metadata::MetadataMap};
@@ -25,8 +24,8 @@ impl Service {
 
     pub(super) fn admit_sender(&self, metadata: &MetadataMap) -> Result<(), Status> {
         identity::check(metadata, self.cluster, self.me)?;
-        // A removed node that still votes is admitted: if it leads, its messages
-        // are needed until others vote in its place.
+        // A removed node is admitted while it is still a voter: if it is the leader, its messages
+        // are needed until it has been replaced.
         let rejection = identity::check_sender(metadata, &self.state.borrow().removed);
         if let (Err(status), Some(from)) = (rejection, identity::sender(metadata))
             && !self.votes(from)
@@ -37,7 +36,7 @@ impl Service {
     }
 
     pub(super) fn require(&self, holds: impl Fn(Stage) -> bool) -> Result<(), Status> {
-        // Not UNAVAILABLE: the connection is good and should be kept.
+        // Not UNAVAILABLE, because the connection works and the caller should keep it.
         self.gate.require(holds).map_err(Status::aborted)
     }
 
@@ -48,11 +47,11 @@ impl Service {
         membership.voter_ids().any(|id| id == node.0)
     }
 
-    /// Admits a request for a vote.
+    /// Checks whether a vote request may reach Raft.
     pub(super) fn admit_candidate(&self, metadata: &MetadataMap) -> Result<(), Status> {
         self.admit_sender(metadata)?;
         self.require(Stage::votes)?;
-        // Only nodes that have caught up become voters, so one that is asked has lost its log.
+        // Only caught-up nodes become voters, so a voter without a log must have lost it.
         if self
             .raft
             .metrics()
@@ -65,7 +64,8 @@ impl Service {
         self.admit_voter(metadata)
     }
 
-    /// Admits entries or a snapshot from a leader, with the log ids that the message names.
+    /// Checks whether a leader's entries or snapshot may reach Raft. `named` are the log ids that
+    /// the message refers to.
     pub(super) fn admit_leader(
         &self,
         vote: &Vote,
@@ -82,12 +82,13 @@ impl Service {
         }
     }
 
-    /// Admits a message that only voters send, once its sender is admitted. A node that votes alone
-    /// gets none.
+    /// Checks a message that only voters send, after its sender has been admitted. A sole voter
+    /// rejects all such messages.
     pub(super) fn admit_voter(&self, metadata: &MetadataMap) -> Result<(), Status> {
         self.require(Stage::is_connected)?;
         if !self.gate.stage().votes() {
-            // A founder that catches up passes the time when it voted alone.
+            // While the founding node catches up, it replays memberships in which it was the only
+            // voter.
             return Ok(());
         }
         let metrics = self.raft.metrics();
@@ -101,7 +102,7 @@ impl Service {
         }
         let known = membership.get_node(&from.0).is_some()
             || self.state.borrow().members.contains_key(&from);
-        // What was agreed before it led alone may not be applied yet.
+        // Entries committed before this node became the leader may not be applied yet.
         let term = metrics.last_applied.map(|last| last.leader_id.term);
         let leads = metrics.state == ServerState::Leader && term == Some(metrics.current_term);
         if leads && !known {

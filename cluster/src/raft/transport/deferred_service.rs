@@ -1,5 +1,5 @@
-//! Raft's gRPC service of a process whose Raft may still be starting: then other
-//! nodes get an error at once, rather than wait for an answer.
+//! Raft's gRPC service for a process in which Raft may still be starting. Until it has started,
+//! other nodes get an immediate error instead of waiting for a response.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use weir_proto::cluster::{Payload as Message, SnapshotChunk, raft_server::Raft a
 use super::server::Service;
 use crate::raft::deferred::DeferredConsensus;
 
-/// Raft's service, available from the start of the process on.
+/// Raft's gRPC service, which is available as soon as the process starts.
 #[derive(Clone)]
 pub struct DeferredService(pub(in crate::raft) Arc<DeferredConsensus>);
 
 impl DeferredService {
     fn raft(&self) -> Result<Service, Status> {
         let raft = self.0.raft();
-        // Not UNAVAILABLE: the connection is good and should be kept.
+        // Not UNAVAILABLE, because the connection works and the caller should keep it.
         let starting = || Status::aborted(DeferredConsensus::OPENING);
         Ok(raft.ok_or_else(starting)?.handler())
     }

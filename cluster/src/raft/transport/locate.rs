@@ -1,7 +1,7 @@
-//! The `Locate` call: asks an address which node of the cluster is there.
+//! The `Locate` call, which finds out which node of the cluster listens at an address.
 //!
-//! It is the one call that names no recipient, and it passes whether or not the two nodes take
-//! part in Raft.
+//! It is the only call that names no recipient, and it is allowed even if the two nodes do not
+//! participate in Raft.
 
 use std::time::Duration;
 
@@ -16,27 +16,28 @@ use weir_replication::peer::{dial::Dial, identity};
 use super::Service;
 use crate::raft::{codec, recovery::LogEnd};
 
-/// Deadline of the call, once there is a connection.
+/// Deadline of a `Locate` call, not counting the time to connect.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// The caller's own peer address; none if it does not listen.
+/// A `Locate` request. It carries the caller's peer address, or `None` if the caller does not
+/// listen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LocateRequest {
     pub(crate) address: Option<String>,
 }
 
-/// What a node says about itself.
+/// The response to a `Locate` call, in which a node describes itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Located {
     pub node: NodeId,
-    /// The peer address that it advertises.
+    /// The peer address that the node advertises.
     pub address: String,
-    /// `true` if it knows a leader that a majority follows.
+    /// `true` if the node knows a leader that a majority follows.
     pub has_leader: bool,
-    /// `false` if it has to catch up with a leader before it votes.
+    /// `false` if the node must catch up with a leader before it may vote.
     pub is_intact: bool,
     pub log_end: LogEnd,
-    /// Addresses at which other nodes may be.
+    /// Addresses at which other nodes may be reachable.
     pub hints: Vec<String>,
 }
 
@@ -44,14 +45,15 @@ pub struct Located {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     Located(Located),
-    /// A node is there, but it is still starting, or its version lacks the call.
+    /// A node responded, but it is still starting or its version does not support the call.
     Unspecific,
-    /// The node there has recovered the caller's cluster as this one.
+    /// The responder has recovered the caller's cluster under this new cluster id.
     Recovered(ClusterId),
     Silent,
 }
 
-/// Asks an address, over a new connection. `own` is the address at which the caller listens.
+/// Calls `Locate` at `address`, over a new connection. `own` is the address at which the caller
+/// listens.
 pub async fn locate(
     dial: &Dial,
     (cluster, me): (ClusterId, NodeId),

@@ -1,21 +1,21 @@
-//! Answers to Weir's own messages between Raft nodes.
+//! Types of the messages between Raft nodes that Weir adds to openraft's.
 
 use serde::{Deserialize, Serialize};
 use weir_state::Response;
 
 use crate::raft::types::{Proposal, SnapshotMeta, Vote};
 
-/// A message that says nothing. It is an empty list, which is kept for its bytes on the wire.
+/// A message without content. It is encoded as an empty list, for wire compatibility.
 pub(super) type Empty = Vec<Proposal>;
 
-/// Answer to forwarded proposals from the probable leader.
+/// The presumed leader's response to a batch of forwarded proposals.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ForwardResponse {
-    /// One answer for each proposal, with the log index where it was applied.
+    /// The outcome of each proposal, in the order of the batch.
     Done(Vec<Forwarded>),
-    /// Not the leader; this one may be.
+    /// The responder is not the leader. Holds the id of the node that may be.
     NotLeader(Option<u64>),
-    /// Failed midway; proposals may have been applied.
+    /// The batch failed partway, so some proposals may have been applied.
     Failed(String),
 }
 
@@ -26,7 +26,7 @@ pub(crate) enum Forwarded {
         index: u64,
         response: Response,
     },
-    /// Not written, because leadership was lost; try again.
+    /// The proposal was not written because leadership was lost, and should be retried.
     Lost,
 }
 
@@ -39,10 +39,10 @@ impl Forwarded {
     }
 }
 
-/// The leader's answer to a read barrier.
+/// The leader's response to a read barrier.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ReadIndexResponse {
-    /// Index up to which entries must be applied for a read to be current.
+    /// The index up to which entries must be applied for a read to be up to date.
     Index(u64),
     NotLeader(Option<u64>),
     Failed(String),

@@ -1,4 +1,4 @@
-//! Raft over gRPC: [`Network`] sends messages, [`Service`] answers them.
+//! Raft over gRPC: [`Network`] sends messages, and [`Service`] handles them.
 
 mod admission;
 mod deferred_service;
@@ -18,11 +18,12 @@ pub(crate) use pacing::Pacing;
 pub(crate) use server::Service;
 pub(crate) use server::into_server;
 
-/// Largest message: a batch of entries, each at most some hundred KiB.
+/// Maximum size of a Raft message. The largest is a batch of entries of up to a few hundred KiB
+/// each.
 pub(crate) const MESSAGE_LIMIT_BYTES: usize = 64 << 20;
 
-/// Metadata key of [`Network`]'s entries: milliseconds since a majority answered the
-/// leader that sends them; [`u64::MAX`] if none ever has.
+/// Metadata key on the `AppendEntries` requests that [`Network`] sends. The value is the number of
+/// milliseconds since a majority acknowledged the leader, or [`u64::MAX`] if none ever has.
 pub(crate) const QUORUM_KEY: &str = "weir-quorum-ms";
 
 /// Metadata key of heartbeats: the leader's peer address.
@@ -31,5 +32,5 @@ const ADDRESS_KEY: &str = "weir-address";
 /// Metadata key of all responses: the responder's wall clock, in Unix seconds.
 const CLOCK_KEY: &str = "weir-clock";
 
-/// Metadata key of responses to entries, if the follower cannot call the leader.
+/// Metadata key that a follower sets on `AppendEntries` responses if it cannot call the leader.
 const CANNOT_CALL_KEY: &str = "weir-cannot-call";

@@ -1,10 +1,9 @@
-//! Connections and messages to the other nodes of Raft.
+//! Sends Raft messages to the other nodes.
 //!
-//! Over connections of their own, so that bulk traffic never delays a
-//! heartbeat. Every message names the cluster and the node it means
-//! ([`weir_replication::peer::identity`]); every call has a deadline. A peer that cannot be
-//! reached is reported as unreachable, which openraft backs off from; any other
-//! error it would try again at once.
+//! Raft has dedicated connections, so that bulk traffic never delays a heartbeat. Every message
+//! names its cluster and recipient ([`weir_replication::peer::identity`]), and every call has a
+//! deadline. A peer that cannot be reached is reported as unreachable, which makes openraft back
+//! off. After any other error, openraft would retry immediately.
 
 use std::{
     collections::HashMap,
@@ -58,7 +57,7 @@ pub(crate) struct Network {
     pub(super) shared: Arc<NetworkState>,
 }
 
-/// Everything that [`Network`] is made of.
+/// The dependencies from which a [`Network`] is built.
 pub(crate) struct NetworkParts {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
@@ -74,9 +73,10 @@ pub(crate) struct NetworkParts {
 
 pub(super) struct NetworkState {
     pub(super) nodes: NetworkParts,
-    /// A blocking mutex: held for map operations only, never across an await.
+    /// The connection to each node. A blocking mutex, held only for map operations and never across
+    /// an await.
     links: Mutex<HashMap<u64, Arc<Link>>>,
-    /// Raft's metrics, once it runs.
+    /// Raft's metrics, which are set once Raft is running.
     pub(super) metrics: OnceLock<Metrics>,
     pub(super) pacing: Pacing,
 }
@@ -96,10 +96,10 @@ impl Network {
         }
     }
 
-    /// Sets the metrics from which a leader's messages say whether a majority follows
-    /// it.
+    /// Attaches Raft's metrics. A leader uses them to state in its messages when a majority last
+    /// acknowledged it.
     pub(crate) fn attach_metrics(&self, metrics: Metrics) {
-        // Set once, where Raft is started.
+        // This is only called once, when Raft starts.
         let _ = self.shared.metrics.set(metrics);
     }
 
@@ -111,7 +111,7 @@ impl Network {
         Arc::clone(&self.shared.nodes.dial)
     }
 
-    /// Checks in with another node, also while the gate is closed.
+    /// Sends a check-in request to another node, even while the gate is closed.
     pub(crate) async fn check_in(
         &self,
         to: NodeId,
@@ -126,8 +126,8 @@ impl Network {
         Ok(check_in_answer(asked.await?))
     }
 
-    /// Asks a node to compare this node's history with its own, also while the gate is closed.
-    /// [`Error::Unsupported`] if its version cannot.
+    /// Sends this node's history to another node for comparison, even while the gate is closed.
+    /// Fails with [`Error::Unsupported`] if that node's version cannot compare histories.
     pub(crate) async fn compare(
         &self,
         to: NodeId,
@@ -146,7 +146,7 @@ impl Network {
         codec::decode(&asked.await?.data)
     }
 
-    /// Asks a member for its status report.
+    /// Fetches a member's status report.
     pub(crate) async fn report(&self, to: NodeId, deadline: Duration) -> Result<Report, Error> {
         let asked = self.send(
             to.0,
@@ -158,7 +158,7 @@ impl Network {
         Ok(report_of(asked.await?))
     }
 
-    /// Forwards proposals to the probable leader.
+    /// Forwards proposals to the presumed leader.
     pub(crate) async fn forward(
         &self,
         to: u64,
@@ -175,7 +175,7 @@ impl Network {
         .await
     }
 
-    /// Asks the probable leader for its read index.
+    /// Requests the read index from the presumed leader.
     pub(crate) async fn read_index(
         &self,
         to: u64,
@@ -188,7 +188,7 @@ impl Network {
         .await
     }
 
-    /// Asks a node for the cluster state as it has applied it.
+    /// Fetches the cluster state that another node has applied.
     pub(crate) async fn agreed_state(
         &self,
         from: u64,
@@ -201,7 +201,7 @@ impl Network {
         self.call(from, "", deadline, &nothing, ask).await
     }
 
-    /// The connection to a node at its current address.
+    /// Returns the link to a node at its current address, falling back to `first_address`.
     fn link(&self, to: u64, first_address: &str) -> Result<Arc<Link>, Error> {
         let node = NodeId(to);
         let nodes = &self.shared.nodes;
@@ -225,7 +225,7 @@ impl Network {
         Ok(link)
     }
 
-    /// Sends one message and decodes its answer.
+    /// Encodes and sends one message, and decodes the response.
     pub(super) async fn call<M: Codec, A: Codec, F>(
         &self,
         to: u64,
@@ -244,7 +244,7 @@ impl Network {
         codec::decode(&response.data)
     }
 
-    /// Sends one of Raft's messages; an error while the gate is closed.
+    /// Sends a Raft message. Fails while the gate is closed.
     pub(super) async fn send_raft<M, F>(
         &self,
         to: u64,
@@ -263,7 +263,7 @@ impl Network {
         .await
     }
 
-    /// Fails unless the stage of the gate fulfils a condition.
+    /// Fails unless `holds` is true for the gate's current stage.
     pub(crate) fn require(&self, holds: impl Fn(Stage) -> bool) -> Result<(), Error> {
         let nodes = &self.shared.nodes;
         nodes.gate.require(holds).map_err(|why| Error::Unreachable {
@@ -272,7 +272,8 @@ impl Network {
         })
     }
 
-    /// Sends a message over the node's connection, within a deadline.
+    /// Sends a message over the connection to node `to`, and fails if there is no response within
+    /// `deadline`.
     async fn send<M, A, F>(
         &self,
         to: u64,

@@ -1,14 +1,15 @@
-//! Pacing of pushes to learners, so that the messages for a push do not grow with the cluster.
+//! Paces the replication of pushes to learners, so that the number of messages per push does not
+//! grow with the cluster.
 //!
-//! openraft sends each entry, and then its commit, to every node at once. But only voters are
+//! openraft sends each entry, and then its commit, to every node immediately. But only voters are
 //! needed to commit a push, and only the proposer waits to apply it. So the leader holds such a
-//! message to any other learner until that learner's next heartbeat is due, and sends it in place
-//! of the heartbeat. Entries that are appended meanwhile share the next message.
+//! message for any other learner until that learner's next heartbeat is due, and sends it instead
+//! of the heartbeat. Entries appended in the meantime share the next message.
 //!
-//! A learner is not paced while it forwards proposals or asks for read barriers, nor while it is
-//! catching up. No learner is paced just after an entry that is not a push.
+//! A learner is not paced while it forwards proposals, requests read barriers or is catching up. No
+//! learner is paced just after an entry that is not a push.
 //!
-//! To Raft this is a slow link, so safety does not depend on it.
+//! To Raft this looks like a slow link, so safety does not depend on it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,12 +25,12 @@ use crate::raft::types::TypeConfig;
 
 /// Clusters with at most this many learners do not pace them: it would save little.
 pub(super) const UNPACED_LEARNERS: usize = 2;
-/// Longest time that a message is held, if no heartbeat is due earlier.
+/// Maximum time that a message is held, if no heartbeat is due earlier.
 const MAX_HOLD: Duration = Duration::from_millis(200);
-/// Time for which messages are sent at once after a node has needed one.
+/// How long pacing is suspended after a node has needed entries promptly.
 const EXPEDITE_FOR: Duration = Duration::from_millis(200);
 
-/// The leader's held messages. Clones share them.
+/// The messages that the leader is holding back from learners. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Pacing {
     // A blocking mutex: held for map operations only.
@@ -38,14 +39,15 @@ pub(crate) struct Pacing {
 
 #[derive(Default)]
 struct State {
-    /// Dropping a sender releases the message to that node.
+    /// One sender for each node with a held message. Dropping the sender releases the message.
     held: BTreeMap<u64, oneshot::Sender<()>>,
     expedited_until: BTreeMap<u64, Instant>,
     all_expedited_until: Option<Instant>,
 }
 
 impl Pacing {
-    /// Waits until a message with entries or a commit may be sent; `true` if it was held.
+    /// Waits until a message with entries or a commit index may be sent. Returns `true` if it was
+    /// held.
     pub(super) async fn wait(
         &self,
         to: u64,
@@ -83,17 +85,17 @@ impl Pacing {
         true
     }
 
-    /// Sends the message that is held for a node; `false` if there is none.
+    /// Releases the message held for `node`. Returns `false` if there is none.
     pub(super) fn release(&self, node: u64) -> bool {
         let held = self.state.lock().held.remove(&node);
         held.is_some_and(|release| !release.is_closed())
     }
 
-    /// Stops pacing a node for a moment, because it waits for entries.
+    /// Briefly suspends pacing for `node`, because it is waiting for entries.
     pub(super) fn expedite(&self, node: u64) {
         let mut state = self.state.lock();
         if state.expedited_until.len() > NODE_LIMIT {
-            // Forgets nodes that left.
+            // Clear the map, so that nodes that have left do not accumulate.
             state.expedited_until.clear();
         }
         let until = Instant::now() + EXPEDITE_FOR;

@@ -1,8 +1,8 @@
-//! [`RaftNetworkV2`], openraft's calls to one other node.
+//! Implementation of [`RaftNetworkV2`], through which openraft calls one other node.
 //!
-//! Entries go one message at a time (openraft's sequential stream), each with
-//! all that waits. A native stream would have to poll for entries before it
-//! dials: dialling first retries a dead peer thousands of times a second.
+//! Entries are sent one message at a time (openraft's sequential stream), and each message carries
+//! all pending entries. A native stream would have to poll for entries before it dials, because
+//! dialling first retries a dead peer thousands of times a second.
 
 use std::{future::Future, io, time::Duration};
 
@@ -36,22 +36,24 @@ use crate::raft::{
 /// an interval itself.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Client of one other node.
+/// The Raft client for one other node.
 pub(crate) struct Peer {
     pub(super) network: Network,
     pub(super) to: u64,
-    /// Address at which it was added, until the node table has a newer one.
+    /// The address with which the node was added. It is used until the node table has a newer one.
     pub(super) first_address: String,
-    /// Time from which a learner needs another heartbeat; none unless this client is for those.
+    /// The time at which a learner's next heartbeat is due. `None` unless this client sends
+    /// heartbeats.
     pub(super) next_heartbeat: Option<Instant>,
 }
 
 pub(super) type RpcError = RPCError<TypeConfig>;
 
 impl Peer {
-    /// `true` for a heartbeat to a learner that has had one within `interval`. openraft sends
-    /// them to all nodes for each read barrier, though only voters count. Also `true` if a message
-    /// that was held for the learner is sent in its place.
+    /// Returns `true` if this heartbeat should not be sent, because the target is a learner that
+    /// already had one within `interval`. openraft sends heartbeats to all nodes for each read
+    /// barrier, although only voters count. Also returns `true` if a held message is released
+    /// instead.
     fn skips_heartbeat(&mut self, interval: Duration) -> bool {
         let metrics = self.network.shared.metrics.get();
         let (Some(due), Some(metrics)) = (&mut self.next_heartbeat, metrics) else {
@@ -69,7 +71,7 @@ impl Peer {
             .all(|voter| voter != self.to)
     }
 
-    /// `true` if pushes to this node are [paced](super::pacing).
+    /// Returns `true` if pushes to this node are [paced](super::pacing).
     fn is_paced(&self) -> bool {
         self.network.shared.metrics.get().is_some_and(|metrics| {
             let metrics = metrics.borrow_watched();
@@ -117,8 +119,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         if self.skips_heartbeat(option.soft_ttl()) {
-            // As if it were lost. A made-up success could count for a node that has just become
-            // a voter.
+            // Report the heartbeat as lost. A faked success could be counted for a node that has
+            // just become a voter.
             let skipped = io::Error::other("a learner needs no heartbeat yet");
             return Err(RPCError::Network(NetworkError::new(&skipped)));
         }
@@ -174,7 +176,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RpcError> {
-        // An empty answer means that the node took it.
+        // An empty response means that the node accepted the transfer.
         let taken: Empty = self
             .call(
                 &request,

@@ -1,4 +1,4 @@
-//! Sender of snapshots to other nodes, as a stream of blocks.
+//! Sends snapshots to other nodes, as a stream of blocks.
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -27,16 +27,16 @@ use crate::raft::{
     types::{TypeConfig, Vote},
 };
 
-/// Deadline of a receiver for the next block of a snapshot, and in the end for making
-/// it durable. It fills its rows while blocks come: what is on the way, in
-/// the windows of the connection, is some seconds of that.
+/// Time allowed for the receiver to accept the next block of a snapshot, and finally to make it
+/// durable. The receiver fills its database as blocks arrive, and the data buffered in the
+/// connection's flow-control windows takes several seconds to process.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Most blocks between the file and the socket.
+/// Maximum number of blocks buffered between the file and the socket.
 const BLOCKS_AHEAD: usize = 4;
 
 impl Peer {
-    /// Sends a snapshot of this node's own as a stream of blocks.
+    /// Sends a locally built snapshot as a stream of blocks.
     pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -60,7 +60,7 @@ impl Peer {
             vote,
             meta: snapshot.meta,
         });
-        // Bounded by the pace at which blocks are taken.
+        // The call has no overall deadline. Each block has its own timeout instead.
         let sending = self.network.send_raft(
             self.to,
             &self.first_address,
@@ -103,7 +103,8 @@ impl Peer {
     }
 }
 
-/// Reads a snapshot file in blocks, after its header, until nobody takes them.
+/// Sends the stream header and then the file's blocks to `blocks`, until the file ends or the
+/// channel is closed.
 async fn read_blocks(
     file: Arc<dyn DiskFile>,
     len: u64,
@@ -131,8 +132,8 @@ async fn read_blocks(
     Ok(())
 }
 
-/// Passes a block to the connection; `false` if the call has ended, which returns the
-/// reason itself.
+/// Passes a block to the connection. Returns `false` if the call has ended, in which case the call
+/// itself reports the reason.
 async fn is_taken_in_time(
     blocks: &mpsc::Sender<SnapshotChunk>,
     block: SnapshotChunk,

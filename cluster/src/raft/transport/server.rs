@@ -1,4 +1,4 @@
-//! Raft's gRPC service: answers the messages of other nodes.
+//! Raft's gRPC service, which handles messages from other nodes.
 //!
 //! [`super::admission`] decides which of them reach Raft.
 
@@ -43,14 +43,13 @@ use crate::raft::{
     types::{Proposal, TypeConfig, Vote},
 };
 
-/// Deadline of the sender of a snapshot for the next block.
+/// Maximum time to wait for the next block of an incoming snapshot.
 const BLOCK_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Most proposals in one forwarded message; a node sends fewer.
+/// Maximum number of proposals accepted in one forwarded message. Nodes send smaller batches.
 const FORWARDED_LIMIT: usize = 4_096;
 
-/// Raft's service for the peer listener; made by
-/// [`crate::raft::RaftConsensus::service`].
+/// Raft's gRPC service for the peer listener, created by [`crate::raft::RaftConsensus::service`].
 #[derive(Clone)]
 pub struct Service {
     pub(crate) cluster: ClusterId,
@@ -92,8 +91,8 @@ impl Service {
         Ok(response)
     }
 
-    /// Runs a request after which its sender waits to apply entries. They are sent to it at once,
-    /// also if the request itself took long.
+    /// Runs a request whose sender then waits to apply entries. Pacing of the sender is suspended
+    /// both before and after the request, in case it takes long.
     async fn expedited<T>(&self, sender: Option<NodeId>, request: impl Future<Output = T>) -> T {
         let expedite = || sender.inspect(|node| self.pacing.expedite(node.0));
         expedite();
@@ -128,7 +127,8 @@ fn decode<M: Codec>(request: Request<Message>) -> Result<M, Status> {
     codec::decode(&request.into_inner().data).map_err(not_read)
 }
 
-/// Error of a message that cannot be read, perhaps of a newer version.
+/// Returns the status for a message that cannot be decoded, possibly because it is from a newer
+/// version.
 fn not_read(error: Error) -> Status {
     match error {
         Error::Unsupported(what) => Status::unimplemented(what),
@@ -136,7 +136,7 @@ fn not_read(error: Error) -> Status {
     }
 }
 
-/// Error of a node on which Raft has stopped, or cannot go on.
+/// Returns the status that reports that Raft has stopped on this node.
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("raft on this node has stopped: {error}"))
 }
@@ -167,7 +167,7 @@ impl RaftApi for Service {
             codec::decode(&message.data).map_err(not_read)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.admit_leader(&request.vote, entries.chain(request.prev_log_id))?;
-        // Absent from versions that do not send it: they are trusted.
+        // Older versions do not send this key, and are assumed to have a majority.
         let age_ms = identity::value(&metadata, QUORUM_KEY).unwrap_or(0);
         self.liveness
             .record(&request.vote, Duration::from_millis(age_ms));
@@ -277,9 +277,8 @@ impl RaftApi for Service {
     }
 }
 
-/// Error of a snapshot that is rejected. openraft takes one that cannot be
-/// installed for a broken disk and stops for good: none that is damaged must come
-/// that far.
+/// Returns the status for a snapshot that could not be received. A damaged snapshot must never
+/// reach openraft, which treats a failed installation as a broken disk and stops permanently.
 fn not_taken(error: io::Error) -> Status {
     match error.kind() {
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {

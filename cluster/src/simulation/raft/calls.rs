@@ -22,14 +22,14 @@ fn what_any_node_proposes_every_node_finds() {
             let Response::Done { revision } = response else {
                 panic!("{response:?}");
             };
-            // Applied here already, and elsewhere after a barrier.
+            // The change is already applied on this node, and on the others after a read barrier.
             assert_eq!(node.applied_ref(&key).unwrap().unwrap().revision, revision);
             for other in (0..3).map(|other| raft_of(&cluster, other)) {
                 other.barrier().await.unwrap();
                 assert_eq!(other.applied_ref(&key).unwrap().unwrap().revision, revision);
             }
         }
-        // The nodes that began together became owners in one epoch.
+        // The nodes that started together became owners in one epoch.
         let state = cluster.state();
         assert_eq!(state.epochs[0].epoch, Epoch(1), "{:?}", state.epochs);
         assert_eq!(state.epochs[0].nodes.len(), 3);
@@ -47,7 +47,7 @@ mod slow {
             raft_of(&cluster, 0).propose(command).await.unwrap();
             let leader = leader(&cluster);
             cluster.end(leader, false);
-            // Both calls begin while nobody leads.
+            // Both calls start while there is no leader.
             let survivor = raft_of(&cluster, (leader + 1) % 3);
             let (after, command) = set_ref("after", 2);
             let (read, written) = tokio::join!(survivor.barrier(), survivor.propose(command));
@@ -82,7 +82,7 @@ mod slow {
                 error.to_string().contains("cannot confirm a read"),
                 "{error}"
             );
-            // What was applied stays readable.
+            // Refs that were already applied remain readable.
             assert!(last.applied_ref(&key).unwrap().is_some());
         });
     }
@@ -91,7 +91,7 @@ mod slow {
 mod long {
     use super::*;
 
-    /// Its journal goes on in room that it kept, so that nobody would unseat it.
+    /// The leader's journal keeps working in its reserved space, so no election would replace it.
     #[test]
     fn a_leader_with_a_full_disk_makes_way() {
         check(|cluster| async move {
@@ -100,7 +100,8 @@ mod long {
             let (full_id, other) = (id_of(&cluster, full), raft_of(&cluster, (full + 1) % 3));
             cluster.process(full).expect("it runs").fill_disk();
             until("another leads", async || {
-                // Agreed, and not applied at the leader: perhaps the next one answers.
+                // The change is committed but not applied on the leader. Its successor may respond
+                // instead.
                 let (_, command) = set_ref("during", 1);
                 let _ = other.propose(command).await;
                 other.roles().leader.is_some_and(|leader| leader != full_id)
@@ -114,9 +115,9 @@ mod long {
         });
     }
 
-    /// An answer to entries may take longer than a heartbeat: a slow fsync, or a
-    /// long way. Here it takes between three quarters of one and a whole one, so
-    /// that only what openraft gives for entries is too short.
+    /// A response to `AppendEntries` may take longer than a heartbeat interval, due to a slow fsync
+    /// or a slow link. Here it takes between three quarters of an interval and a whole one, so that
+    /// only openraft's own deadline for entries is too short.
     #[test]
     fn entries_arrive_over_links_that_are_slow_beside_heartbeats() {
         check(|cluster| async move {
@@ -156,7 +157,7 @@ mod long {
             }
             let late = cluster.process(1).expect("it runs");
             assert!(late.has_snapshot(), "it came by the log alone");
-            // And the same again after a restart from that snapshot.
+            // The result is the same after a restart from that snapshot.
             cluster.end(1, true);
             cluster.start(1).await;
             let late = raft_of(&cluster, 1);
@@ -165,8 +166,8 @@ mod long {
         });
     }
 
-    /// A snapshot takes longer to arrive than the leader takes to make the next one.
-    /// The log has to reach back to it when it is there.
+    /// Transferring a snapshot takes longer than the leader needs to build the next one. When the
+    /// transfer finishes, the log must still contain the entries that follow it.
     #[test]
     fn a_node_joins_while_pushes_outpace_its_snapshot() {
         check(|cluster| async move {

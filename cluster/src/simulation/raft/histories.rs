@@ -1,5 +1,5 @@
-//! Volumes that were restored, cloned or emptied: nodes never disagree silently, and one that may
-//! have forgotten what it acknowledged does not vote.
+//! Tests with restored, cloned or emptied volumes. Nodes never disagree silently, and a node that
+//! may have lost acknowledged entries does not vote.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ async fn push(cluster: &Cluster, name: &str, count: u64) -> Vec<RefKey> {
     keys
 }
 
-/// Waits until a node votes, and insists that it has these refs.
+/// Waits until a node may vote, and asserts that it has the refs in `keys`.
 async fn has_caught_up(cluster: &Cluster, number: usize, keys: &[RefKey]) {
     let node = raft_of(cluster, number);
     until("it may vote", async || node.may_vote()).await;
@@ -44,7 +44,8 @@ fn volume_of(cluster: &Cluster, number: usize) -> Volume {
     cluster.process(number).expect("it runs").copy_volume()
 }
 
-/// Starts a node's identity on a volume at another address, outside the cluster's record.
+/// Starts a process with a node's identity on `volume` at another address. The cluster's recorder
+/// does not track it.
 async fn start_elsewhere(cluster: &Cluster, number: usize, volume: Volume) -> node::Process {
     let original = Arc::clone(&cluster.nodes()[&number].identity);
     let identity = Identity {
@@ -66,7 +67,8 @@ mod long {
 
     #[test]
     fn a_node_with_a_newer_snapshot_than_the_restored_majority_is_told_so_and_reloads() {
-        // Entries that only it has, elections among them, and entries of the others since.
+        // Each case gives the number of entries that only this node has, the number of elections
+        // among them, and the number of entries that the other nodes wrote afterwards.
         for (between, elections, after) in
             [(5, 0, 5), (30, 0, 1), (2, 0, 200), (5, 1, 5), (5, 3, 9)]
         {
@@ -131,7 +133,8 @@ mod long {
             cluster.change_volume(0, |_| old.expect("it was copied"));
             cluster.start(0).await;
             push(&cluster, "second", 20).await;
-            // It knows a start of the voter that the voter has forgotten, and must not be asked first.
+            // This node knows a start that the voter has forgotten, so the voter must not check in
+            // with it first.
             let identity = Arc::clone(&cluster.nodes()[&1].identity);
             let process =
                 node::start(&identity, follower, &cluster.network, &Recorder::new()).await;
@@ -168,7 +171,7 @@ mod long {
 
     #[test]
     fn a_node_that_may_have_forgotten_entries_elects_no_leader_that_lacks_them() {
-        // The founder too, whose log begins with itself as the only voter.
+        // Include the founder, whose log starts with itself as the only voter.
         for (catch_up, victim) in [
             (CatchUp::LogLost, 0),
             (CatchUp::LogLost, 1),
@@ -205,7 +208,7 @@ mod long {
                 for number in 0..3 {
                     has_caught_up(&cluster, number, &keys).await;
                 }
-                // Its vote counts again.
+                // The node's vote counts again.
                 cluster.end(keeper, false);
                 cluster.agree(set_ref("after", 1).1).await;
             });
@@ -214,7 +217,7 @@ mod long {
 
     #[test]
     fn a_follower_that_lost_its_log_catches_up_with_the_same_leader() {
-        // From the log, and from a snapshot.
+        // Catch up once from the log, and once from a snapshot.
         for count in [3, 300] {
             check(|cluster| async move {
                 cluster.begin(3).await;

@@ -1,4 +1,5 @@
-//! Leaders that cannot be called, cannot hand over, or have a wrong clock; and their log's size.
+//! Tests of leaders that are unreachable, cannot transfer leadership or have a wrong clock, and of
+//! the size of their log.
 
 use std::{sync::atomic::Ordering, time::Duration};
 

@@ -19,7 +19,7 @@ use crate::{
     simulation::{cluster::Cluster, network::address, node, operator, recorder::Recorder},
 };
 
-/// A new node takes the place of a dead one; returns its number.
+/// Replaces a dead node with a new one, and returns the new node's number.
 async fn replace(cluster: &Cluster, dead: usize) -> usize {
     let number = cluster.add(None);
     let old = id_of(cluster, dead);
@@ -55,7 +55,7 @@ mod long {
             let once = "one election, called by the old leader";
             assert_eq!(roles.term, term + 1, "{once}");
             assert_eq!(roles.voters.len(), 3, "nobody can vote in its place");
-            // A fourth comes, and votes in its place.
+            // A fourth node joins and replaces it as a voter.
             operator::join(&cluster).await;
             until("the new node votes and the old one does not", async || {
                 let roles = other.roles();
@@ -81,7 +81,7 @@ mod long {
     #[test]
     fn a_leader_that_is_removed_leaves_voters_behind() {
         check(|cluster| async move {
-            // Two nodes: the one that votes alone is taken out.
+            // In a cluster of two nodes, remove the sole voter.
             cluster.begin(2).await;
             let leader = leader(&cluster);
             let (id, other) = (id_of(&cluster, leader), 1 - leader);
@@ -119,7 +119,7 @@ mod long {
             })
             .await;
             let roles = raft_of(&cluster, leader).roles();
-            // The dead one comes back with the data it had.
+            // The dead node restarts with its old data.
             cluster.start(dead).await;
             assert_eq!(barred(&cluster, dead).await, Barred::Removed { node: id });
             cluster.agree(set_ref("after", 1).1).await;
@@ -130,7 +130,7 @@ mod long {
 
     #[test]
     fn spreading_voters_over_zones_never_costs_the_majority() {
-        // Seconds since two voters died.
+        // `silence` is the number of seconds since two voters died.
         for silence in [0, 12] {
             check(|cluster| async move {
                 cluster.begin(5).await;
@@ -140,7 +140,7 @@ mod long {
                 cluster.end(2, false);
                 cluster.end(4, false);
                 sleep(Duration::from_secs(silence)).await;
-                // Now those that live are in one zone, and each of the dead is alone in its own.
+                // Now the live nodes share one zone, and each dead node is alone in its zone.
                 let relabel = Command::Relabel {
                     id: id_of(&cluster, 1),
                     zone: "z0".into(),
@@ -186,7 +186,7 @@ mod long {
             cluster.agree(Command::Remove { id, force: true }).await;
             let removed = Barred::Removed { node: id };
             assert_eq!(barred(&cluster, follower).await, removed);
-            // What it asks of the others tells it the same.
+            // Its calls to the other nodes also report that it was removed.
             let removal_notice = RemovalNotice::default();
             let dial = cluster.network.dial(follower, CancellationToken::new());
             let peers = GrpcPeers::new(id, states, dial).listening(removal_notice.clone());
@@ -208,7 +208,7 @@ mod long {
             let victim = (leader + 1) % 3;
             let copy = || cluster.process(victim).expect("it runs").copy_volume();
             let early = copy();
-            // A copy from before a start that was announced.
+            // Use a copy from before a start that the node announced.
             cluster.end(victim, false);
             cluster.start(victim).await;
             cluster.converge().await;
@@ -241,7 +241,7 @@ mod long {
             operator::join(&cluster).await;
             cluster.converge().await;
             cluster.end(0, false);
-            // It leads itself until then, which is no part of the cluster's record.
+            // Until then the copy is its own leader, which must not enter the cluster's record.
             let identity = Arc::clone(&cluster.nodes()[&0].identity);
             let apart = Recorder::new();
             let process = node::start(&identity, copy, &cluster.network, &apart).await;
@@ -280,7 +280,7 @@ mod long {
             assert!(!has_announced(0));
             let now = raft_of(&cluster, 0).roles().term;
             assert_eq!(now, term, "it called no election");
-            // Two are a majority: they check in with each other, and go on.
+            // Two nodes are a majority, so they check in with each other and continue.
             cluster.start(1).await;
             until("both go on", async || has_announced(0) && has_announced(1)).await;
             assert!(raft_of(&cluster, 0).applied_ref(&key).unwrap().is_some());
@@ -317,7 +317,7 @@ mod long {
             let dial = cluster.network.dial(0, CancellationToken::new());
             let looked_up = Arc::new(AtomicUsize::new(0));
             let count = Arc::clone(&looked_up);
-            // The name leads elsewhere until it is looked up a third time.
+            // The name resolves to the wrong node until the third lookup.
             let misled: Dial = Arc::new(move |_| {
                 let time = count.fetch_add(1, Ordering::Relaxed);
                 dial(address(usize::from(time >= 2)))

@@ -1,9 +1,9 @@
-//! Tests of Raft in whole clusters: scripts with a known end, where other runs have faults
-//! that follow from the seed.
+//! Tests of Raft in whole clusters. These are scripts with a known outcome, unlike the other runs,
+//! whose faults depend on the seed.
 //!
-//! Protects P3 (an acknowledged change is found through every node), P4 (calls wait through
-//! an election) and P9 (nodes come and go; one that was removed, or is an older copy of
-//! itself, does not vote).
+//! They cover the guarantees P3 (an acknowledged change is visible through every node), P4 (calls
+//! wait for an election to finish) and P9 (nodes can join and leave; a node that was removed, or is
+//! an older copy of itself, does not vote).
 
 mod calls;
 mod histories;
@@ -19,13 +19,13 @@ use weir_state::{Command, RefKey, RefKind, RefValue};
 use super::{cluster::Cluster, leadership::known_leader, simulate};
 use crate::raft::{Barred, RaftConsensus};
 
-/// Number of seeds of each script. They decide delays, ids and draws.
+/// Number of seeds with which each script runs. The seed determines delays, ids and random choices.
 const SEEDS: u64 = 3;
-/// Limit of every wait, and that of a script, in simulated time.
+/// Timeout of each wait in a script, in simulated time. `SCRIPT_LIMIT` bounds the whole script.
 const LIMIT: Duration = Duration::from_secs(60);
 const SCRIPT_LIMIT: Duration = Duration::from_secs(1_200);
 
-/// Insists that a script ends, without a panic and without a broken promise.
+/// Runs a script with each seed, and asserts that it finishes without a panic or a violation.
 fn check<F: Future<Output = ()>>(script: impl Fn(Cluster) -> F) {
     let script = &script;
     for seed in 0..SEEDS {
@@ -38,7 +38,7 @@ fn check<F: Future<Output = ()>>(script: impl Fn(Cluster) -> F) {
     }
 }
 
-/// The part in Raft of a node that runs.
+/// Returns the Raft instance of a running node.
 fn raft_of(cluster: &Cluster, number: usize) -> Arc<RaftConsensus> {
     cluster.process(number).expect("it runs").consensus
 }
@@ -47,14 +47,14 @@ fn id_of(cluster: &Cluster, number: usize) -> NodeId {
     cluster.nodes()[&number].identity.id
 }
 
-/// The leader that a running node reports.
+/// Returns the leader that the first running node reports.
 fn leader(cluster: &Cluster) -> usize {
     let number = cluster.running()[0];
     known_leader(cluster, number).expect("there is a leader")
 }
 
-/// A command that sets a ref, and its key. It names the empty blob, which is always there:
-/// refs of others would be removed.
+/// Returns a ref key and a command that sets it. The ref points to the empty blob, which always
+/// exists; refs to missing blobs would be removed.
 pub(super) fn set_ref(uri: &str, pushed_at: u64) -> (RefKey, Command) {
     let key = RefKey::new(RefKind::Blob, "", uri, vec![]);
     let value = RefValue {
@@ -80,7 +80,7 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     assert!(waited.is_ok(), "still not so after {LIMIT:?}: {what}");
 }
 
-/// Waits until a node may not take part, and returns the reason.
+/// Waits until a node is barred from Raft, and returns the reason.
 async fn barred(cluster: &Cluster, number: usize) -> Barred {
     let reason = || cluster.process(number)?.barred();
     until("the node may not take part", async || reason().is_some()).await;

@@ -39,8 +39,8 @@ impl StoreBuilder<TypeConfig, LogStore, Portable, tempfile::TempDir> for Stores 
     }
 }
 
-/// Something with the disk that its snapshots are on. The suite hands snapshots
-/// from one node to another, as the network does; so here they are bytes.
+/// Wraps a state machine or snapshot builder together with the disk that holds its snapshots. The
+/// suite passes snapshots between nodes, so this wrapper represents them as bytes.
 struct Portable<T = StateMachine> {
     inner: T,
     disk: SimDisk,

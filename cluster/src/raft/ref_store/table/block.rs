@@ -4,13 +4,13 @@
 //!   entry   shared:u32 rest:u32 value:u32 │ rest of the key │ value      little-endian lengths
 //! ```
 //!
-//! `shared` bytes of a key are those of the key before it in the block.
+//! The first `shared` bytes of a key are the same as in the previous key of the block.
 
 use std::{io, ops::Range};
 
 use super::damaged;
 
-/// Size from which a block is full: a lookup reads one of each level.
+/// Size in bytes at which a block is full. A lookup reads one block on each level of the tree.
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// A block that is being filled.
@@ -36,13 +36,14 @@ impl BlockBuilder {
         self.entries += 1;
     }
 
-    /// A full block has two entries at least, or long keys would make levels without end.
+    /// Returns `true` if the block has reached its size and has at least two entries. Without the
+    /// second condition, long keys would create an unbounded number of levels.
     pub(super) fn is_full(&self) -> bool {
         self.bytes.len() >= BLOCK_BYTES && self.entries >= 2
     }
 }
 
-/// A block that is being read, and the current entry in it.
+/// A cursor over the entries of one block.
 pub(super) struct Block {
     bytes: Vec<u8>,
     key: Vec<u8>,
@@ -50,13 +51,13 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Begins before the first entry.
+    /// Creates a cursor that is positioned before the first entry.
     pub(super) fn new(bytes: Vec<u8>) -> Self {
         let (key, value) = (Vec::new(), 0..0);
         Self { bytes, key, value }
     }
 
-    /// Moves to the next entry whose key is at least `least`; `false` if there is none.
+    /// Advances to the next entry whose key is at least `least`. Returns `false` if there is none.
     pub(super) fn advance_to(&mut self, least: &[u8]) -> io::Result<bool> {
         while self.value.end < self.bytes.len() {
             self.step()

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!   blocks    leaves: key → value; above them: last key of a block → its handle
-//!   head      any bytes of the writer's
+//!   head      arbitrary bytes supplied by the writer
 //!   footer    handle of the root, handle of the head, levels:u8, "WrT1", crc32c:u32
 //!
 //!   handle    offset:u64 length:u32 crc32c:u32        little-endian
 //! ```
 //!
-//! Opening reads the footer alone, and no index is kept in memory: neither cost grows with the
-//! number of keys. Every byte is checked when it is read. Damage is an error of kind
-//! [`io::ErrorKind::InvalidData`], never a missing key.
+//! Opening a table only reads its footer, and no index is held in memory, so neither cost grows
+//! with the number of keys. Every byte is verified when it is read. Damage is reported as an error
+//! of kind [`io::ErrorKind::InvalidData`], never as a missing key.
 
 mod block;
 #[cfg(test)]
@@ -29,16 +29,16 @@ const MAGIC: &[u8; 4] = b"WrT1";
 const HANDLE_BYTES: usize = 16;
 const FOOTER_BYTES: usize = 2 * HANDLE_BYTES + 1 + MAGIC.len() + 4;
 
-/// An open table. Every call blocks.
+/// An open sorted table. All methods block.
 pub(crate) struct Table {
     file: Arc<dyn DiskFile>,
     root: Handle,
     head: Handle,
-    /// Blocks on the way from the root to a value.
+    /// Height of the tree: the number of blocks on the path from the root to a value.
     levels: u8,
 }
 
-/// Place and checksum of some bytes of the file.
+/// Offset, length and checksum of a byte range in the table file.
 #[derive(Clone, Copy)]
 struct Handle {
     offset: u64,
@@ -46,11 +46,11 @@ struct Handle {
     crc: u32,
 }
 
-/// Reader of a table's entries in ascending order.
+/// Iterates over a table's entries in ascending key order.
 pub(super) struct Cursor<'a> {
     table: &'a Table,
     least: &'a [u8],
-    /// Blocks from the root down to the current entry.
+    /// The blocks on the path from the root to the current entry.
     path: Vec<Block>,
 }
 
@@ -70,12 +70,12 @@ impl Table {
         }
     }
 
-    /// The bytes that were given to [`TableWriter::finish`].
+    /// Returns the `head` bytes that were passed to [`TableWriter::finish`].
     pub(super) fn head(&self) -> io::Result<Vec<u8>> {
         self.read(self.head)
     }
 
-    /// The entries whose keys are at least `least`.
+    /// Returns a cursor over the entries whose keys are at least `least`.
     pub(super) fn seek<'a>(&'a self, least: &'a [u8]) -> io::Result<Cursor<'a>> {
         Ok(Cursor {
             table: self,
@@ -102,7 +102,7 @@ impl Table {
 }
 
 impl Cursor<'_> {
-    /// The next key and its value; none at the end.
+    /// Returns the next key and value, or `None` at the end of the table.
     pub(super) fn next(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
         loop {
             let is_leaf = self.path.len() >= self.table.levels.into();

@@ -1,4 +1,4 @@
-//! Tests of sorted tables against a `BTreeMap`, and under damage.
+//! Tests that sorted tables behave like a `BTreeMap`, and that they detect damage.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -29,7 +29,7 @@ fn read(file: &Arc<dyn DiskFile>, least: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<
     Ok(entries)
 }
 
-/// Keys with common prefixes. Some are longer than a block, which makes many levels.
+/// Generates keys with common prefixes. Some are longer than a block, which makes the tree deep.
 fn keys() -> impl Strategy<Value = Vec<u8>> {
     let tail = prop_oneof![Just(0), Just(5_000)];
     (collection::vec(0..3u8, 1..6), tail).prop_map(|(key, tail)| [key, vec![9; tail]].concat())

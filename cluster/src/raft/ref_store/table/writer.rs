@@ -1,4 +1,4 @@
-//! Writer of a sorted table: builds the tree bottom-up, with one block a level in memory.
+//! Writes a sorted table. The tree is built bottom-up, with one block per level in memory.
 
 use std::{io, mem, sync::Arc};
 
@@ -7,18 +7,18 @@ use weir_core::disk::DiskFile;
 use super::{Handle, Table, block::BlockBuilder, damaged};
 use crate::raft::snapshot::SYNC_BYTES;
 
-/// A table that is being written. Every call blocks.
+/// A sorted table that is being written. All methods block.
 pub(crate) struct TableWriter {
     file: Arc<dyn DiskFile>,
-    /// Length of the file, and the bytes that are yet to follow there.
+    /// Number of bytes written to the file so far. The buffered bytes in `pending` follow them.
     written: u64,
     pending: Vec<u8>,
-    /// The open block of each level, leaves first.
+    /// The unfinished block of each level, starting with the leaves.
     levels: Vec<BlockBuilder>,
 }
 
 impl TableWriter {
-    /// Begins a table in an empty file.
+    /// Starts writing a table to an empty file.
     pub(crate) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file,
@@ -28,7 +28,7 @@ impl TableWriter {
         }
     }
 
-    /// Adds an entry. Fails unless its key is greater than all before, and not empty.
+    /// Appends an entry. Fails if the key is empty or not greater than all previous keys.
     pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if key <= &self.levels[0].last_key[..] {
             return Err(damaged("keys are not in ascending order"));
@@ -40,7 +40,7 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Ends the table and syncs its file.
+    /// Writes the remaining blocks, `head` and the footer, and syncs the file.
     pub(crate) fn finish(mut self, head: &[u8]) -> io::Result<Table> {
         let mut level = 0;
         while level + 1 < self.levels.len() {

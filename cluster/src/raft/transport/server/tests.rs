@@ -1,4 +1,4 @@
-//! Tests of Raft's service: messages that must be rejected, over a real connection.
+//! Tests over a real connection that Raft's service rejects invalid messages.
 
 use std::{path::Path, sync::Arc};
 
@@ -61,7 +61,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         .unwrap();
     let mut client = RaftClient::new(plain()(address).await.unwrap());
 
-    // A snapshot from a leader of a later term, which would be taken if it were whole.
+    // A snapshot from a leader of a later term, which would be accepted if it were intact.
     let last = LogId {
         leader_id: CommittedLeaderId { term: 90 },
         index: 9_000,
@@ -83,7 +83,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
     }
     nothing_is_left(dir.path()).await;
 
-    // A whole one, rejected once it is here: its sender is no voter.
+    // An intact snapshot is rejected after the transfer, because its sender is not a voter.
     let stranger = StreamHeader {
         vote: Vote::new_committed(90, 8),
         meta: SnapshotMeta::default(),
@@ -104,7 +104,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
     assert_eq!(status.code(), Code::Aborted, "{status}");
     nothing_is_left(dir.path()).await;
 
-    // Well formed, but meant for another node or cluster.
+    // The message is well formed, but addressed to another node or cluster.
     for (cluster, to) in [(CLUSTER, NodeId(8)), (ClusterId(2), ME)] {
         let data = codec::encode(&VoteRequest::<TypeConfig>::new(Vote::new(91, 8), None));
         let mut request = Request::new(Message { data: data.into() });
@@ -113,7 +113,7 @@ async fn a_message_for_another_node_and_a_torn_snapshot_are_refused() {
         assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     }
 
-    // None of it kept the node from its work, or reached its term.
+    // The node still works, and none of these messages changed its term.
     let command = Command::SetRefs {
         keys: vec![key(1)],
         value: value(1),
@@ -141,11 +141,11 @@ fn snapshot(head: Vec<u8>, data: Vec<u8>) -> Request<impl futures::Stream<Item =
     request
 }
 
-/// Waits until neither a file nor rows remain of snapshots that were not taken.
+/// Waits until the files and databases of all rejected snapshots have been removed.
 async fn nothing_is_left(dir: &Path) {
     let count = |directory: &str| std::fs::read_dir(dir.join(directory)).unwrap().count();
     let waiting = async {
-        // Rows that count, and the mark that says so.
+        // Only the current database and its marker file should remain.
         while (count("raft/snapshots"), count("state")) != (0, 2) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
