@@ -51,10 +51,10 @@ pub struct Damage {
 impl Damage {
     /// Copies `disk`, and selects the files in the given directories for corruption.
     #[must_use]
-    pub fn of(disk: &SimDisk, folders: &[&str]) -> Self {
+    pub fn of(disk: &SimDisk, directories: &[&str]) -> Self {
         let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
         let mut files = Vec::new();
-        for directory in folders.iter().map(Path::new) {
+        for directory in directories.iter().map(Path::new) {
             let entries = disk.list(directory).expect("it is a folder");
             files.extend(entries.iter().map(|entry| directory.join(&entry.name)));
         }
@@ -203,11 +203,11 @@ fn peer_message(input: &[u8]) {
             ));
         }
         3 => {
-            let asked = ListRequest::decode(bytes).unwrap_or_default().slots;
+            let slots = ListRequest::decode(bytes).unwrap_or_default().slots;
             let queries: Result<Vec<_>, Error> =
-                asked.iter().map(inventory::slot_query_of).collect();
+                slots.iter().map(inventory::slot_query_of).collect();
             if let Ok(queries) = queries {
-                assert_eq!(inventory::slot_queries_message(&queries), asked);
+                assert_eq!(inventory::slot_queries_message(&queries), slots);
             }
         }
         _ => {

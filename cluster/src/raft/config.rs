@@ -129,7 +129,7 @@ mod tests {
         let ids = (0..5).map(|number| NodeId(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(number)));
         let intervals: BTreeSet<_> = ids.map(|id| config.entries_between(id)).collect();
         assert_eq!(intervals.len(), 5, "{intervals:?}");
-        let least = config.snapshot_entries;
-        assert!(intervals.iter().all(|n| (least..least * 3 / 2).contains(n)));
+        let min = config.snapshot_entries;
+        assert!(intervals.iter().all(|n| (min..min * 3 / 2).contains(n)));
     }
 }

@@ -61,7 +61,8 @@ pub(crate) const LEADER_DEADLINE: Duration = Duration::from_secs(2);
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Advice appended to messages about an unresponsive majority.
-pub(crate) const IF_LOST: &str = "if the majority is permanently lost, see `weir recover --help`";
+pub(crate) const LOST_MAJORITY_HINT: &str =
+    "if the majority is permanently lost, see `weir recover --help`";
 
 /// This node's running Raft instance.
 pub struct RaftConsensus {
@@ -97,14 +98,14 @@ pub struct RaftConsensus {
 pub(crate) type Waiter<T> = oneshot::Sender<Result<T, Error>>;
 
 impl RaftConsensus {
-    /// Calls `told` with each term in which this node is the leader, until Raft stops.
+    /// Calls `on_term` with each term in which this node is the leader, until Raft stops.
     #[cfg(all(test, tokio_unstable))]
-    pub(crate) async fn tell_terms_led(&self, told: impl Fn(u64)) {
+    pub(crate) async fn watch_terms_led(&self, on_term: impl Fn(u64)) {
         let mut changes = self.raft.metrics();
         loop {
             let metrics = self.metrics();
             if metrics.state == openraft::ServerState::Leader && metrics.running_state.is_ok() {
-                told(metrics.current_term);
+                on_term(metrics.current_term);
             }
             if changes.changed().await.is_err() {
                 return;
@@ -186,9 +187,9 @@ impl RaftConsensus {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    fn patience(&self) -> Duration {
-        let patience_ms = self.machine.state().borrow().settings.ref_patience_ms;
-        Duration::from_millis(patience_ms.into()).max(MIN_TIMEOUT)
+    fn request_timeout(&self) -> Duration {
+        let timeout_ms = self.machine.state().borrow().settings.ref_patience_ms;
+        Duration::from_millis(timeout_ms.into()).max(MIN_TIMEOUT)
     }
 
     /// Returns the known leader, or else a random other node, which may know the leader. The
@@ -212,14 +213,14 @@ impl RaftConsensus {
     }
 
     /// Queues a request and waits for its response, up to the timeout in the cluster settings.
-    async fn ask<T, W>(
+    async fn submit<T, W>(
         &self,
         doing: &'static str,
         queue: &mpsc::Sender<W>,
         make: impl FnOnce(Waiter<T>) -> W,
     ) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
-        let deadline = Instant::now() + self.patience();
+        let (responder, receiver) = oneshot::channel();
+        let deadline = Instant::now() + self.request_timeout();
         let stopped = || Error::Unreachable {
             node: self.me,
             cause: "raft on this node has stopped; restart the node, or use another".into(),
@@ -228,11 +229,11 @@ impl RaftConsensus {
         if self.metrics().running_state.is_err() {
             return Err(stopped());
         }
-        let asked = async {
-            queue.send(make(answer)).await.map_err(|_| stopped())?;
-            answered.await.unwrap_or_else(|_| Err(stopped()))
+        let call = async {
+            queue.send(make(responder)).await.map_err(|_| stopped())?;
+            receiver.await.unwrap_or_else(|_| Err(stopped()))
         };
-        timeout_at(deadline, asked)
+        timeout_at(deadline, call)
             .await
             .unwrap_or_else(|_| Err(self.no_quorum(doing)))
     }
@@ -251,7 +252,7 @@ impl RaftConsensus {
             doing,
             needed: voters.len() / 2 + 1,
             got: usize::from(voters.contains(&self.me.0)),
-            causes: vec![(self.me, format!("{cause} ({IF_LOST})"))],
+            causes: vec![(self.me, format!("{cause} ({LOST_MAJORITY_HINT})"))],
         })
     }
 }
@@ -275,15 +276,15 @@ impl Consensus for RaftConsensus {
             return Ok(Response::Refused { reason });
         }
         if !command.is_about_refs() && relay::is_needed(self) {
-            let relayed = timeout(self.patience(), relay::propose(self, command));
+            let relayed = timeout(self.request_timeout(), relay::propose(self, command));
             let doing = "commit a change through other nodes";
             return relayed.await.map_err(|_| self.no_quorum(doing));
         }
         let request = RequestId(entropy::random());
         let proposal = Proposal { request, command };
-        self.ask("commit a change", &self.proposals, |answer| Pending {
+        self.submit("commit a change", &self.proposals, |responder| Pending {
             proposal,
-            answer,
+            responder,
             span: Span::current(),
         })
         .instrument(tracing::debug_span!("propose"))
@@ -296,7 +297,7 @@ impl Consensus for RaftConsensus {
 
     async fn barrier(&self) -> Result<(), Error> {
         self.check_refs()?;
-        self.ask("confirm a read", &self.barriers, |answer| answer)
+        self.submit("confirm a read", &self.barriers, |responder| responder)
             .instrument(tracing::debug_span!("read_barrier"))
             .await
     }
@@ -309,11 +310,11 @@ impl Consensus for RaftConsensus {
     async fn applied_refs(
         &self,
         after: Option<&RefKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
         self.check_refs()?;
         let (machine, after) = (self.machine.clone(), after.cloned());
-        let page = blocking::run(move || machine.refs_after(after.as_ref(), most)).await;
+        let page = blocking::run(move || machine.refs_after(after.as_ref(), limit)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
         page.map_err(|error| Error::io("cannot read refs from applied state", error))
     }
@@ -326,11 +327,11 @@ impl Consensus for RaftConsensus {
     async fn applied_records(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RecordKey, Record)>, Error> {
         self.check_refs()?;
         let (machine, after) = (self.machine.clone(), after.cloned());
-        let page = blocking::run(move || machine.records_after(after.as_ref(), most)).await;
+        let page = blocking::run(move || machine.records_after(after.as_ref(), limit)).await;
         let page = page.map_err(io::Error::other).and_then(|page| page);
         page.map_err(|error| Error::io("cannot read records from applied state", error))
     }

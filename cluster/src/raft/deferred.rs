@@ -80,10 +80,10 @@ impl DeferredConsensus {
         if let Some(raft) = self.raft() {
             return Ok(raft);
         }
-        let patience_ms = self.state_cache.state.borrow().settings.ref_patience_ms;
+        let timeout_ms = self.state_cache.state.borrow().settings.ref_patience_ms;
         let mut raft = self.raft.subscribe();
         let started = raft.wait_for(Option::is_some);
-        match timeout(Duration::from_millis(patience_ms.into()), started).await {
+        match timeout(Duration::from_millis(timeout_ms.into()), started).await {
             Ok(Ok(raft)) => raft.clone().ok_or_else(|| self.opening()),
             _ => Err(self.opening()),
         }
@@ -117,9 +117,9 @@ impl Consensus for DeferredConsensus {
     async fn applied_refs(
         &self,
         after: Option<&RefKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RefKey, Ref)>, Error> {
-        self.wait().await?.applied_refs(after, most).await
+        self.wait().await?.applied_refs(after, limit).await
     }
 
     fn applied_record(&self, key: &RecordKey) -> Result<Option<Record>, Error> {
@@ -130,9 +130,9 @@ impl Consensus for DeferredConsensus {
     async fn applied_records(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(RecordKey, Record)>, Error> {
-        self.wait().await?.applied_records(after, most).await
+        self.wait().await?.applied_records(after, limit).await
     }
 
     fn state(&self) -> watch::Receiver<Arc<ClusterState>> {

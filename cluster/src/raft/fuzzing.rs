@@ -71,5 +71,5 @@ pub(crate) fn read_snapshot(disk: Arc<dyn Disk>) -> io::Result<usize> {
         return Ok(0);
     };
     let (_, refs) = snapshots.read(&file)?;
-    refs.map(|lot| Ok(lot?.len())).sum()
+    refs.map(|frame| Ok(frame?.len())).sum()
 }

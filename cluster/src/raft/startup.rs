@@ -43,7 +43,7 @@ use crate::raft::{
 const LIVENESS_TIMEOUTS: u64 = 2;
 
 /// Maximum number of snapshots received concurrently. Each needs twice the disk space of all refs.
-const SNAPSHOTS_RECEIVED: usize = 1;
+const MAX_CONCURRENT_SNAPSHOT_RECEIVES: usize = 1;
 
 /// An error that prevents Raft from starting.
 #[derive(Debug, thiserror::Error)]
@@ -229,12 +229,14 @@ impl RaftConsensus {
         // Verify the snapshot, which may not have been read since it was written months ago.
         machine.snapshots().request_check();
         background::spawn("snapshot-repair", |task| repair::run(machine.clone(), task));
-        background::spawn("ref-compaction", |task| machine.clone().keep_compact(task));
+        background::spawn("ref-compaction", |task| {
+            machine.clone().run_compaction(task)
+        });
         spawn(machine.clone().persist_state());
         network.attach_metrics(raft.metrics());
-        let has_nothing_to_ask = is_unused || is_alone(&raft, &machine, me);
+        let skips_check_in = is_unused || is_alone(&raft, &machine, me);
         let (proposals, queued) = mpsc::channel(QUEUE_LIMIT);
-        let (barriers, asked) = mpsc::channel(QUEUE_LIMIT);
+        let (barriers, queued_barriers) = mpsc::channel(QUEUE_LIMIT);
         let this = Arc::new(Self {
             me,
             raft,
@@ -253,15 +255,15 @@ impl RaftConsensus {
             liveness_limit,
             proposals,
             barriers,
-            receiving: Arc::new(Semaphore::new(SNAPSHOTS_RECEIVED)),
+            receiving: Arc::new(Semaphore::new(MAX_CONCURRENT_SNAPSHOT_RECEIVES)),
             in_flight: InFlight::default(),
             threads: Mutex::default(),
         });
-        if stage == Stage::CheckingIn && has_nothing_to_ask {
+        if stage == Stage::CheckingIn && skips_check_in {
             this.set_stage(Stage::Open);
         }
         spawn(proposals::run(Arc::clone(&this), queued));
-        spawn(read_index::run(Arc::clone(&this), asked));
+        spawn(read_index::run(Arc::clone(&this), queued_barriers));
         background::spawn("membership", |task| {
             reconciler::run(Arc::clone(&this), task)
         });
@@ -335,8 +337,8 @@ async fn wait_for_log_metrics(raft: &Raft, last: Option<LogId>) {
     let mut changes = raft.metrics();
     loop {
         let metrics = changes.borrow_watched().clone();
-        let is_over = metrics.running_state.is_err();
-        if metrics.last_log_index >= last || is_over || changes.changed().await.is_err() {
+        let has_stopped = metrics.running_state.is_err();
+        if metrics.last_log_index >= last || has_stopped || changes.changed().await.is_err() {
             return;
         }
     }

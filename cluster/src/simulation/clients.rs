@@ -101,14 +101,14 @@ pub(super) async fn attempt(
         () = process.life.cancelled() => None,
         response = timeout(TIMEOUT, calling) => response.ok(),
     };
-    let told = match response {
-        Some(Ok(told)) => {
-            recorder.record().counts.answers += 1;
-            told
+    let summary = match response {
+        Some(Ok(summary)) => {
+            recorder.record().counts.responses += 1;
+            summary
         }
         Some(Err(error)) => {
             recorder.record().counts.indeterminate += 1;
-            no_lie(recorder, number, what, &error);
+            check_error(recorder, number, what, &error);
             // The message contains no real timestamps, so the trace stays deterministic.
             error.to_string()
         }
@@ -117,11 +117,13 @@ pub(super) async fn attempt(
             "no answer".into()
         }
     };
-    recorder.trace(format_args!("client {client} at {number}: {what}: {told}"));
+    recorder.trace(format_args!(
+        "client {client} at {number}: {what}: {summary}"
+    ));
 }
 
 /// Reports a violation if a node calls valid data missing, corrupt or invalid.
-fn no_lie(recorder: &Recorder, number: usize, what: &str, error: &Error) {
+fn check_error(recorder: &Recorder, number: usize, what: &str, error: &Error) {
     if matches!(
         error,
         Error::NotFound(_) | Error::Corrupt(_) | Error::Invalid(_)
@@ -243,7 +245,7 @@ async fn fetch(recorder: &Recorder, process: &Process) -> Result<String, Error> 
 
 /// Calls `find_missing` for some blobs. After an error, they all count as missing.
 async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
-    let asked: Vec<Digest> = {
+    let queried: Vec<Digest> = {
         let record = recorder.record();
         record
             .blobs
@@ -251,6 +253,6 @@ async fn find(recorder: &Recorder, process: &Process) -> Result<String, Error> {
             .copied()
             .collect()
     };
-    let missing = process.blobs.find_missing(&asked, Lease::SHORT).await?;
-    Ok(format!("{} of {} missing", missing.len(), asked.len()))
+    let missing = process.blobs.find_missing(&queried, Lease::SHORT).await?;
+    Ok(format!("{} of {} missing", missing.len(), queried.len()))
 }

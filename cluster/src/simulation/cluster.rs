@@ -51,9 +51,9 @@ pub(super) struct Node {
     volume: Option<Volume>,
     process: Option<Process>,
     /// `true` if the node was removed or lost its volume, and will not restart.
-    pub(super) gone: bool,
+    pub(super) is_retired: bool,
     /// `true` if the node is expected to learn that it was removed.
-    may_go: bool,
+    is_removal_expected: bool,
 }
 
 impl Cluster {
@@ -131,8 +131,8 @@ impl Cluster {
             identity: Arc::new(identity),
             volume: Some(Volume::new()),
             process: None,
-            gone: false,
-            may_go: false,
+            is_retired: false,
+            is_removal_expected: false,
         };
         nodes.insert(number, node);
         number
@@ -145,9 +145,9 @@ impl Cluster {
     }
 
     /// Records that a node is about to be removed.
-    pub(super) fn expect_to_go(&self, number: usize) {
+    pub(super) fn expect_removal(&self, number: usize) {
         if let Some(node) = self.nodes().get_mut(&number) {
-            node.may_go = true;
+            node.is_removal_expected = true;
         }
     }
 
@@ -155,7 +155,7 @@ impl Cluster {
     pub(super) async fn start(&self, number: usize) {
         let (identity, volume) = {
             let mut nodes = self.nodes();
-            let Some(node) = nodes.get_mut(&number).filter(|node| !node.gone) else {
+            let Some(node) = nodes.get_mut(&number).filter(|node| !node.is_retired) else {
                 return;
             };
             let Some(volume) = node.volume.take() else {
@@ -169,9 +169,9 @@ impl Cluster {
                     node.process = Some(process);
                 }
             }
-            Err(why) => self
+            Err(reason) => self
                 .recorder
-                .violation(format!("node {number} cannot start: {why}")),
+                .violation(format!("node {number} cannot start: {reason}")),
         }
     }
 
@@ -215,7 +215,7 @@ impl Cluster {
     pub(super) fn retire(&self, number: usize) {
         self.end(number, false);
         if let Some(node) = self.nodes().get_mut(&number) {
-            node.gone = true;
+            node.is_retired = true;
             node.volume = None;
         }
     }
@@ -247,7 +247,7 @@ impl Cluster {
         let nodes = self.nodes();
         let ended = nodes
             .iter()
-            .filter(|(_, node)| node.process.is_none() && !node.gone);
+            .filter(|(_, node)| node.process.is_none() && !node.is_retired);
         ended.map(|(number, _)| *number).collect()
     }
 
@@ -272,8 +272,9 @@ impl Cluster {
     pub(super) fn state(&self) -> Arc<ClusterState> {
         let running = self.running();
         let processes = running.iter().filter_map(|number| self.process(*number));
-        let most = processes.max_by_key(|process| process.consensus.roles().last_applied);
-        most.map(|process| process.consensus.state().borrow().clone())
+        let most_advanced = processes.max_by_key(|process| process.consensus.roles().last_applied);
+        most_advanced
+            .map(|process| process.consensus.state().borrow().clone())
             .unwrap_or_default()
     }
 
@@ -318,7 +319,7 @@ impl Cluster {
     pub(super) async fn converge(&self) {
         let begun = Instant::now();
         loop {
-            self.look_at_barred();
+            self.check_barred();
             let open = self.unfinished();
             if open.is_empty() {
                 let took = begun.elapsed().as_millis();
@@ -336,14 +337,14 @@ impl Cluster {
     }
 
     /// Checks that only removed nodes were barred from Raft.
-    pub(super) fn look_at_barred(&self) {
+    pub(super) fn check_barred(&self) {
         for number in self.running() {
             let Some(barred) = self.process(number).and_then(|process| process.barred()) else {
                 continue;
             };
-            let may_go = self.nodes()[&number].may_go;
+            let is_removal_expected = self.nodes()[&number].is_removal_expected;
             match barred {
-                Barred::Removed { .. } if may_go => self.retire(number),
+                Barred::Removed { .. } if is_removal_expected => self.retire(number),
                 barred => self.recorder.violation(format!("node {number}: {barred}")),
             }
         }
@@ -376,13 +377,13 @@ impl Cluster {
             leaders.insert(roles.leader);
             let store = &node.expect("it has a process").identity.store;
             let held: BTreeSet<Digest> = store.digests().into_iter().collect();
-            let lacks = blobs
+            let missing = blobs
                 .iter()
                 .filter(|b| view.owns(*id, **b) && !held.contains(b))
                 .count();
             let surplus = held.iter().filter(|b| !view.owns(*id, **b)).count();
-            if lacks + surplus > 0 {
-                open.push(format!("{name} lacks {lacks} and has {surplus} too many"));
+            if missing + surplus > 0 {
+                open.push(format!("{name} lacks {missing} and has {surplus} too many"));
             }
         }
         if leaders.len() != 1 || leaders.contains(&None) {

@@ -29,7 +29,7 @@ pub(super) struct Connection {
     pub(super) broken: CancellationToken,
 }
 
-type Answer = oneshot::Sender<Response<Body>>;
+type Responder = oneshot::Sender<Response<Body>>;
 
 fn broke() -> Status {
     Status::unavailable("the connection broke")
@@ -45,19 +45,19 @@ impl Service<Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (answer, answered) = oneshot::channel();
+        let (responder, response_receiver) = oneshot::channel();
         if !self.broken.is_cancelled() {
             // Serve the call in a separate task, which keeps running briefly if the caller cancels.
-            tokio::spawn(self.clone().serve(request, answer));
+            tokio::spawn(self.clone().serve(request, responder));
         }
-        async move { answered.await.map_err(|_| broke()) }.boxed()
+        async move { response_receiver.await.map_err(|_| broke()) }.boxed()
     }
 }
 
 impl Connection {
     /// Runs a call on the remote node, until it completes, the connection breaks or the caller
     /// cancels. A cancellation is delayed like any other message.
-    async fn serve(self, request: Request<Body>, mut answer: Answer) {
+    async fn serve(self, request: Request<Body>, mut responder: Responder) {
         // The simulation has ended.
         let Some(far) = self.far.upgrade() else {
             return;
@@ -68,7 +68,7 @@ impl Connection {
         let serving = async {
             self.network.pass(from, to).await;
             self.network.arrived(from, to, &what);
-            let request = request.map(|body| self.carry((from, to), what.clone(), body));
+            let request = request.map(|body| self.forward_body((from, to), what.clone(), body));
             let serving = far.services.clone().oneshot(request);
             let response = tokio::select! {
                 biased;
@@ -82,7 +82,7 @@ impl Connection {
             response
         };
         let given_up = async {
-            answer.closed().await;
+            responder.closed().await;
             self.network.pass(from, to).await;
         };
         let response = tokio::select! {
@@ -93,15 +93,15 @@ impl Connection {
         };
         let Ok(response) = response;
         // The caller may have cancelled in the meantime.
-        let _ = answer.send(response.map(|body| self.carry((to, from), what, body)));
+        let _ = responder.send(response.map(|body| self.forward_body((to, from), what, body)));
     }
 
     /// Forwards the remaining messages of a call to the other side, with simulated delays.
-    fn carry(&self, (from, to): (usize, usize), what: String, mut body: Body) -> Body {
+    fn forward_body(&self, (from, to): (usize, usize), what: String, mut body: Body) -> Body {
         let (sender, receiver) = mpsc::channel(AHEAD);
         let (network, broken) = (self.network.clone(), self.broken.clone());
         tokio::spawn(async move {
-            let carrying = async {
+            let forwarding = async {
                 let mut is_first = true;
                 while let Some(frame) = body.frame().await {
                     if !is_first && frame.as_ref().is_ok_and(|frame| frame.is_data()) {
@@ -118,7 +118,7 @@ impl Connection {
                 biased;
                 () = broken.cancelled() => true,
                 () = sender.closed() => false,
-                () = carrying => false,
+                () = forwarding => false,
             };
             if is_broken {
                 // Even if the channel is full or closed, the receiver sees that the stream has

@@ -38,11 +38,11 @@ pub(super) fn evicted(seed: u64) -> Outcome {
             }
         }
         cluster.heal().await;
-        let kept = before.iter().filter(|(_, digest)| digest != lost);
-        let kept: Vec<_> = kept.copied().collect();
-        let is_done = || (0..count).all(|number| refs(&cluster, number) == kept);
+        let retained = before.iter().filter(|(_, digest)| digest != lost);
+        let retained: Vec<_> = retained.copied().collect();
+        let is_done = || (0..count).all(|number| refs(&cluster, number) == retained);
         if !within(Duration::from_secs(60), is_done).await {
-            let what = format!("refs are not those that are left: {kept:?}");
+            let what = format!("refs are not those that are left: {retained:?}");
             cluster.recorder().violation(what);
         }
     })

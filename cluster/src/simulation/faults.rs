@@ -14,7 +14,7 @@ pub(super) async fn run(cluster: &Cluster) {
         if entropy::rng().random_ratio(3, 5) {
             pause(500..5_000).await;
             cluster.heal().await;
-            cluster.look_at_barred();
+            cluster.check_barred();
         }
     }
 }

@@ -118,12 +118,12 @@ async fn begin(cluster: &Cluster) -> usize {
 /// Waits until these nodes report the same leader, and it is one of them.
 async fn elected(cluster: &Cluster, numbers: &BTreeSet<usize>) -> usize {
     let leader = || {
-        let told: BTreeSet<_> = numbers
+        let reported: BTreeSet<_> = numbers
             .iter()
             .map(|number| known_leader(cluster, *number))
             .collect();
-        let leader = told.first().copied().flatten()?;
-        let is_one = told.len() == 1 && numbers.contains(&leader);
+        let leader = reported.first().copied().flatten()?;
+        let is_one = reported.len() == 1 && numbers.contains(&leader);
         is_one.then_some(leader)
     };
     if !cluster::within(ELECTION, || leader().is_some()).await {
@@ -143,9 +143,9 @@ pub(super) fn known_leader(cluster: &Cluster, number: usize) -> Option<usize> {
 
 fn expect(cluster: &Cluster, when: &str, numbers: &BTreeSet<usize>, leader: Option<usize>) {
     for number in numbers {
-        let told = known_leader(cluster, *number);
-        if told != leader {
-            let what = format!("{when} node {number} tells of leader {told:?}, not {leader:?}");
+        let reported = known_leader(cluster, *number);
+        if reported != leader {
+            let what = format!("{when} node {number} tells of leader {reported:?}, not {leader:?}");
             cluster.recorder().violation(what);
         }
     }

@@ -44,7 +44,7 @@ struct State {
     listeners: BTreeMap<usize, Arc<Listener>>,
     /// Every listener created so far, because messages may still be in flight to stopped ones.
     /// Connections cannot own them, since listeners refer to connections.
-    kept: Vec<Arc<Listener>>,
+    all_listeners: Vec<Arc<Listener>>,
     connections: Vec<(usize, usize, CancellationToken)>,
     /// Pairs of sender and receiver between which messages are blocked.
     cuts: BTreeSet<(usize, usize)>,
@@ -162,7 +162,7 @@ impl Network {
         let listener = Arc::new(listener);
         self.change(|state| {
             state.dark.remove(&node);
-            state.kept.push(Arc::clone(&listener));
+            state.all_listeners.push(Arc::clone(&listener));
             state.listeners.insert(node, listener);
         });
     }
@@ -220,9 +220,9 @@ impl Network {
         let mut changed = self.changed.subscribe();
         let mut delay = self.state().latency + entropy::rng().random_range(DELAY_MS);
         let slow = |node| self.state().slow.get(&node).copied().unwrap_or(0);
-        let most = slow(from).max(slow(to));
-        if most > 0 {
-            delay += entropy::rng().random_range(0..most);
+        let max_delay = slow(from).max(slow(to));
+        if max_delay > 0 {
+            delay += entropy::rng().random_range(0..max_delay);
         }
         if delay > 0 {
             sleep(Duration::from_millis(delay)).await;

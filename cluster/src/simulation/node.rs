@@ -282,12 +282,12 @@ pub(super) async fn start(
     let (leading, leads) = (Arc::clone(&consensus), recorder.clone());
     let (watching, of) = (life.clone(), number);
     let leading = tokio::spawn(async move {
-        let told = |term| {
+        let on_term = |term| {
             if !watching.is_cancelled() {
                 leads.leads(of, term);
             }
         };
-        leading.tell_terms_led(told).await;
+        leading.watch_terms_led(on_term).await;
     });
     let (announced, entered) = (Arc::default(), Arc::default());
     let barred = Arc::default();
@@ -381,13 +381,13 @@ async fn take_part(
     announced: Arc<AtomicBool>,
     barred: Arc<std::sync::Mutex<Option<Barred>>>,
 ) {
-    let bar = |why: Barred| {
+    let bar = |reason: Barred| {
         if let Ok(mut barred) = barred.lock() {
-            *barred = Some(why);
+            *barred = Some(reason);
         }
     };
-    if let Err(why) = consensus.check_in(&start).await {
-        return bar(why);
+    if let Err(reason) = consensus.check_in(&start).await {
+        return bar(reason);
     }
     entered.store(true, Ordering::Relaxed);
     let announcing = async {
@@ -430,11 +430,11 @@ async fn take_part(
         announced.store(true, Ordering::Relaxed);
         std::future::pending().await
     };
-    let why = tokio::select! {
-        why = announcing => why,
-        why = consensus.expelled(&start) => why,
+    let reason = tokio::select! {
+        reason = announcing => reason,
+        reason = consensus.expelled(&start) => reason,
     };
-    bar(why);
+    bar(reason);
 }
 
 fn address_of(member: &Member) -> String {

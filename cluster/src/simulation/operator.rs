@@ -11,9 +11,9 @@ use weir_state::{Command, MemberStatus, Settings};
 use super::cluster::{Cluster, pause, within};
 
 /// Maximum number of members in the cluster.
-const MOST: usize = 7;
+const MAX_MEMBERS: usize = 7;
 /// Minimum number of members. A smaller cluster cannot survive the loss of a node.
-const LEAST: usize = 3;
+const MIN_MEMBERS: usize = 3;
 /// Time for which the operator waits for a drain before doing something else.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -61,8 +61,8 @@ async fn change(cluster: &Cluster, stop: &CancellationToken, may_lose_a_volume: 
     let members = cluster.state().members.len();
     cluster.recorder().record().counts.changes += 1;
     match entropy::rng().random_range(0..100) {
-        0..35 if members < MOST => join(cluster).await,
-        35..65 if members > LEAST => leave(cluster, stop).await,
+        0..35 if members < MAX_MEMBERS => join(cluster).await,
+        35..65 if members > MIN_MEMBERS => leave(cluster, stop).await,
         65..85 if *may_lose_a_volume => {
             // Lose at most one volume, because only two copies of each blob are guaranteed.
             *may_lose_a_volume = false;
@@ -78,10 +78,10 @@ pub(super) async fn join(cluster: &Cluster) {
     cluster
         .recorder()
         .trace(format_args!("node {number} joins"));
-    if let Err(why) = cluster.try_agree(cluster.joining(number)).await {
+    if let Err(reason) = cluster.try_agree(cluster.joining(number)).await {
         cluster
             .recorder()
-            .trace(format_args!("node {number} may not join: {why}"));
+            .trace(format_args!("node {number} may not join: {reason}"));
         return cluster.retire(number);
     }
     cluster.start(number).await;
@@ -100,10 +100,10 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
     cluster
         .recorder()
         .trace(format_args!("node {number} drains"));
-    if let Err(why) = cluster.try_agree(Command::Drain { id, on: true }).await {
+    if let Err(reason) = cluster.try_agree(Command::Drain { id, on: true }).await {
         return cluster
             .recorder()
-            .trace(format_args!("node {number} stays: {why}"));
+            .trace(format_args!("node {number} stays: {reason}"));
     }
     let drained = || {
         let state = cluster.state();
@@ -116,7 +116,7 @@ async fn leave(cluster: &Cluster, stop: &CancellationToken) {
     let done = within(DRAIN_TIMEOUT, drained).await && !stop.is_cancelled();
     let command = match done {
         true => {
-            cluster.expect_to_go(number);
+            cluster.expect_removal(number);
             Command::Remove { id, force: false }
         }
         false => Command::Drain { id, on: false },
@@ -180,6 +180,6 @@ fn number_of(cluster: &Cluster, id: NodeId) -> Option<usize> {
     let nodes = cluster.nodes();
     let found = nodes
         .iter()
-        .find(|(_, node)| node.identity.id == id && !node.gone);
+        .find(|(_, node)| node.identity.id == id && !node.is_retired);
     found.map(|(number, _)| *number)
 }

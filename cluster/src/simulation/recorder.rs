@@ -20,7 +20,7 @@ pub(crate) struct Counts {
     pub(crate) messages: u64,
     pub(crate) faults: u64,
     pub(crate) changes: u64,
-    pub(crate) answers: u64,
+    pub(crate) responses: u64,
     /// Number of ref responses that were checked, including the final reads through each node.
     pub(crate) refs: u64,
     pub(crate) indeterminate: u64,

@@ -100,7 +100,7 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
     calls_of(cluster, "an upload", upload).await;
     let blobs = cluster.recorder().record().blobs.clone();
     for digests in [1, 200] {
-        let ask = async |_| {
+        let query = async |_| {
             assert_eq!(
                 gateway
                     .find_missing(&blobs[..digests], Lease::of(60))
@@ -109,7 +109,7 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
                 [0; 0]
             )
         };
-        let calls = calls_of(cluster, &format!("FindMissing of {digests}"), ask).await;
+        let calls = calls_of(cluster, &format!("FindMissing of {digests}"), query).await;
         assert!(calls["FindMissing"] <= (3 * digests).min(nodes) as f64 + 0.1);
     }
     calls_of(cluster, "a push", push).await;

@@ -31,9 +31,9 @@ const TRACE_VARIABLE: &str = "WEIR_TRACE";
 /// Default number of seeds, which take about half a minute. `.ci/long` runs thousands.
 const SEEDS: u64 = 20;
 /// Seeds that once found a bug, and are run in addition to the default ones.
-const KEPT: &[u64] = &[802, 998, 2567, 3698];
+const REGRESSION_SEEDS: &[u64] = &[802, 998, 2567, 3698];
 /// Number of seeds that are run twice to check determinism.
-const SAME: u64 = 5;
+const REPEATED_SEEDS: u64 = 5;
 /// Number of trace lines printed for a single seed.
 const LINES: usize = 400;
 /// Maximum number of violations printed. One wrong entry makes all later ones wrong, so the first
@@ -56,7 +56,7 @@ fn seeds() -> Vec<u64> {
         // Write to stderr directly and before the run, so that the seed is shown even if output is
         // captured or the run hangs.
         let _ = writeln!(std::io::stderr(), "simulation: fresh seed {fresh}");
-        let same = (0..SEEDS).chain(KEPT.iter().copied());
+        let same = (0..SEEDS).chain(REGRESSION_SEEDS.iter().copied());
         return same.chain([fresh]).collect();
     };
     match text.split_once("..").map(|(a, b)| (a.parse(), b.parse())) {
@@ -119,7 +119,7 @@ mod slow {
             let mut total = total.lock().unwrap();
             total.0 += outcome.simulated;
             total.1 += outcome.counts.messages;
-            total.2 += outcome.counts.answers;
+            total.2 += outcome.counts.responses;
             total.3 += outcome.counts.faults;
             total.4 += outcome.counts.refs;
             if let Some(text) = complaint(seed, &outcome) {
@@ -133,12 +133,12 @@ mod slow {
                 scope.spawn(work);
             }
         });
-        let (simulated, messages, answers, faults, refs) = total.into_inner().unwrap();
+        let (simulated, messages, responses, faults, refs) = total.into_inner().unwrap();
         let took = begun.elapsed();
         let seeds = seeds.len() as u64;
         eprintln!(
             "{seeds} seeds: {:.0} s simulated in {:.1} s ({:.0} times), {messages} messages, \
-         {answers} answers, {refs} of refs checked, {faults} faults",
+         {responses} answers, {refs} of refs checked, {faults} faults",
             simulated.as_secs_f64(),
             took.as_secs_f64(),
             simulated.as_secs_f64() / took.as_secs_f64(),
@@ -147,7 +147,7 @@ mod slow {
         assert!(failed.is_empty(), "seeds that fail: {failed:?}");
         // A run with too few events proves nothing.
         assert!(
-            answers > 20 * seeds && faults > seeds,
+            responses > 20 * seeds && faults > seeds,
             "too little happened"
         );
     }
@@ -254,7 +254,7 @@ mod long {
             assert!(once.trace.lines().count() > 500, "seed {seed} is no run");
         };
         thread::scope(|scope| {
-            for seed in 1_000..1_000 + SAME {
+            for seed in 1_000..1_000 + REPEATED_SEEDS {
                 scope.spawn(move || twice(seed));
             }
         });

@@ -57,9 +57,9 @@ use crate::raft::{
 fn check<T: Codec + Debug>(name: &str, value: &T) {
     let bytes = encode(value);
     let line = format!("{name}: {}", bytes.escape_ascii());
-    let mut kept = include_str!("golden.txt").lines();
+    let mut stored = include_str!("golden.txt").lines();
     assert!(
-        kept.any(|kept| kept == line),
+        stored.any(|stored| stored == line),
         "golden.txt does not have this line:\n{line}"
     );
     assert_eq!(encode(&decode::<T>(&bytes).unwrap()), bytes, "{value:?}");
@@ -723,12 +723,12 @@ fn snapshots_stay_as_they_are_and_those_of_another_version_are_refused() {
         ..header.state.clone()
     };
     check("state", &with_purges);
-    let kept = Ref {
+    let stored = Ref {
         pin: Some(pin()),
         without: ArtifactParts::BUILD_TREE,
         ..row.clone()
     };
-    check("row", &kept);
+    check("row", &stored);
     let disk = SimDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone())).unwrap();
     let mut writer = snapshots.write(&header).unwrap();

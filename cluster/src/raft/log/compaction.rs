@@ -25,10 +25,10 @@ use crate::raft::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The log always retains the snapshot interval divided by this number.
-const KEPT_PART: u64 = 10;
+const MIN_RETAINED_DIVISOR: u64 = 10;
 
 /// Maximum number of snapshot intervals that the log retains for nodes that are catching up.
-const KEPT_FOR_OTHERS: u64 = 8;
+const MAX_RETAINED_INTERVALS: u64 = 8;
 
 /// Compacts the log for as long as Raft runs.
 pub(crate) async fn run(
@@ -54,8 +54,9 @@ pub(crate) async fn run(
             // An error means that Raft has stopped.
             let _ = this.raft.trigger().snapshot().await;
         }
-        let by_bytes = [bytes * KEPT_FOR_OTHERS, bytes / KEPT_PART].map(last_before);
-        let upto = cut(snapshot, slowest(&metrics), snapshot_entries, by_bytes);
+        let by_bytes =
+            [bytes * MAX_RETAINED_INTERVALS, bytes / MIN_RETAINED_DIVISOR].map(last_before);
+        let upto = last_purgeable(snapshot, slowest(&metrics), snapshot_entries, by_bytes);
         if upto > purged && this.raft.trigger().purge_log(upto).await.is_err() {
             // Raft has stopped.
             return;
@@ -75,11 +76,16 @@ fn slowest(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
 /// Returns the index of the last entry that may be purged. `snapshot` is the last index that the
 /// snapshot covers. `by_bytes` holds the last indices outside the maximum and the minimum number of
 /// retained bytes.
-fn cut(snapshot: u64, slowest: Option<u64>, snapshot_entries: u64, by_bytes: [u64; 2]) -> u64 {
-    let keeping =
+fn last_purgeable(
+    snapshot: u64,
+    slowest: Option<u64>,
+    snapshot_entries: u64,
+    by_bytes: [u64; 2],
+) -> u64 {
+    let retaining =
         |entries, by_bytes: u64| snapshot.saturating_sub(entries).max(by_bytes.min(snapshot));
-    let long = keeping(snapshot_entries * KEPT_FOR_OTHERS, by_bytes[0]);
-    let short = keeping(snapshot_entries / KEPT_PART, by_bytes[1]);
+    let long = retaining(snapshot_entries * MAX_RETAINED_INTERVALS, by_bytes[0]);
+    let short = retaining(snapshot_entries / MIN_RETAINED_DIVISOR, by_bytes[1]);
     slowest.map_or(short, |slowest| slowest.max(long).min(short))
 }
 
@@ -90,16 +96,16 @@ mod tests {
     #[test]
     fn the_log_reaches_back_to_the_slowest_that_answers_within_a_limit() {
         // A single node, a follower, or a leader whose followers are up to date.
-        assert_eq!(cut(10_000, None, 100, [0; 2]), 9_990);
-        assert_eq!(cut(10_000, Some(12_000), 100, [0; 2]), 9_990);
+        assert_eq!(last_purgeable(10_000, None, 100, [0; 2]), 9_990);
+        assert_eq!(last_purgeable(10_000, Some(12_000), 100, [0; 2]), 9_990);
         // A follower that is behind, and a follower that is receiving its first snapshot.
-        assert_eq!(cut(10_000, Some(9_500), 100, [0; 2]), 9_500);
-        assert_eq!(cut(10_000, Some(0), 100, [0; 2]), 9_200);
+        assert_eq!(last_purgeable(10_000, Some(9_500), 100, [0; 2]), 9_500);
+        assert_eq!(last_purgeable(10_000, Some(0), 100, [0; 2]), 9_200);
         // There is no snapshot yet, or the log is still short.
-        assert_eq!(cut(0, Some(0), 100, [0; 2]), 0);
-        assert_eq!(cut(50, Some(0), 100, [0; 2]), 0);
+        assert_eq!(last_purgeable(0, Some(0), 100, [0; 2]), 0);
+        assert_eq!(last_purgeable(50, Some(0), 100, [0; 2]), 0);
         // With large entries, the byte limits apply.
-        assert_eq!(cut(50, Some(0), 100, [20, 70]), 20);
-        assert_eq!(cut(50, None, 100, [20, 70]), 50);
+        assert_eq!(last_purgeable(50, Some(0), 100, [20, 70]), 20);
+        assert_eq!(last_purgeable(50, None, 100, [20, 70]), 50);
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Index {
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
     /// `true` if `committed` has changed and is not queued yet. It is written with the next record.
-    pub(super) committed_waits: bool,
+    pub(super) is_committed_pending: bool,
     cached_bytes: usize,
     /// Maximum number of bytes of cached entries. Entries that are not written yet may exceed it.
     cache_bytes: usize,
@@ -117,23 +117,23 @@ impl Index {
     }
 
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = match last {
+        let retained = match last {
             Some(last) => self.offset(last.index.saturating_add(1)).unwrap_or(0),
             None => 0,
         };
-        for slot in self.slots.split_off(kept.min(self.slots.len())) {
+        for slot in self.slots.split_off(retained.min(self.slots.len())) {
             self.forget(&slot);
         }
         self.uncached = self.uncached.min(self.slots.len());
     }
 
     pub(super) fn purge(&mut self, upto: LogId) {
-        let gone = self.offset(upto.index.saturating_add(1)).unwrap_or(0);
-        let kept = self.slots.split_off(gone.min(self.slots.len()));
-        for slot in std::mem::replace(&mut self.slots, kept) {
+        let removed = self.offset(upto.index.saturating_add(1)).unwrap_or(0);
+        let retained = self.slots.split_off(removed.min(self.slots.len()));
+        for slot in std::mem::replace(&mut self.slots, retained) {
             self.forget(&slot);
         }
-        self.uncached = self.uncached.saturating_sub(gone);
+        self.uncached = self.uncached.saturating_sub(removed);
         self.purged = self.purged.max(Some(upto));
     }
 
@@ -157,9 +157,9 @@ impl Index {
         }
     }
 
-    /// Returns the locations of the entries in `range`, up to a total of `most_bytes`. The first
+    /// Returns the locations of the entries in `range`, up to a total of `max_bytes`. The first
     /// entry is included even if it is larger.
-    pub(super) fn sources(&self, range: impl RangeBounds<u64>, most_bytes: usize) -> Vec<Source> {
+    pub(super) fn sources(&self, range: impl RangeBounds<u64>, max_bytes: usize) -> Vec<Source> {
         let front = self.slots.front().map_or(0, |slot| slot.log_id.index);
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
@@ -175,7 +175,7 @@ impl Index {
             .take_while(|slot| {
                 let is_first = bytes == 0;
                 bytes += slot.bytes;
-                is_first || bytes <= most_bytes
+                is_first || bytes <= max_bytes
             })
             .filter_map(|slot| match (&slot.cached, slot.position) {
                 (Some(entry), _) => Some(Source::Memory(entry.clone())),
@@ -200,8 +200,8 @@ impl Index {
                     && self
                         .purged
                         .is_none_or(|purged| purged.index < entry.log_id.index);
-                if let Some(why) = self.rejection(entry.log_id).filter(|_| !starts) {
-                    return Err(BadRecord::Damaged(why));
+                if let Some(reason) = self.rejection(entry.log_id).filter(|_| !starts) {
+                    return Err(BadRecord::Damaged(reason));
                 }
                 self.push(entry, payload.len(), Some(position));
             }

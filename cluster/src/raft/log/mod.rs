@@ -132,7 +132,7 @@ impl LogStore {
     /// Applies a change and waits until it is durable. `change` updates the index and returns the
     /// journal record to write.
     async fn write(&self, change: impl FnOnce(&mut Index) -> Record) -> Result<(), JournalError> {
-        let (told, result) = oneshot::channel();
+        let (sender, result) = oneshot::channel();
         let order = self.inner.order.lock().await;
         let records = {
             let mut index = self.inner.index();
@@ -141,7 +141,7 @@ impl LogStore {
             records
         };
         // The caller may have stopped waiting.
-        let done: Done = Box::new(move |written| drop(told.send(written)));
+        let done: Done = Box::new(move |written| drop(sender.send(written)));
         self.inner.journal.append(records, done).await?;
         drop(order);
         durable(result).await
@@ -150,12 +150,12 @@ impl LogStore {
     async fn read(
         &self,
         range: impl RangeBounds<u64> + Clone,
-        most_bytes: usize,
+        max_bytes: usize,
     ) -> io::Result<Vec<Entry>> {
         loop {
             let (sources, purged) = {
                 let index = self.inner.index();
-                (index.sources(range.clone(), most_bytes), index.purged)
+                (index.sources(range.clone(), max_bytes), index.purged)
             };
             match self.fetch(sources).await {
                 // The entry was purged and its file removed after the index lookup, so retry.
@@ -209,8 +209,8 @@ impl Drop for Inner {
 /// Returns a record of the commit index if that has changed since it was last queued, and clears
 /// the pending flag.
 fn committed_record(index: &mut Index) -> Option<Record> {
-    let waits = std::mem::take(&mut index.committed_waits);
-    waits.then(|| record(index::COMMITTED, &index.committed))
+    let is_pending = std::mem::take(&mut index.is_committed_pending);
+    is_pending.then(|| record(index::COMMITTED, &index.committed))
 }
 
 fn record<T: Codec>(kind: u8, value: &T) -> Record {
@@ -285,7 +285,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut index = self.inner.index();
-        index.committed_waits |= index.committed != committed;
+        index.is_committed_pending |= index.committed != committed;
         index.committed = committed;
         Ok(())
     }
@@ -314,8 +314,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let _order = self.inner.order.lock().await;
         let (append, marks) = {
             let mut index = self.inner.index();
-            if let Some(why) = first.and_then(|first| index.rejection(first)) {
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            if let Some(reason) = first.and_then(|first| index.rejection(first)) {
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
             }
             let mark = committed_record(&mut index);
             let marks = usize::from(mark.is_some());

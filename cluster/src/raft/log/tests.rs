@@ -123,23 +123,23 @@ impl History {
     fn next_change(&mut self) -> Change {
         let now = self.now().clone();
         let term = now.vote.map_or(1, |vote| vote.leader_id.term);
-        let kept = now.entries.len();
+        let stored = now.entries.len();
         match self.rng.random_range(0..10) {
             0 => Change::Vote(Vote::new(term + 1, self.rng.random_range(1..4))),
             1 => Change::Vote(Vote::new_committed(term, 1)),
-            2 if kept > 0 => {
-                let last = self.rng.random_range(0..=kept);
+            2 if stored > 0 => {
+                let last = self.rng.random_range(0..=stored);
                 let before = last.checked_sub(1).map(|at| now.entries[at].log_id);
                 Change::Truncate(before.or(now.purged))
             }
-            3 | 4 if kept > 2 => {
-                let upto = self.rng.random_range(0..kept);
+            3 | 4 if stored > 2 => {
+                let upto = self.rng.random_range(0..stored);
                 Change::Purge(now.entries[upto].log_id)
             }
             // A snapshot from the leader extends beyond the end of the log.
             5 if self.rng.random_bool(0.1) => Change::Purge(log_id(term, now.next() + 3)),
-            6 if kept > 0 => {
-                let upto = self.rng.random_range(0..kept);
+            6 if stored > 0 => {
+                let upto = self.rng.random_range(0..stored);
                 Change::Commit(now.entries[upto].log_id)
             }
             _ => {
@@ -190,9 +190,9 @@ impl History {
             self.expect(&change);
             let result = match &change {
                 Change::Append(entries) => {
-                    let (told, flushed) = TypeConfig::oneshot();
+                    let (sender, flushed) = TypeConfig::oneshot();
                     waiting.push((flushed, self.states.len() - 1));
-                    let callback = IOFlushed::signal(told);
+                    let callback = IOFlushed::signal(sender);
                     store.append(entries.clone(), callback).await
                 }
                 Change::Vote(vote) => store.save_vote(vote).await,
@@ -241,8 +241,8 @@ impl History {
 }
 
 async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), std::io::Error> {
-    let (told, flushed) = TypeConfig::oneshot();
-    store.append(entries, IOFlushed::signal(told)).await?;
+    let (sender, flushed) = TypeConfig::oneshot();
+    store.append(entries, IOFlushed::signal(sender)).await?;
     flushed.await.unwrap()
 }
 

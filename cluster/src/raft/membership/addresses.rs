@@ -19,7 +19,7 @@ use weir_state::{
 };
 
 /// How long an address that a caller announced is passed on to other nodes.
-const HEARD_TIME: Duration = Duration::from_secs(60);
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of addresses that a node passes on. Voters' addresses come first, and five of
 /// those are enough.
@@ -39,11 +39,11 @@ pub struct Location {
 pub(crate) struct Addresses {
     location: Arc<Location>,
     // A blocking mutex: held for short synchronous sections.
-    known: Arc<Mutex<Known>>,
+    book: Arc<Mutex<AddressBook>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct AddressBook {
     /// The address that each caller announced as its own, and when. These are not verified.
     heard: BTreeMap<NodeId, (String, Instant)>,
     found: BTreeMap<NodeId, KnownAddress>,
@@ -65,7 +65,7 @@ impl Addresses {
     pub(crate) fn new(location: Location) -> Self {
         Self {
             location: Arc::new(location),
-            known: Arc::default(),
+            book: Arc::default(),
         }
     }
 
@@ -79,8 +79,8 @@ impl Addresses {
 
     /// Records the address that a caller announces as its own.
     pub(crate) fn heard(&self, node: NodeId, address: String) {
-        let heard = &mut self.known.lock().heard;
-        heard.retain(|_, (_, at)| at.elapsed() < HEARD_TIME);
+        let heard = &mut self.book.lock().heard;
+        heard.retain(|_, (_, at)| at.elapsed() < ANNOUNCEMENT_TTL);
         if address.len() <= MAX_LABEL_BYTES && heard.len() < MAX_MEMBERS {
             heard.insert(node, (address, Instant::now()));
         }
@@ -91,7 +91,7 @@ impl Addresses {
     pub(super) fn found(&self, state: &ClusterState, node: NodeId, address: &str) -> bool {
         let is_change = self.of(state, node).is_none_or(|used| used != address);
         let (address, boot) = (address.to_owned(), boot_of(state, node));
-        let found = &mut self.known.lock().found;
+        let found = &mut self.book.lock().found;
         if found.len() < MAX_MEMBERS || found.contains_key(&node) {
             found.insert(node, KnownAddress { address, boot });
         }
@@ -100,8 +100,8 @@ impl Addresses {
 
     /// Returns the most recent known address of a node.
     pub(crate) fn of(&self, state: &ClusterState, node: NodeId) -> Option<String> {
-        let known = self.known.lock();
-        let found = known.found.get(&node);
+        let book = self.book.lock();
+        let found = book.found.get(&node);
         let found = found.filter(|found| found.boot == boot_of(state, node));
         let listed = state.members.get(&node).map(|member| &member.peer_address);
         found.map(|found| &found.address).or(listed).cloned()
@@ -109,8 +109,8 @@ impl Addresses {
 
     /// Returns the ids of all members, and of all discovered nodes that have not been removed.
     pub(crate) fn nodes(&self, state: &ClusterState) -> BTreeSet<NodeId> {
-        let known = self.known.lock();
-        let found = known.found.keys().filter(|id| !state.removed.contains(id));
+        let book = self.book.lock();
+        let found = book.found.keys().filter(|id| !state.removed.contains(id));
         state.members.keys().chain(found).copied().collect()
     }
 
@@ -122,9 +122,11 @@ impl Addresses {
     ) -> Vec<String> {
         let voters: BTreeSet<NodeId> = voters.collect();
         let mut hints: Vec<_> = voters.iter().filter_map(|id| self.of(state, *id)).collect();
-        let known = self.known.lock();
-        let heard = known.heard.iter();
-        let mut heard: Vec<_> = heard.filter(|it| it.1.1.elapsed() < HEARD_TIME).collect();
+        let book = self.book.lock();
+        let heard = book.heard.iter();
+        let mut heard: Vec<_> = heard
+            .filter(|it| it.1.1.elapsed() < ANNOUNCEMENT_TTL)
+            .collect();
         heard.sort_by_key(|(id, _)| !voters.contains(id));
         hints.extend(heard.into_iter().map(|(_, (address, _))| address.clone()));
         hints.truncate(MAX_HINTS);

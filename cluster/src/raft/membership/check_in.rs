@@ -52,7 +52,7 @@ use super::{
     leader_liveness::quorum_age,
 };
 use crate::raft::{
-    consensus::{IF_LOST, RaftConsensus},
+    consensus::{LOST_MAJORITY_HINT, RaftConsensus},
     state_machine::CommittedState,
 };
 
@@ -66,7 +66,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that knows no other member also waits this long for a leader to call it.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between warnings that too few nodes respond to the check-in.
-const REMINDER: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason why a node may not participate in Raft. The message includes the remedy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -147,20 +147,20 @@ impl RaftConsensus {
                 tracing::info!(?stage, "checked in with the cluster");
                 break;
             }
-            if reminded.elapsed() > REMINDER {
+            if reminded.elapsed() > WARNING_INTERVAL {
                 reminded = Instant::now();
                 let seconds = began.elapsed().as_secs();
                 match stage.restriction().filter(|_| stage != Stage::CheckingIn) {
                     Some(why) => {
                         tracing::warn!(
                             seconds,
-                            "{why}; that requires a majority of the other voters; {IF_LOST}"
+                            "{why}; that requires a majority of the other voters; {LOST_MAJORITY_HINT}"
                         )
                     }
                     None => tracing::warn!(
                         seconds,
                         "this node is waiting for a majority of voters to check in with. If their \
-                         addresses have changed, list one of them in node.seeds; {IF_LOST}"
+                         addresses have changed, list one of them in node.seeds; {LOST_MAJORITY_HINT}"
                     ),
                 }
             }
@@ -196,8 +196,10 @@ impl RaftConsensus {
             Stage::AwaitingLeader(CatchUp::LogLost) => u64::MAX,
             _ => self.metrics().last_log_index.unwrap_or(0),
         };
-        let mut welcomes = self.check_in_with(start, last_log_index, &nodes).await?;
-        let leader = welcomes.iter().find_map(|(id, leads)| leads.then_some(*id));
+        let mut approvals = self.check_in_with(start, last_log_index, &nodes).await?;
+        let leader = approvals
+            .iter()
+            .find_map(|(id, leads)| leads.then_some(*id));
         let verdict = match leader {
             Some(leader) => Some(self.compare_with(leader, &nodes[&leader]).await?),
             None => None,
@@ -215,14 +217,14 @@ impl RaftConsensus {
             };
         }
         match verdict {
-            Some(Verdict::Disputed(_)) => welcomes.retain(|id, _| Some(*id) != leader),
+            Some(Verdict::Disputed(_)) => approvals.retain(|id, _| Some(*id) != leader),
             // If this node had a later term from another history, it would depose the leader.
             Some(Verdict::NoLeader(_) | Verdict::Unreachable) if waited < LEADER_WAIT => {
                 return Ok(stage);
             }
             _ => {}
         }
-        Ok(match self.is_admitted(&welcomes) {
+        Ok(match self.is_admitted(&approvals) {
             true => Stage::Open,
             false => stage,
         })
@@ -237,10 +239,10 @@ impl RaftConsensus {
         let Some(former) = former.filter(|it| is_only_voter && it != self.addresses.own()) else {
             return Ok(());
         };
-        let asked = self
+        let call = self
             .network
             .check_in(node, &former, start, RESPONSE_DEADLINE);
-        match asked.await {
+        match call.await {
             Ok(CheckIn::Outdated { why }) => Err(Barred::Outdated { node, why }),
             _ => Ok(()),
         }
@@ -275,7 +277,7 @@ impl RaftConsensus {
                 format!("node {unknown_voter} counts it among the voters, but is unknown to it");
             Barred::Outdated { node: me, why }
         };
-        let told = async {
+        let notified = async {
             loop {
                 self.removal_notice.heard().await;
                 if let Err(barred) = self.check_in_again(start, &self.known_nodes()).await {
@@ -286,7 +288,7 @@ impl RaftConsensus {
         };
         tokio::select! {
             barred = applied => barred,
-            barred = told => barred,
+            barred = notified => barred,
             barred = forked => barred,
             barred = self.watch_leader(start) => barred,
         }
@@ -296,13 +298,13 @@ impl RaftConsensus {
     /// node can change the voters. A follower waits for a limited time, because the change may
     /// never reach it.
     async fn until_replaced(&self) {
-        let asked = Instant::now();
+        let started = Instant::now();
         loop {
             let metrics = self.metrics();
             let mut voters = metrics.membership_config.membership().voter_ids();
             let votes = voters.any(|id| id == self.me.0);
             let leads = metrics.state == ServerState::Leader;
-            if !votes || (!leads && asked.elapsed() > REPLACEMENT_TIMEOUT) {
+            if !votes || (!leads && started.elapsed() > REPLACEMENT_TIMEOUT) {
                 return;
             }
             sleep(ROUND_PAUSE).await;
@@ -351,18 +353,18 @@ impl RaftConsensus {
             last_log_index,
             ..start.clone()
         };
-        let asked = others.iter().map(|(id, address)| {
-            let answer = self
+        let calls = others.iter().map(|(id, address)| {
+            let response = self
                 .network
                 .check_in(*id, address, &start, RESPONSE_DEADLINE);
-            async move { (*id, answer.await) }
+            async move { (*id, response.await) }
         });
-        let mut welcomes = BTreeMap::new();
-        for (id, answer) in join_all(asked).await {
-            match answer {
+        let mut approvals = BTreeMap::new();
+        for (id, response) in join_all(calls).await {
+            match response {
                 Ok(CheckIn::Welcome { by_leader, version }) => {
                     version.check()?;
-                    welcomes.insert(id, by_leader);
+                    approvals.insert(id, by_leader);
                 }
                 Ok(CheckIn::Removed) => return Err(Barred::Removed { node: self.me }),
                 Ok(CheckIn::Outdated { why }) => {
@@ -371,17 +373,17 @@ impl RaftConsensus {
                 Err(error) => tracing::debug!(node = %id, %error, "no response to the check-in"),
             }
         }
-        Ok(welcomes)
+        Ok(approvals)
     }
 
     /// Returns `true` if the leader or a majority of the voters accepted this node's check-in.
-    fn is_admitted(&self, welcomes: &BTreeMap<NodeId, bool>) -> bool {
-        if welcomes.values().any(|by_leader| *by_leader) {
+    fn is_admitted(&self, approvals: &BTreeMap<NodeId, bool>) -> bool {
+        if approvals.values().any(|by_leader| *by_leader) {
             return true;
         }
         let metrics = self.metrics();
         let voters = metrics.membership_config.membership().get_joint_config();
-        let is_here = |id: &u64| *id == self.me.0 || welcomes.contains_key(&NodeId(*id));
+        let is_here = |id: &u64| *id == self.me.0 || approvals.contains_key(&NodeId(*id));
         let majority = |voters: &BTreeSet<u64>| {
             let here = voters.iter().filter(|id| is_here(id)).count();
             2 * here > voters.len()
@@ -398,10 +400,10 @@ impl RaftConsensus {
         if metrics.state != ServerState::Leader {
             return None;
         }
-        let lately = quorum_age(&metrics).is_some_and(|age| age < self.election_min);
+        let is_recent = quorum_age(&metrics).is_some_and(|age| age < self.election_min);
         // Entries from earlier terms are only known to be applied once one from this term is.
         let term = metrics.last_applied.map(|last| last.leader_id.term);
-        if !lately || term != Some(metrics.current_term) {
+        if !is_recent || term != Some(metrics.current_term) {
             return None;
         }
         let matched = metrics.replication.as_ref()?.get(&node.0);

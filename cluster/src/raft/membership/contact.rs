@@ -36,10 +36,10 @@ impl fmt::Display for FollowerFault {
                 "the node does not apply committed changes; it is receiving a snapshot, or its \
                  disk is full or stalled",
             ),
-            Self::Disputed(why) => write!(
+            Self::Disputed(reason) => write!(
                 f,
                 "the node differs from a leader that may run on an older copy of its data \
-                 directory: {why}"
+                 directory: {reason}"
             ),
         }
     }
@@ -49,11 +49,11 @@ impl fmt::Display for FollowerFault {
 #[derive(Clone, Default)]
 pub(crate) struct Contact {
     // A blocking mutex: held for short synchronous sections.
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<ContactState>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct ContactState {
     /// Id and address of the node that sent the last heartbeat, and the time it arrived.
     caller: Option<(NodeId, String, Instant)>,
     /// This node's current fault as a follower, and the leader that it concerns.
@@ -66,26 +66,26 @@ impl Contact {
     /// Records a heartbeat, whether or not it was accepted. A node without a log, or one that was
     /// down while the voters were replaced, has no other way to find the leader.
     pub(crate) fn called_by(&self, leader: NodeId, address: String) {
-        self.known.lock().caller = Some((leader, address, Instant::now()));
+        self.state.lock().caller = Some((leader, address, Instant::now()));
     }
 
     /// Returns the id and address of the last heartbeat's sender, if it arrived less than `within`
     /// ago.
     pub(crate) fn caller(&self, within: Duration) -> Option<(NodeId, String)> {
-        let (leader, address, at) = self.known.lock().caller.clone()?;
+        let (leader, address, at) = self.state.lock().caller.clone()?;
         (at.elapsed() < within).then_some((leader, address))
     }
 
     /// Sets or clears the follower fault, and returns `true` if it changed.
     pub(crate) fn set_fault(&self, fault: Option<(NodeId, FollowerFault)>) -> bool {
-        let mut known = self.known.lock();
-        let is_change = known.fault != fault;
-        known.fault = fault;
+        let mut state = self.state.lock();
+        let is_change = state.fault != fault;
+        state.fault = fault;
         is_change
     }
 
     pub(crate) fn fault(&self) -> Option<(NodeId, FollowerFault)> {
-        self.known.lock().fault.clone()
+        self.state.lock().fault.clone()
     }
 
     pub(crate) fn fault_with(&self, leader: NodeId) -> Option<FollowerFault> {
@@ -94,7 +94,7 @@ impl Contact {
     }
 
     pub(crate) fn record_complaint(&self, follower: NodeId) {
-        self.known
+        self.state
             .lock()
             .complaints
             .insert(follower, Instant::now());
@@ -102,8 +102,8 @@ impl Contact {
 
     /// Returns the followers that reported less than `within` ago that they cannot call this node.
     pub(crate) fn complainers(&self, within: Duration) -> BTreeSet<NodeId> {
-        let mut known = self.known.lock();
-        known.complaints.retain(|_, at| at.elapsed() < within);
-        known.complaints.keys().copied().collect()
+        let mut state = self.state.lock();
+        state.complaints.retain(|_, at| at.elapsed() < within);
+        state.complaints.keys().copied().collect()
     }
 }

@@ -33,7 +33,7 @@ const FAULT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long voters must name this node as their leader, although it never led, before it concludes
 /// that another process is leading under its id. Voters also do this briefly after a leader
 /// restarts.
-const TWIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of a history comparison after which this node may continue in Raft.
 pub(super) enum Verdict {
@@ -49,7 +49,7 @@ pub(super) enum Verdict {
 
 /// State that the follower loop carries between iterations.
 #[derive(Default)]
-struct Watch {
+struct FollowerState {
     /// The leader that this node cannot reach, and the time of the first failed call.
     failing: Option<(NodeId, Instant)>,
     /// The applied index at which this node is stuck while the leader is ahead, and since when.
@@ -64,17 +64,17 @@ struct Watch {
 impl RaftConsensus {
     /// Runs the follower loop until this node may no longer participate, and returns the reason.
     pub(super) async fn watch_leader(&self, start: &Start) -> Barred {
-        let mut watch = Watch::default();
+        let mut watch = FollowerState::default();
         loop {
             if let Err(barred) = self.watch_once(start, &mut watch).await {
                 return barred;
             }
-            let is_calm = self.may_vote() && watch.failing.is_none();
-            sleep(if is_calm { INTERVAL } else { SHORT_INTERVAL }).await;
+            let is_healthy = self.may_vote() && watch.failing.is_none();
+            sleep(if is_healthy { INTERVAL } else { SHORT_INTERVAL }).await;
         }
     }
 
-    async fn watch_once(&self, start: &Start, watch: &mut Watch) -> Result<(), Barred> {
+    async fn watch_once(&self, start: &Start, watch: &mut FollowerState) -> Result<(), Barred> {
         let announced = self
             .state()
             .borrow()
@@ -112,7 +112,7 @@ impl RaftConsensus {
                 self.contact.set_fault(None);
                 match leader {
                     Some(_) => Ok(()),
-                    None => self.look_for_twin(start, watch).await,
+                    None => self.check_for_duplicate(start, watch).await,
                 }
             }
         }
@@ -123,7 +123,7 @@ impl RaftConsensus {
         &self,
         leader: NodeId,
         address: &str,
-        watch: &mut Watch,
+        watch: &mut FollowerState,
     ) -> Result<Option<FollowerFault>, Barred> {
         let began = Instant::now();
         let failing = watch.failing.take().filter(|(id, _)| *id == leader);
@@ -149,7 +149,7 @@ impl RaftConsensus {
 
     /// Lets this node vote again once it has flushed and applied the whole log of a confirmed
     /// leader. That includes every entry that this node may have acknowledged and then lost.
-    fn finish_catch_up(&self, leader: LeaderStatus, watch: &mut Watch) {
+    fn finish_catch_up(&self, leader: LeaderStatus, watch: &mut FollowerState) {
         if !matches!(self.gate.stage(), Stage::CatchingUp { .. }) {
             return;
         }
@@ -169,7 +169,11 @@ impl RaftConsensus {
 
     /// Checks with the voters whether a copy of this node has started more recently, or is their
     /// leader.
-    async fn look_for_twin(&self, start: &Start, watch: &mut Watch) -> Result<(), Barred> {
+    async fn check_for_duplicate(
+        &self,
+        start: &Start,
+        watch: &mut FollowerState,
+    ) -> Result<(), Barred> {
         let membership = self.metrics().membership_config;
         let mut voters = self.known_nodes();
         voters.retain(|id, _| membership.voter_ids().any(|voter| voter == id.0));
@@ -189,7 +193,7 @@ impl RaftConsensus {
         let is_named = !watch.has_led && verdicts.iter().any(names_me);
         watch.named_since = is_named.then(|| watch.named_since.unwrap_or_else(Instant::now));
         match watch.named_since {
-            Some(since) if since.elapsed() > TWIN_TIMEOUT + self.liveness_limit => {
+            Some(since) if since.elapsed() > DUPLICATE_TIMEOUT + self.liveness_limit => {
                 let why = "another process leads the cluster under its id".into();
                 Err(Barred::Outdated { node: self.me, why })
             }
@@ -215,10 +219,10 @@ impl RaftConsensus {
             applied: self.machine.checkpoint_near(u64::MAX),
             confirm: !self.gate.stage().serves_refs(),
         };
-        let asked = self
+        let call = self
             .network
             .compare(node, address, &history, LEADER_DEADLINE);
-        Ok(match asked.await {
+        Ok(match call.await {
             Ok(Comparison::Same(status)) => {
                 self.clocks.record_leader(status.time);
                 Verdict::Same(status)

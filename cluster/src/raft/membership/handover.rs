@@ -23,7 +23,7 @@ impl RaftConsensus {
         }
         let voters = metrics.membership_config.membership().voter_ids();
         let others: BTreeSet<u64> = voters.filter(|id| *id != self.me.0).collect();
-        if let Some(to) = self.most_current(&others) {
+        if let Some(to) = self.most_up_to_date(&others) {
             self.transfer(to).await;
         }
     }
@@ -32,7 +32,7 @@ impl RaftConsensus {
     /// reject all writes from then on and never call an election, even if no other node can win one.
     pub(crate) async fn hand_over_to(&self, voters: &BTreeSet<u64>) {
         let term = self.metrics().current_term;
-        let Some(to) = self.most_current(voters) else {
+        let Some(to) = self.most_up_to_date(voters) else {
             return;
         };
         self.transfer(to).await;
@@ -51,7 +51,7 @@ impl RaftConsensus {
     }
 
     /// Returns the node among `voters` that has replicated the most of the log.
-    fn most_current(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+    fn most_up_to_date(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.metrics();
         let matched = |id: &&u64| {
             let replication = metrics.replication.as_ref()?;

@@ -165,18 +165,18 @@ impl Observed {
         let last = metrics.last_log_index.unwrap_or(0);
         let state = this.state().borrow().clone();
         let mut caught_up = BTreeSet::from([this.me]);
-        let mut heard_of = BTreeSet::from([this.me]);
+        let mut responsive = BTreeSet::from([this.me]);
         for (id, matched) in metrics.replication.iter().flatten() {
             let behind = last.saturating_sub(matched.as_ref().map_or(0, |log| log.index));
             if is_responsive(&metrics, *id) {
-                heard_of.insert(NodeId(*id));
+                responsive.insert(NodeId(*id));
                 if matched.is_some() && behind <= CAUGHT_UP_ENTRIES {
                     caught_up.insert(NodeId(*id));
                 }
             }
         }
         let silent = state.members.keys().copied();
-        let silent = silent.filter(|id| !heard_of.contains(id)).collect();
+        let silent = silent.filter(|id| !responsive.contains(id)).collect();
         let committed = metrics.cluster_committed.map_or(0, |log| log.index);
         Some(Self {
             state,
@@ -313,8 +313,8 @@ async fn member_to_remove(
     loop_state: &mut LoopState,
 ) -> Option<NodeId> {
     let limit = observed.state.settings.auto_remove_after()?;
-    let looked = loop_state.last_search;
-    let is_due = looked.is_none_or(|at| at.elapsed() >= REMOVAL_INTERVAL);
+    let last_search = loop_state.last_search;
+    let is_due = last_search.is_none_or(|at| at.elapsed() >= REMOVAL_INTERVAL);
     if !is_due || !loop_state.silence.lasts(limit) {
         return None;
     }
@@ -387,8 +387,8 @@ async fn activate(
     let enough = !observed.state.epochs.is_empty()
         || ready.len() >= observed.state.settings.initial_nodes as usize;
     // A rejected proposal also uses a log entry, and a handoff may last for days.
-    let has_room = observed.state.epochs.len() < LIVE_EPOCHS;
-    if ready.is_empty() || !enough || !has_room {
+    let can_add_epoch = observed.state.epochs.len() < LIVE_EPOCHS;
+    if ready.is_empty() || !enough || !can_add_epoch {
         *waiting_since = None;
         return Ok(());
     }

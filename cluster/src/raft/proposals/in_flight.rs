@@ -46,22 +46,22 @@ impl InFlight {
     where
         F: Future<Output = ForwardResponse> + Send + 'static,
     {
-        let (answer, batch) = watch::channel(None);
+        let (sender, batch) = watch::channel(None);
         let (handles, new) = self.enter(proposals, &batch);
         if !new.is_empty() {
             let requests: Vec<_> = new.iter().map(|proposal| proposal.request).collect();
             let (this, writing) = (self.clone(), write(new));
-            let answering = async move {
+            let write_task = async move {
                 let written = writing.await;
                 this.leave(&requests);
-                answer.send_replace(Some(written));
+                sender.send_replace(Some(written));
             };
-            spawn(answering.in_current_span());
+            spawn(write_task.in_current_span());
         }
         let mut responses = Vec::with_capacity(handles.len());
         for handle in handles {
-            match handle.answer().await {
-                Ok(answer) => responses.push(answer),
+            match handle.wait().await {
+                Ok(response) => responses.push(response),
                 Err(failed) => return failed,
             }
         }
@@ -106,11 +106,11 @@ impl InFlight {
 impl ResponseHandle {
     /// Waits for the response to this request. If the whole batch failed, returns the batch's
     /// response as the error.
-    async fn answer(mut self) -> Result<Forwarded, ForwardResponse> {
-        let answered = self.batch.wait_for(Option::is_some).await;
-        match answered.as_deref() {
-            Ok(Some(ForwardResponse::Done(answers))) => {
-                let response = answers.get(self.position).cloned();
+    async fn wait(mut self) -> Result<Forwarded, ForwardResponse> {
+        let received = self.batch.wait_for(Option::is_some).await;
+        match received.as_deref() {
+            Ok(Some(ForwardResponse::Done(outcomes))) => {
+                let response = outcomes.get(self.position).cloned();
                 Ok(response.unwrap_or(Forwarded::Lost))
             }
             Ok(Some(failed)) => Err(failed.clone()),
@@ -147,10 +147,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_copy_is_not_written_and_gets_the_answer_of_the_first() {
         let in_flight = InFlight::default();
-        let (response, answered) = oneshot::channel();
+        let (response, received) = oneshot::channel();
         let first = in_flight.write(vec![proposal(1), proposal(2)], |written| async move {
             assert_eq!(written.len(), 2);
-            answered.await.unwrap()
+            received.await.unwrap()
         });
         // The sender gets no response and times out.
         assert!(timeout(Duration::from_secs(2), first).await.is_err());

@@ -51,7 +51,7 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A queued proposal, and the channel to the caller that is waiting for it.
 pub(crate) struct Pending {
     pub(crate) proposal: Proposal,
-    pub(crate) answer: Waiter<Response>,
+    pub(crate) responder: Waiter<Response>,
     /// The tracing span in which the proposal was made.
     pub(crate) span: Span,
 }
@@ -69,11 +69,11 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Pen
         };
         let batch = gather(first, &mut queued);
         let (this, span) = (Arc::clone(&this), batch_span(&batch));
-        let carrying = async move {
-            carry(&this, batch).await;
+        let sending = async move {
+            send_batch(&this, batch).await;
             drop(permit);
         };
-        spawn(carrying.instrument(span));
+        spawn(sending.instrument(span));
     }
 }
 
@@ -104,10 +104,10 @@ fn gather(first: Pending, queued: &mut mpsc::Receiver<Pending>) -> Vec<Pending> 
 
 /// Sends a batch to the leader, and retries until all its proposals are applied or no caller is
 /// waiting.
-async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
+async fn send_batch(this: &RaftConsensus, mut batch: Vec<Pending>) {
     let mut hint = None;
     loop {
-        batch.retain(|pending| !pending.answer.is_closed());
+        batch.retain(|pending| !pending.responder.is_closed());
         if batch.is_empty() {
             return;
         }
@@ -115,17 +115,17 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
             .iter()
             .map(|pending| pending.proposal.clone())
             .collect();
-        let answer = match hint.take().or_else(|| this.probable_leader()) {
+        let outcome = match hint.take().or_else(|| this.probable_leader()) {
             None => ForwardResponse::NotLeader(None),
             Some(id) if id == this.me.0 => {
                 propose_as_leader(&this.raft, &this.clocks, proposals).await
             }
             Some(id) => match this.network.forward(id, &proposals, LEADER_DEADLINE).await {
-                Ok(answer) => answer,
+                Ok(response) => response,
                 Err(error) => ForwardResponse::Failed(error.to_string()),
             },
         };
-        match answer {
+        match outcome {
             ForwardResponse::Done(responses) => {
                 let mut lost = Vec::new();
                 let last = responses.iter().filter_map(Forwarded::index).max();
@@ -139,7 +139,7 @@ async fn carry(this: &RaftConsensus, mut batch: Vec<Pending>) {
                         Some(Forwarded::Applied { response, .. }) => {
                             // A caller that stopped waiting already knows that the proposal may
                             // have been applied.
-                            let _ = pending.answer.send(Ok(response));
+                            let _ = pending.responder.send(Ok(response));
                         }
                         Some(Forwarded::Lost) | None => lost.push(pending),
                     }
@@ -228,7 +228,7 @@ mod tests {
         let request = RequestId(1);
         Pending {
             proposal: Proposal { request, command },
-            answer: oneshot::channel().0,
+            responder: oneshot::channel().0,
             span: Span::none(),
         }
     }

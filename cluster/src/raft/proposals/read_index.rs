@@ -24,10 +24,10 @@ use crate::raft::{
 };
 
 /// Completes queued read barriers in rounds, until the queue is closed.
-pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Waiter<()>>) {
+pub(crate) async fn run(this: Arc<RaftConsensus>, mut queued: mpsc::Receiver<Waiter<()>>) {
     loop {
         let mut waiters = Vec::new();
-        if asked.recv_many(&mut waiters, QUEUE_LIMIT).await == 0 {
+        if queued.recv_many(&mut waiters, QUEUE_LIMIT).await == 0 {
             return;
         }
         let mut hint = None;
@@ -36,7 +36,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
             if waiters.is_empty() {
                 break;
             }
-            let answer = match hint.take().or_else(|| this.probable_leader()) {
+            let response = match hint.take().or_else(|| this.probable_leader()) {
                 None => ReadIndexResponse::NotLeader(None),
                 Some(id) if id == this.me.0 => {
                     // A leader that is cut off from its voters would otherwise wait for them
@@ -48,11 +48,11 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, mut asked: mpsc::Receiver<Wait
                         })
                 }
                 Some(id) => match this.network.read_index(id, LEADER_DEADLINE).await {
-                    Ok(answer) => answer,
+                    Ok(response) => response,
                     Err(error) => ReadIndexResponse::Failed(error.to_string()),
                 },
             };
-            match answer {
+            match response {
                 ReadIndexResponse::Index(index) => {
                     this.machine.wait_applied(index).await;
                     for waiter in waiters.drain(..) {

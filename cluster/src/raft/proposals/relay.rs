@@ -73,8 +73,8 @@ pub(crate) async fn propose(this: &RaftConsensus, command: Command) -> Response 
     loop {
         if let Some(to) = hint.take().or_else(|| this.probable_leader()) {
             match this.network.forward(to, &proposals, LEADER_DEADLINE).await {
-                Ok(ForwardResponse::Done(answers)) => {
-                    if let Some(Forwarded::Applied { response, .. }) = answers.into_iter().next() {
+                Ok(ForwardResponse::Done(outcomes)) => {
+                    if let Some(Forwarded::Applied { response, .. }) = outcomes.into_iter().next() {
                         catch_up(this, to).await;
                         return response;
                     }

@@ -47,18 +47,18 @@ pub(crate) struct DamagedBase(io::Error);
 /// Writes a new base table. If it is dropped before it is finished, the partial file is removed.
 pub(super) struct BaseWriter {
     table: TableWriter,
-    folder: Scratch,
+    directory: TemporaryFileGuard,
 }
 
 /// A database directory whose temporary file is removed when this value is dropped.
-struct Scratch(RealDisk);
+struct TemporaryFileGuard(RealDisk);
 
 impl Base {
     /// Opens the base table in `dir`, and returns it with the header of its snapshot. Returns
     /// `None` if the file does not exist.
     pub(super) fn open(dir: &Path) -> io::Result<Option<(Self, SnapshotHeader)>> {
         // A crash may have left a temporary file.
-        let directory = Scratch(RealDisk::new(dir));
+        let directory = TemporaryFileGuard(RealDisk::new(dir));
         let table = match directory.0.open(Path::new(NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => Table::open(file?)?,
@@ -89,11 +89,11 @@ impl Base {
         Ok(found)
     }
 
-    /// Calls `visit` with each encoded key and row, starting at the key `least`, until it returns
-    /// `false`.
+    /// Calls `visit` with each encoded key and row, starting at the key `start_key`, until it
+    /// returns `false`.
     pub(super) fn scan(
         &self,
-        least: &[u8],
+        start_key: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
     ) -> io::Result<()> {
         let Some(table) = &self.table else {
@@ -103,7 +103,7 @@ impl Base {
             self.is_damaged.store(true, Ordering::Relaxed);
             io::Error::new(error.kind(), DamagedBase(error))
         };
-        let mut cursor = table.seek(least).map_err(note)?;
+        let mut cursor = table.seek(start_key).map_err(note)?;
         while let Some((key, row)) = cursor.next().map_err(note)?
             && visit(key, row)?
         {}
@@ -122,9 +122,9 @@ impl Base {
 
 impl BaseWriter {
     pub(super) fn create(dir: &Path) -> io::Result<Self> {
-        let folder = Scratch(RealDisk::new(dir));
-        let table = TableWriter::new(folder.0.create(Path::new(TEMPORARY))?);
-        Ok(Self { table, folder })
+        let directory = TemporaryFileGuard(RealDisk::new(dir));
+        let table = TableWriter::new(directory.0.create(Path::new(TEMPORARY))?);
+        Ok(Self { table, directory })
     }
 
     /// Appends rows, which must be in ascending key order.
@@ -145,14 +145,14 @@ impl BaseWriter {
     /// Finishes the file, and durably installs it as the base table of its directory.
     pub(super) fn finish(self, head: &SnapshotHeader) -> io::Result<Base> {
         let table = self.table.finish(&codec::encode(head))?;
-        let folder = &self.folder.0;
-        folder.rename(Path::new(TEMPORARY), Path::new(NAME))?;
-        folder.sync_dir(Path::new(""))?;
+        let directory = &self.directory.0;
+        directory.rename(Path::new(TEMPORARY), Path::new(NAME))?;
+        directory.sync_dir(Path::new(""))?;
         Ok(Base::of(table, head))
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TemporaryFileGuard {
     fn drop(&mut self) {
         // Usually the file does not exist. If the removal fails, the next writer or restart retries
         // it.

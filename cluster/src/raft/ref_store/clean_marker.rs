@@ -42,7 +42,7 @@ pub(crate) struct CleanMarker {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MarkerState {
     /// Directory name of the current database.
-    pub(crate) folder: String,
+    pub(crate) dir_name: String,
     /// The reason why the database cannot be trusted, or `None` if it can.
     pub(crate) distrust: Option<&'static str>,
     /// Number of consecutive attempts to open the database that did not finish.
@@ -73,12 +73,12 @@ impl CleanMarker {
             Err(error) => return Err(error),
         };
         let words: Vec<_> = marker.split(' ').collect();
-        let (folder, boot, attempts) = match words[..] {
-            ["closed", folder] => (folder, &*self.boot, 0),
-            ["open", folder, boot] => (folder, boot, 0),
+        let (dir_name, boot, attempts) = match words[..] {
+            ["closed", dir_name] => (dir_name, &*self.boot, 0),
+            ["open", dir_name, boot] => (dir_name, boot, 0),
             // A count that is not a number was not written by Weir, so it causes a rebuild.
-            ["opening", folder, boot, attempts] => {
-                (folder, boot, attempts.parse().unwrap_or(u32::MAX))
+            ["opening", dir_name, boot, attempts] => {
+                (dir_name, boot, attempts.parse().unwrap_or(u32::MAX))
             }
             _ => return Ok(None),
         };
@@ -89,9 +89,9 @@ impl CleanMarker {
         } else {
             None
         };
-        let folder = folder.to_owned();
+        let dir_name = dir_name.to_owned();
         Ok(Some(MarkerState {
-            folder,
+            dir_name,
             distrust,
             attempts,
         }))
@@ -99,16 +99,16 @@ impl CleanMarker {
 
     /// Marks the database as being opened, with an attempt count one higher than in `state`.
     pub(crate) fn set_opening(&self, state: &MarkerState) -> io::Result<()> {
-        let (folder, attempts) = (&state.folder, state.attempts.saturating_add(1));
-        self.set(&format!("opening {folder} {} {attempts}", self.boot))
+        let (dir_name, attempts) = (&state.dir_name, state.attempts.saturating_add(1));
+        self.set(&format!("opening {dir_name} {} {attempts}", self.boot))
     }
 
-    pub(crate) fn set_open(&self, folder: &str) -> io::Result<()> {
-        self.set(&format!("open {folder} {}", self.boot))
+    pub(crate) fn set_open(&self, dir_name: &str) -> io::Result<()> {
+        self.set(&format!("open {dir_name} {}", self.boot))
     }
 
-    pub(crate) fn set_closed(&self, folder: &str) -> io::Result<()> {
-        self.set(&format!("closed {folder}"))
+    pub(crate) fn set_closed(&self, dir_name: &str) -> io::Result<()> {
+        self.set(&format!("closed {dir_name}"))
     }
 
     /// Writes the marker durably, because a stale marker could make a damaged database look clean.
@@ -136,7 +136,7 @@ mod tests {
                 .read()
                 .unwrap()
                 .expect("nothing says how it was left");
-            assert_eq!(state.folder, "rows-1");
+            assert_eq!(state.dir_name, "rows-1");
             state.distrust.is_none()
         };
         assert_eq!(marker.read().unwrap(), None, "no mark at all");

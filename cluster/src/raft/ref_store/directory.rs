@@ -39,7 +39,7 @@ impl RefStoreDirectory {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let marker = CleanMarker::new(dir);
-        let current = marker.read()?.map(|state| state.folder);
+        let current = marker.read()?.map(|state| state.dir_name);
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name.starts_with(PREFIX) && Some(&name) != current.as_ref() {
@@ -55,21 +55,21 @@ impl RefStoreDirectory {
         let Some(state) = self.marker.read()? else {
             return Ok(None);
         };
-        let folder = self.folder(state.folder.clone());
-        if !folder.path().exists() {
+        let database_dir = self.database_dir(state.dir_name.clone());
+        if !database_dir.path().exists() {
             return Ok(None);
         }
         if let Some(distrust) = state.distrust {
             tracing::warn!(
-                dir = %folder.path().display(),
+                dir = %database_dir.path().display(),
                 distrust,
                 "applied state cannot be trusted; rebuilding it"
             );
             return Ok(None);
         }
         self.marker.set_opening(&state)?;
-        let dir = folder.path();
-        match open_rows(folder) {
+        let dir = database_dir.path();
+        match open_rows(database_dir) {
             Ok(rows) => {
                 rows.make_current()?;
                 Ok(Some(rows))
@@ -87,7 +87,7 @@ impl RefStoreDirectory {
 
     pub(super) fn create_current(&self) -> io::Result<SledRefStore> {
         if let Some(state) = self.marker.read()? {
-            remove(&self.folder(state.folder).path())?;
+            remove(&self.database_dir(state.dir_name).path())?;
         }
         let rows = self.create_empty()?;
         rows.make_current()?;
@@ -98,7 +98,7 @@ impl RefStoreDirectory {
     /// time, regardless of the number of refs. Fails if there is no readable base table.
     fn create_over_base(&self) -> io::Result<SledRefStore> {
         let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
-        let (old, new) = (self.dir.join(state.folder), self.new_directory());
+        let (old, new) = (self.dir.join(state.dir_name), self.new_directory());
         fs::create_dir(new.path())?;
         fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
         File::open(new.path())?.sync_all()?;
@@ -113,10 +113,10 @@ impl RefStoreDirectory {
     }
 
     fn new_directory(&self) -> DatabaseDir {
-        self.folder(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
+        self.database_dir(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
     }
 
-    fn folder(&self, name: String) -> DatabaseDir {
+    fn database_dir(&self, name: String) -> DatabaseDir {
         DatabaseDir {
             dir: self.dir.clone(),
             name,
@@ -146,10 +146,10 @@ impl RowStores for RefStoreDirectory {
     }
 }
 
-fn open_rows(folder: DatabaseDir) -> io::Result<SledRefStore> {
+fn open_rows(database_dir: DatabaseDir) -> io::Result<SledRefStore> {
     // Recovery of a damaged file may panic (sled issue 1387). Where a panic
     // ends the process instead, the next start sees it by the marker.
-    let opened = catch_unwind(AssertUnwindSafe(|| SledRefStore::open(folder)));
+    let opened = catch_unwind(AssertUnwindSafe(|| SledRefStore::open(database_dir)));
     opened.unwrap_or_else(|_| Err(io::Error::other("opening it panicked")))
 }
 
@@ -173,7 +173,7 @@ impl Drop for DatabaseDir {
     fn drop(&mut self) {
         // If the marker cannot be read, leave the decision to the next start.
         if let Ok(Some(state)) = self.marker.read()
-            && state.folder != self.name
+            && state.dir_name != self.name
             && let Err(error) = remove(&self.path())
         {
             tracing::warn!(%error, "old applied state stays until the next start");

@@ -165,18 +165,18 @@ impl RowStore for MemoryRefStore {
         Ok(())
     }
 
-    fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
+    fn refs_after(&self, after: Option<&RefKey>, limit: usize) -> io::Result<Vec<(RefKey, Ref)>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.content.lock();
         let page = applied.refs.range::<RefKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, row)| (key.clone(), row.clone()));
-        Ok(page.take(most).collect())
+        Ok(page.take(limit).collect())
     }
 
     fn records_after(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> io::Result<Vec<(RecordKey, Record)>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let applied = self.content.lock();
@@ -184,7 +184,7 @@ impl RowStore for MemoryRefStore {
             .records
             .range::<RecordKey, _>((from, Bound::Unbounded));
         let page = page.map(|(key, record)| (key.clone(), record.clone()));
-        Ok(page.take(most).collect())
+        Ok(page.take(limit).collect())
     }
 
     fn verify(&self) -> io::Result<()> {
@@ -195,7 +195,7 @@ impl RowStore for MemoryRefStore {
         false
     }
 
-    fn gains_by(&self, _: &Position) -> io::Result<bool> {
+    fn should_compact(&self, _: &Position) -> io::Result<bool> {
         Ok(false)
     }
 

@@ -101,28 +101,28 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
     /// of refs.
     fn make_current(&self) -> io::Result<()>;
 
-    /// Returns up to `most` refs whose keys follow `after`, in key order.
-    fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>>;
+    /// Returns up to `limit` refs whose keys follow `after`, in key order.
+    fn refs_after(&self, after: Option<&RefKey>, limit: usize) -> io::Result<Vec<(RefKey, Ref)>>;
 
-    /// Returns up to `most` records whose keys follow `after`, in key order.
+    /// Returns up to `limit` records whose keys follow `after`, in key order.
     fn records_after(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> io::Result<Vec<(RecordKey, Record)>>;
 
-    /// Returns up to `most` rows whose keys follow `after`: first the refs, then the records. Only
+    /// Returns up to `limit` rows whose keys follow `after`: first the refs, then the records. Only
     /// an empty page marks the end.
-    fn rows_after(&self, after: Option<&RowKey>, most: usize) -> io::Result<Vec<(RowKey, Row)>> {
+    fn rows_after(&self, after: Option<&RowKey>, limit: usize) -> io::Result<Vec<(RowKey, Row)>> {
         let (refs, after) = match after {
-            None => (self.refs_after(None, most)?, None),
-            Some(RowKey::Ref(key)) => (self.refs_after(Some(key), most)?, None),
+            None => (self.refs_after(None, limit)?, None),
+            Some(RowKey::Ref(key)) => (self.refs_after(Some(key), limit)?, None),
             Some(RowKey::Record(key)) => (Vec::new(), Some(key)),
         };
         if !refs.is_empty() {
             return Ok(refs.into_iter().map(Row::of_ref).collect());
         }
-        let records = self.records_after(after, most.min(RECORDS_PER_FRAME))?;
+        let records = self.records_after(after, limit.min(RECORDS_PER_FRAME))?;
         Ok(records.into_iter().map(Row::of_record).collect())
     }
 
@@ -134,7 +134,7 @@ pub(crate) trait RowStore: RefRows + Send + Sync {
 
     /// Returns `true` if a snapshot at this position is usable for [`Self::compact`], and
     /// compacting would be useful.
-    fn gains_by(&self, snapshot: &Position) -> io::Result<bool>;
+    fn should_compact(&self, snapshot: &Position) -> io::Result<bool>;
 
     /// Replaces the changes up to a snapshot with that snapshot's refs. Concurrent reads and writes
     /// continue and see no difference. Only one compaction may run at a time.

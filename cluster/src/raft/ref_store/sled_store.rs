@@ -69,19 +69,19 @@ pub(super) struct SledRefStore {
     db_file: File,
     /// The database's directory. It is dropped last, so that its files are closed before they are
     /// removed.
-    folder: DatabaseDir,
+    directory: DatabaseDir,
 }
 
 impl SledRefStore {
     /// Opens the database in a directory. If sled is still empty, it is initialized from the base
     /// table.
-    pub(super) fn open(folder: DatabaseDir) -> io::Result<Self> {
+    pub(super) fn open(directory: DatabaseDir) -> io::Result<Self> {
         let db = sled::Config::new()
-            .path(folder.path())
+            .path(directory.path())
             .cache_capacity(memory::scaled(CACHE_BYTES) as u64)
             .flush_every_ms(Some(1_000))
             .open()?;
-        let (base, head) = Base::open(&folder.path())?.unzip();
+        let (base, head) = Base::open(&directory.path())?.unzip();
         let rows = Self {
             base: RwLock::new(Arc::new(base.unwrap_or_default())),
             filling: Mutex::default(),
@@ -91,8 +91,8 @@ impl SledRefStore {
             recent: db.open_tree("recent")?,
             meta: db.open_tree("meta")?,
             db,
-            db_file: File::open(folder.path().join("db"))?,
-            folder,
+            db_file: File::open(directory.path().join("db"))?,
+            directory,
         };
         if let Some(head) = head.filter(|_| rows.meta.is_empty() && rows.changes.is_empty()) {
             rows.begin_at(&head)?;
@@ -162,11 +162,12 @@ impl SledRefStore {
         change.map_or_else(|| base.get(key), |change| decode_change(&change))
     }
 
-    /// Returns the first `most` rows in a range of encoded keys, merging the base with the changes.
+    /// Returns the first `limit` rows in a range of encoded keys, merging the base with the
+    /// changes.
     fn page<K, V: Codec>(
         &self,
         keys: Range<&[u8]>,
-        most: usize,
+        limit: usize,
         decode_key: fn(&[u8]) -> io::Result<K>,
     ) -> io::Result<Vec<(K, V)>> {
         let base = self.base.read();
@@ -177,7 +178,7 @@ impl SledRefStore {
         // it.
         let mut merge = |old: Option<(&[u8], &[u8])>| -> io::Result<bool> {
             let mut unchanged = old;
-            while page.len() < most
+            while page.len() < limit
                 && let Some((key, change)) =
                     next.take_if(|(key, _)| old.is_none_or(|(old, _)| &key[..] <= old))
             {
@@ -187,10 +188,10 @@ impl SledRefStore {
                 }
                 next = changes.next().transpose()?;
             }
-            if let Some((key, row)) = unchanged.filter(|_| page.len() < most) {
+            if let Some((key, row)) = unchanged.filter(|_| page.len() < limit) {
                 page.push((decode_key(key)?, decode(row)?));
             }
-            Ok(page.len() < most)
+            Ok(page.len() < limit)
         };
         base.scan(keys.start, |key, row| {
             Ok(key < keys.end && merge(Some((key, row)))?)
@@ -202,7 +203,7 @@ impl SledRefStore {
     /// Takes the writer of the first base table, or creates it.
     fn take_filling(&self) -> io::Result<BaseWriter> {
         let begun = self.filling.lock().take();
-        begun.map_or_else(|| BaseWriter::create(&self.folder.path()), Ok)
+        begun.map_or_else(|| BaseWriter::create(&self.directory.path()), Ok)
     }
 
     /// Runs one step of a compaction, or fails if the database has been closed.
@@ -289,23 +290,23 @@ impl RowStore for SledRefStore {
     }
 
     fn make_current(&self) -> io::Result<()> {
-        self.folder.make_current()
+        self.directory.make_current()
     }
 
-    fn refs_after(&self, after: Option<&RefKey>, most: usize) -> io::Result<Vec<(RefKey, Ref)>> {
-        let least = after.map_or_else(Vec::new, |key| [encode_key(key), vec![0]].concat());
-        self.page(&least[..]..&[RECORDS], most, decode_key)
+    fn refs_after(&self, after: Option<&RefKey>, limit: usize) -> io::Result<Vec<(RefKey, Ref)>> {
+        let start_key = after.map_or_else(Vec::new, |key| [encode_key(key), vec![0]].concat());
+        self.page(&start_key[..]..&[RECORDS], limit, decode_key)
     }
 
     fn records_after(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> io::Result<Vec<(RecordKey, Record)>> {
-        let least = after.map_or(vec![RECORDS], |key| {
+        let start_key = after.map_or(vec![RECORDS], |key| {
             [encode_record_key(key), vec![0]].concat()
         });
-        self.page(&least[..]..&[RECORDS + 1], most, decode_record_key)
+        self.page(&start_key[..]..&[RECORDS + 1], limit, decode_record_key)
     }
 
     fn verify(&self) -> io::Result<()> {
@@ -317,7 +318,7 @@ impl RowStore for SledRefStore {
         self.base.read().is_damaged()
     }
 
-    fn gains_by(&self, snapshot: &Position) -> io::Result<bool> {
+    fn should_compact(&self, snapshot: &Position) -> io::Result<bool> {
         let base = self.base.read();
         let oldest = base.index + u64::from(!base.is_damaged());
         Ok((oldest..=self.position()?.index()).contains(&snapshot.index()))
@@ -325,9 +326,9 @@ impl RowStore for SledRefStore {
 
     fn compact(&self, head: &SnapshotHeader, refs: Reader) -> io::Result<()> {
         let mut throttle = Throttle::start();
-        let mut writer = BaseWriter::create(&self.folder.path())?;
-        for lot in refs {
-            self.while_open(|| writer.extend(&lot?))?;
+        let mut writer = BaseWriter::create(&self.directory.path())?;
+        for frame in refs {
+            self.while_open(|| writer.extend(&frame?))?;
             throttle.rest();
         }
         let new = Arc::new(self.while_open(|| writer.finish(head))?);
@@ -345,7 +346,7 @@ impl RowStore for SledRefStore {
     fn close(&self) -> io::Result<()> {
         *self.is_closed.lock() = true;
         self.db.flush()?;
-        self.folder.close()
+        self.directory.close()
     }
 }
 

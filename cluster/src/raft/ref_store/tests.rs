@@ -66,7 +66,7 @@ fn open(dir: &Path) -> (RefStoreDirectory, Arc<dyn RowStore>) {
 }
 
 /// Returns the names of the database directories in `dir`.
-fn folders(dir: &Path) -> Vec<String> {
+fn database_dirs(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name != "current").collect()
@@ -88,7 +88,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
         // Dropping the database flushes it to its files.
         drop(rows);
         if let Some(text) = text {
-            let [rows] = &folders(dir.path())[..] else {
+            let [rows] = &database_dirs(dir.path())[..] else {
                 panic!("not one folder of rows");
             };
             let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
@@ -99,7 +99,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
         let expected = if is_trusted { 7 } else { 0 };
         assert_eq!(rows.position().unwrap().index(), expected, "{text:?}");
         assert_eq!(rows.get(&key(7)).unwrap().is_some(), is_trusted, "{text:?}");
-        assert_eq!(folders(dir.path()).len(), 1, "{text:?}");
+        assert_eq!(database_dirs(dir.path()).len(), 1, "{text:?}");
     }
 }
 
@@ -194,7 +194,7 @@ fn a_reader_never_misses_a_row_that_is_there_before_and_after_a_takeover() {
     });
     let rows = counts.into_inner().unwrap();
     assert_eq!(rows.get(&key(3)).unwrap().unwrap().revision, 5_003);
-    assert_eq!(folders(dir.path()).len(), 1, "old rows are left");
+    assert_eq!(database_dirs(dir.path()).len(), 1, "old rows are left");
 }
 
 #[test]
@@ -228,15 +228,15 @@ fn rows_that_do_not_take_over_leave_nothing_and_the_old_ones_stay() {
     create_spare
         .fill(vec![Row::of_ref((key(8), row(8)))])
         .unwrap();
-    assert_eq!(folders(dir.path()).len(), 2);
+    assert_eq!(database_dirs(dir.path()).len(), 2);
     drop(create_spare);
-    assert_eq!(folders(dir.path()).len(), 1);
+    assert_eq!(database_dirs(dir.path()).len(), 1);
     // The process may also exit before it removes an old database.
     fs::create_dir(dir.path().join("rows-1")).unwrap();
     drop(rows);
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap().index(), 7);
-    assert_eq!(folders(dir.path()).len(), 1);
+    assert_eq!(database_dirs(dir.path()).len(), 1);
     // A database that became current before it was complete looks like that of a new node.
     let torn = directory.create_spare().unwrap();
     torn.fill(vec![Row::of_ref((key(8), row(8)))]).unwrap();
@@ -258,10 +258,10 @@ fn compact(rows: &dyn RowStore, index: u64, refs: &BTreeMap<RefKey, Ref>) {
         writer.push(Row::of_ref((key, row))).unwrap();
     }
     let file = snapshots.publish(&head.position, writer.finish().unwrap());
-    assert!(rows.gains_by(&head.position).unwrap());
+    assert!(rows.should_compact(&head.position).unwrap());
     rows.compact(&head, snapshots.read(&file.unwrap()).unwrap().1)
         .unwrap();
-    assert!(!rows.gains_by(&head.position).unwrap());
+    assert!(!rows.should_compact(&head.position).unwrap());
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
             }
             for _ in 0..50 {
                 index += 1;
-                let [changed, asked] = [(); 2].map(|()| key(random.random_range(0..KEYS)));
+                let [changed, queried] = [(); 2].map(|()| key(random.random_range(0..KEYS)));
                 let new = random.random_bool(0.6).then(|| row(index));
                 model.remove(&changed);
                 model.extend(new.clone().map(|new| (changed.clone(), new)));
@@ -291,11 +291,11 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
                 };
                 rows.write(&batch, &position(index)).unwrap();
 
-                assert_eq!(rows.get(&asked).unwrap().as_ref(), model.get(&asked));
-                let most = random.random_range(0..20);
-                let behind = model.clone().into_iter().filter(|(key, _)| *key > asked);
-                let expected = Vec::from_iter(behind.take(most));
-                assert_eq!(rows.refs_after(Some(&asked), most).unwrap(), expected);
+                assert_eq!(rows.get(&queried).unwrap().as_ref(), model.get(&queried));
+                let limit = random.random_range(0..20);
+                let behind = model.clone().into_iter().filter(|(key, _)| *key > queried);
+                let expected = Vec::from_iter(behind.take(limit));
+                assert_eq!(rows.refs_after(Some(&queried), limit).unwrap(), expected);
             }
         });
     }
@@ -306,7 +306,7 @@ fn rows_read_like_a_map_while_they_are_changed_and_compacted() {
         Vec::from_iter(model)
     );
     assert!(
-        !rows.gains_by(&position(index + 1)).unwrap(),
+        !rows.should_compact(&position(index + 1)).unwrap(),
         "it is ahead of the rows"
     );
 }
@@ -318,7 +318,7 @@ fn a_power_cut_leaves_the_base_and_a_lost_base_leaves_nothing() {
     (1..=2).for_each(|index| set(&*rows, index));
     compact(&*rows, 1, &[(key(1), row(1))].into());
     drop(rows);
-    let marker = format!("open {} another-boot", folders(dir.path())[0]);
+    let marker = format!("open {} another-boot", database_dirs(dir.path())[0]);
     fs::write(dir.path().join("current"), marker).unwrap();
     let (_, rows) = open(dir.path());
     assert_eq!(rows.position().unwrap(), position(1));
@@ -326,10 +326,10 @@ fn a_power_cut_leaves_the_base_and_a_lost_base_leaves_nothing() {
 
     set(&*rows, 2);
     drop(rows);
-    let [folder] = &folders(dir.path())[..] else {
+    let [dir_name] = &database_dirs(dir.path())[..] else {
         panic!("not one folder of rows")
     };
-    fs::remove_file(dir.path().join(folder).join(base::NAME)).unwrap();
+    fs::remove_file(dir.path().join(dir_name).join(base::NAME)).unwrap();
     let (_, rows) = open(dir.path());
     assert_eq!(
         rows.position().unwrap().index(),

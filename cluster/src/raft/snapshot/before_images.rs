@@ -39,15 +39,15 @@ pub(crate) struct SnapshotStart {
 }
 
 impl MachineState {
-    /// Starts a snapshot build. If one is already running, cancels it when `instead` is set and
-    /// returns `None` otherwise. Also returns `None` while the ref store is being rebuilt.
-    pub(crate) fn begin(&self, instead: bool) -> Option<SnapshotStart> {
+    /// Starts a snapshot build. If one is already running, cancels it when `cancel_running` is set
+    /// and returns `None` otherwise. Also returns `None` while the ref store is being rebuilt.
+    pub(crate) fn begin(&self, cancel_running: bool) -> Option<SnapshotStart> {
         // No entry is applied while this lock is held, so everything below is from one log
         // position.
         let applied = self.applied_state();
         let applied = applied.as_ref()?;
         let mut before_images = self.before_images();
-        if before_images.is_some() && !instead {
+        if before_images.is_some() && !cancel_running {
             return None;
         }
         let id = entropy::random();

@@ -35,10 +35,10 @@ impl StateMachine {
     pub(crate) async fn repair_snapshot(&self) -> io::Result<bool> {
         let snapshots = self.snapshots().clone();
         let reading = blocking::run(move || snapshots.find_damage());
-        let Some(find_damage) = reading.await.map_err(io::Error::other)?? else {
+        let Some(damage) = reading.await.map_err(io::Error::other)?? else {
             return Ok(false);
         };
-        tracing::warn!(error = %find_damage, "the newest snapshot is damaged; making another");
+        tracing::warn!(error = %damage, "the newest snapshot is damaged; making another");
         let machine = self.clone();
         let beginning = blocking::run(move || machine.idle_builder());
         match beginning.await.map_err(io::Error::other)? {

@@ -61,9 +61,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     self.rebuild(first, last).await?
                 }
             };
-            for (responder, answer) in responders.into_iter().zip(responses) {
+            for (responder, response) in responders.into_iter().zip(responses) {
                 if let Some(responder) = responder {
-                    responder.send(answer);
+                    responder.send(response);
                 }
             }
         }

@@ -96,8 +96,8 @@ impl AppliedState {
             let (head, refs) = snapshots.read(&file)?;
             let path = file.path.display();
             tracing::info!(%path, "applied state is restored from a snapshot");
-            for lot in refs {
-                rows.fill(lot?)?;
+            for frame in refs {
+                rows.fill(frame?)?;
             }
             rows.finish(&head)?;
         }

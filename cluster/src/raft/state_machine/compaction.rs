@@ -15,7 +15,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 impl StateMachine {
     /// Verifies the ref store once, and then compacts it whenever that is due. Runs until Raft
     /// stops.
-    pub(crate) async fn keep_compact(self, task: Task) {
+    pub(crate) async fn run_compaction(self, task: Task) {
         if let Some(rows) = self.shared.rows()
             && let Ok(Err(error)) = blocking::run(move || rows.verify()).await
         {
@@ -46,7 +46,7 @@ impl StateMachine {
         };
         let snapshots = self.snapshots();
         let outcome = snapshots.newest().and_then(|newest| match newest {
-            Some((file, head)) if rows.gains_by(&head.position)? => {
+            Some((file, head)) if rows.should_compact(&head.position)? => {
                 if snapshots.disk().free_bytes()? < file.len + APPLY_HEADROOM_BYTES {
                     return Err(io::ErrorKind::StorageFull.into());
                 }

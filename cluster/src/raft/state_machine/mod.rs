@@ -195,14 +195,14 @@ impl StateMachine {
         self.shared.publish_state(index, &Arc::new(state));
     }
 
-    /// Returns up to `most` refs whose keys follow `after`. Blocks.
+    /// Returns up to `limit` refs whose keys follow `after`. Blocks.
     pub(crate) fn refs_after(
         &self,
         after: Option<&RefKey>,
-        most: usize,
+        limit: usize,
     ) -> io::Result<Vec<(RefKey, Ref)>> {
         let rows = self.shared.rows().ok_or_else(being_rebuilt)?;
-        let page = rows.refs_after(after, most);
+        let page = rows.refs_after(after, limit);
         page.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 
@@ -212,14 +212,14 @@ impl StateMachine {
         record.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 
-    /// Returns up to `most` records whose keys follow `after`. Blocks.
+    /// Returns up to `limit` records whose keys follow `after`. Blocks.
     pub(crate) fn records_after(
         &self,
         after: Option<&RecordKey>,
-        most: usize,
+        limit: usize,
     ) -> io::Result<Vec<(RecordKey, Record)>> {
         let rows = self.shared.rows().ok_or_else(being_rebuilt)?;
-        let page = rows.records_after(after, most);
+        let page = rows.records_after(after, limit);
         page.inspect_err(|_| self.shared.compaction_due.notify_one())
     }
 

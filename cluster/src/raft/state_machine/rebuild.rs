@@ -76,19 +76,19 @@ impl StateMachine {
             let in_order = in_order.take_while(|(entry, index)| entry.log_id.index == *index);
             let count = in_order.take(BATCH_ENTRIES).count();
             if count == 0 {
-                let why = format!("entry {next} is in no snapshot and not in the journal");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+                let reason = format!("entry {next} is in no snapshot and not in the journal");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
             entries.truncate(count);
-            let answered = entries.iter().filter(|entry| entry.log_id.index < first);
-            let answered = answered.count();
+            let already_applied = entries.iter().filter(|entry| entry.log_id.index < first);
+            let already_applied = already_applied.count();
             let applying = move || {
                 let responses = applied.apply(entries, |_| Ok(()));
                 responses.map(|responses| (applied, responses))
             };
             let more;
             (applied, more) = blocking::run(applying).await.map_err(io::Error::other)??;
-            responses.extend(more.into_iter().skip(answered));
+            responses.extend(more.into_iter().skip(already_applied));
         }
         tracing::info!(applied = last, "applied state is rebuilt");
         let shared = Arc::clone(&self.shared);

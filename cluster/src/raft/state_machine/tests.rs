@@ -481,8 +481,8 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
     node.snapshot().await;
     node.set(3, 2).await;
     node.machine().compact().unwrap();
-    let folders = std::fs::read_dir(node.dir.path().join("state")).unwrap();
-    let mut tables = folders.map(|entry| entry.unwrap().path().join("refs.table"));
+    let directories = std::fs::read_dir(node.dir.path().join("state")).unwrap();
+    let mut tables = directories.map(|entry| entry.unwrap().path().join("refs.table"));
     let table = tables.find(|path| path.exists()).unwrap();
     let mut bytes = std::fs::read(&table).unwrap();
     bytes[15] ^= 1;
@@ -493,7 +493,7 @@ async fn a_damaged_table_is_no_miss_and_is_made_anew_from_the_snapshot() {
     tokio::spawn(
         node.machine()
             .clone()
-            .keep_compact(Task::new("ref-compaction")),
+            .run_compaction(Task::new("ref-compaction")),
     );
     assert_eq!(node.snapshot().await.meta.last_log_id, Some(log_id(3)));
     assert_eq!(node.rows(), revisions(&[(1, 2), (2, 3)]));

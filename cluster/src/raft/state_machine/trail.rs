@@ -14,7 +14,7 @@ use crate::raft::{codec, ref_store::Position, types::Entry};
 
 /// Maximum number of retained checkpoints, which take 256 KiB. A follower that is further behind is
 /// compared once it has caught up.
-const CHECKPOINTS: usize = 8_192;
+const MAX_CHECKPOINTS: usize = 8_192;
 
 /// The id of an applied entry, and the checksum of the log up to that entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl Trail {
             if self.last().is_some_and(|last| last.index + 1 != next.index) {
                 self.0.clear();
             }
-            if self.0.len() == CHECKPOINTS {
+            if self.0.len() == MAX_CHECKPOINTS {
                 self.0.pop_front();
             }
             self.0.push_back(*next);
@@ -101,7 +101,7 @@ mod tests {
         let mut trail = Trail::default();
         let nearest = |trail: &Trail, index| trail.nearest(index).map(|found| found.index);
         assert_eq!(nearest(&trail, 0), None);
-        let end = 10 + CHECKPOINTS as u64;
+        let end = 10 + MAX_CHECKPOINTS as u64;
         trail.extend(&checkpoints(0..end));
         let found = [3, 10, 500, end + 7].map(|index| nearest(&trail, index));
         assert_eq!(found, [10, 10, 500, end - 1].map(Some));

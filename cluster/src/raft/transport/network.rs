@@ -120,10 +120,10 @@ impl Network {
         deadline: Duration,
     ) -> Result<CheckIn, Error> {
         let message = check_in_message(self.shared.nodes.me, start);
-        let asked = self.send(to.0, address, deadline, message, |channel, request| async {
+        let call = self.send(to.0, address, deadline, message, |channel, request| async {
             PeerClient::new(channel).check_in(request).await
         });
-        Ok(check_in_answer(asked.await?))
+        Ok(check_in_answer(call.await?))
     }
 
     /// Sends this node's history to another node for comparison, even while the gate is closed.
@@ -136,26 +136,26 @@ impl Network {
         deadline: Duration,
     ) -> Result<Comparison, Error> {
         let data = codec::encode(history).into();
-        let asked = self.send(
+        let call = self.send(
             to.0,
             address,
             deadline,
             Message { data },
             |channel, request| async { client(channel).compare(request).await },
         );
-        codec::decode(&asked.await?.data)
+        codec::decode(&call.await?.data)
     }
 
     /// Fetches a member's status report.
     pub(crate) async fn report(&self, to: NodeId, deadline: Duration) -> Result<Report, Error> {
-        let asked = self.send(
+        let call = self.send(
             to.0,
             "",
             deadline,
             ReportRequest {},
             |channel, request| async { PeerClient::new(channel).report(request).await },
         );
-        Ok(report_of(asked.await?))
+        Ok(report_of(call.await?))
     }
 
     /// Forwards proposals to the presumed leader.
@@ -195,10 +195,10 @@ impl Network {
         deadline: Duration,
     ) -> Result<CommittedState, Error> {
         let nothing = Empty::new();
-        let ask = |mut peer: RaftClient<Channel>, message| async move {
+        let fetch = |mut peer: RaftClient<Channel>, message| async move {
             peer.agreed_state(message).await
         };
-        self.call(from, "", deadline, &nothing, ask).await
+        self.call(from, "", deadline, &nothing, fetch).await
     }
 
     /// Returns the link to a node at its current address, falling back to `first_address`.
@@ -266,10 +266,13 @@ impl Network {
     /// Fails unless `holds` is true for the gate's current stage.
     pub(crate) fn require(&self, holds: impl Fn(Stage) -> bool) -> Result<(), Error> {
         let nodes = &self.shared.nodes;
-        nodes.gate.require(holds).map_err(|why| Error::Unreachable {
-            node: nodes.me,
-            cause: why.into(),
-        })
+        nodes
+            .gate
+            .require(holds)
+            .map_err(|reason| Error::Unreachable {
+                node: nodes.me,
+                cause: reason.into(),
+            })
     }
 
     /// Sends a message over the connection to node `to`, and fails if there is no response within

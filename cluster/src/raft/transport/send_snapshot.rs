@@ -43,15 +43,15 @@ impl Peer {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let SnapshotData::Own(kept) = snapshot.snapshot else {
+        let SnapshotData::Own(stored) = snapshot.snapshot else {
             let error = io::Error::other("only a snapshot that this node made can be sent");
             return Err(StreamingError::Network(NetworkError::new(&error)));
         };
         let (blocks, to_send) = mpsc::channel(BLOCKS_AHEAD);
         let snapshots = &self.network.shared.nodes.snapshots;
-        let len = kept.len;
+        let len = stored.len;
         let opening = snapshots.clone();
-        let file = blocking::run(move || opening.open_file(&kept))
+        let file = blocking::run(move || opening.open_file(&stored))
             .await
             .map_err(io::Error::other)
             .flatten()
@@ -82,11 +82,11 @@ impl Peer {
             if read.is_ok() {
                 tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             }
-            let why = io::Error::new(
+            let timeout_error = io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the receiver stopped accepting the snapshot",
             );
-            read.err().unwrap_or(why)
+            read.err().unwrap_or(timeout_error)
         };
         let response = tokio::select! {
             biased;
@@ -115,9 +115,9 @@ async fn read_blocks(
         head: head.into(),
         ..SnapshotChunk::default()
     };
-    let mut is_taken = is_taken_in_time(&blocks, first).await?;
+    let mut is_sent = send_block(&blocks, first).await?;
     let mut offset = 0;
-    while is_taken && offset < len {
+    while is_sent && offset < len {
         let file = Arc::clone(&file);
         let want = STREAM_BUFFER_BYTES.min((len - offset) as usize);
         let reading = move || read_exact_at(&*file, want, offset);
@@ -127,14 +127,14 @@ async fn read_blocks(
             data: data.into(),
             ..SnapshotChunk::default()
         };
-        is_taken = is_taken_in_time(&blocks, block).await?;
+        is_sent = send_block(&blocks, block).await?;
     }
     Ok(())
 }
 
 /// Passes a block to the connection. Returns `false` if the call has ended, in which case the call
 /// itself reports the reason.
-async fn is_taken_in_time(
+async fn send_block(
     blocks: &mpsc::Sender<SnapshotChunk>,
     block: SnapshotChunk,
 ) -> io::Result<bool> {

@@ -83,8 +83,8 @@ impl Service {
         decode(request)
     }
 
-    fn answer<A: Codec>(&self, answer: &A) -> Result<Response<Message>, Status> {
-        let data = codec::encode(answer).into();
+    fn respond<A: Codec>(&self, message: &A) -> Result<Response<Message>, Status> {
+        let data = codec::encode(message).into();
         let mut response = Response::new(Message { data });
         let clock = self.clocks.own().into();
         response.metadata_mut().insert(CLOCK_KEY, clock);
@@ -124,12 +124,12 @@ impl Service {
 }
 
 fn decode<M: Codec>(request: Request<Message>) -> Result<M, Status> {
-    codec::decode(&request.into_inner().data).map_err(not_read)
+    codec::decode(&request.into_inner().data).map_err(decode_error)
 }
 
 /// Returns the status for a message that cannot be decoded, possibly because it is from a newer
 /// version.
-fn not_read(error: Error) -> Status {
+fn decode_error(error: Error) -> Status {
     match error {
         Error::Unsupported(what) => Status::unimplemented(what),
         error => Status::invalid_argument(error.to_string()),
@@ -146,13 +146,13 @@ impl RaftApi for Service {
     async fn vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         self.admit_candidate(request.metadata())?;
         let request: VoteRequest<TypeConfig> = decode(request)?;
-        self.answer(&self.raft.vote(request).await.map_err(stopped)?)
+        self.respond(&self.raft.vote(request).await.map_err(stopped)?)
     }
 
     async fn pre_vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         self.admit_candidate(request.metadata())?;
         let request: VoteRequest<TypeConfig> = decode(request)?;
-        self.answer(&self.raft.pre_vote(request).await.map_err(stopped)?)
+        self.respond(&self.raft.pre_vote(request).await.map_err(stopped)?)
     }
 
     async fn append_entries(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -164,7 +164,7 @@ impl RaftApi for Service {
         }
         self.admit_voter(&metadata)?;
         let request: AppendEntriesRequest<TypeConfig> =
-            codec::decode(&message.data).map_err(not_read)?;
+            codec::decode(&message.data).map_err(decode_error)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.admit_leader(&request.vote, entries.chain(request.prev_log_id))?;
         // Older versions do not send this key, and are assumed to have a majority.
@@ -174,7 +174,7 @@ impl RaftApi for Service {
         let appending = self.appending.read().await;
         let appended = self.raft.append_entries(request).await.map_err(stopped)?;
         drop(appending);
-        let mut response = self.answer(&appended)?;
+        let mut response = self.respond(&appended)?;
         let fault = leader.and_then(|leader| self.contact.fault_with(leader));
         if fault == Some(FollowerFault::CannotCall) {
             response.metadata_mut().insert(CANNOT_CALL_KEY, 1.into());
@@ -192,7 +192,7 @@ impl RaftApi for Service {
         outcome
             .map_err(stopped)?
             .map_err(|error| Status::aborted(error.to_string()))?;
-        self.answer(&Empty::new())
+        self.respond(&Empty::new())
     }
 
     async fn install_snapshot(
@@ -204,12 +204,12 @@ impl RaftApi for Service {
         let mut blocks = request.into_inner();
         let first = next_block(&mut blocks).await?;
         let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
-        let head: StreamHeader = codec::decode(&first.head).map_err(not_read)?;
-        let turn = self.receiving.acquire().await.map_err(stopped)?;
+        let head: StreamHeader = codec::decode(&first.head).map_err(decode_error)?;
+        let permit = self.receiving.acquire().await.map_err(stopped)?;
         let machine = self.machine.clone();
         let mut receiving = blocking(move || machine.receive())
             .await?
-            .map_err(not_taken)?;
+            .map_err(receive_error)?;
         while let Some(block) = next_block(&mut blocks).await? {
             let taken;
             (receiving, taken) = blocking(move || {
@@ -217,13 +217,13 @@ impl RaftApi for Service {
                 (receiving, taken)
             })
             .await?;
-            taken.map_err(not_taken)?;
+            taken.map_err(receive_error)?;
         }
         let last = head.meta.last_log_id;
         let received = blocking(move || receiving.into_inner().finish(last))
             .await?
-            .map_err(not_taken)?;
-        drop(turn);
+            .map_err(receive_error)?;
+        drop(permit);
         self.admit_voter(&metadata)?;
         self.admit_leader(&head.vote, last)?;
         let snapshot = Snapshot {
@@ -232,7 +232,7 @@ impl RaftApi for Service {
         };
         // In a task of its own, since it has to keep entries out even if the sender gives up.
         let installing = spawn(self.clone().install(head.vote, snapshot));
-        self.answer(&installing.await.map_err(stopped)??)
+        self.respond(&installing.await.map_err(stopped)??)
     }
 
     async fn forward(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -247,24 +247,24 @@ impl RaftApi for Service {
         let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
         let writing = |proposals| async move { propose_as_leader(&raft, &clocks, proposals).await };
         let written = self.in_flight.write(proposals, writing);
-        self.answer(&self.expedited(sender, written).await)
+        self.respond(&self.expedited(sender, written).await)
     }
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let sender = identity::sender(request.metadata());
         let _nothing: Empty = self.read(request)?;
         let index = read_index_as_leader(&self.raft);
-        self.answer(&self.expedited(sender, index).await)
+        self.respond(&self.expedited(sender, index).await)
     }
 
     async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let history: History = self.read(request)?;
-        self.answer(&self.compare_history(&history).await)
+        self.respond(&self.compare_history(&history).await)
     }
 
     async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let metadata = request.metadata().clone();
-        self.answer(&self.describe(&metadata, decode(request)?)?)
+        self.respond(&self.describe(&metadata, decode(request)?)?)
     }
 
     async fn agreed_state(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -273,13 +273,13 @@ impl RaftApi for Service {
         let machine = self.machine.clone();
         let agreed = blocking(move || machine.agreed()).await?;
         let agreed = agreed.ok_or_else(|| Status::aborted("applied state is being rebuilt"))?;
-        self.answer(&agreed)
+        self.respond(&agreed)
     }
 }
 
 /// Returns the status for a snapshot that could not be received. A damaged snapshot must never
 /// reach openraft, which treats a failed installation as a broken disk and stops permanently.
-fn not_taken(error: io::Error) -> Status {
+fn receive_error(error: io::Error) -> Status {
     match error.kind() {
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             Status::data_loss(format!("the snapshot is damaged: {error}"))

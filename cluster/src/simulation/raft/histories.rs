@@ -140,8 +140,8 @@ mod long {
                 node::start(&identity, follower, &cluster.network, &Recorder::new()).await;
             let process = process.unwrap();
             until("it notices", async || process.barred().is_some()).await;
-            let why = process.barred().expect("it has").to_string();
-            assert!(why.contains("another checksum"), "{why}");
+            let reason = process.barred().expect("it has").to_string();
+            assert!(reason.contains("another checksum"), "{reason}");
             process.end(false);
         });
     }
@@ -198,7 +198,7 @@ mod long {
                 let node = raft_of(&cluster, victim);
                 assert!(
                     node.trouble()
-                        .is_some_and(|why| why.contains("waits for a leader"))
+                        .is_some_and(|reason| reason.contains("waits for a leader"))
                 );
                 assert!(
                     node.applied_ref(&keys[0]).is_err(),
@@ -257,8 +257,8 @@ mod long {
             let original = leader(&cluster);
             let clone = start_elsewhere(&cluster, original, volume_of(&cluster, original)).await;
             until("the clone ends", async || clone.barred().is_some()).await;
-            let why = clone.barred().expect("it has").to_string();
-            assert!(why.contains("another process leads"), "{why}");
+            let reason = clone.barred().expect("it has").to_string();
+            assert!(reason.contains("another process leads"), "{reason}");
             clone.end(false);
             assert_eq!(leader(&cluster), original);
         });

@@ -57,7 +57,7 @@ mod long {
             assert!(
                 follower
                     .trouble()
-                    .is_some_and(|why| why.contains("cannot call"))
+                    .is_some_and(|reason| reason.contains("cannot call"))
             );
             cluster.network.heal();
             until("it follows again", async || follower.trouble().is_none()).await;

@@ -223,8 +223,11 @@ mod long {
                 let process = cluster.start_copy(victim, copy).await;
                 let process = process.expect("the copy can be read");
                 until("it is refused", async || process.barred().is_some()).await;
-                let why = process.barred().expect("it is").to_string();
-                assert!(why.contains(expected) && why.contains("weir join"), "{why}");
+                let reason = process.barred().expect("it is").to_string();
+                assert!(
+                    reason.contains(expected) && reason.contains("weir join"),
+                    "{reason}"
+                );
                 process.end(false);
             }
             let after = raft_of(&cluster, leader).roles();
@@ -247,9 +250,9 @@ mod long {
             let process = node::start(&identity, copy, &cluster.network, &apart).await;
             let process = process.expect("the copy can be read");
             until("it is refused", async || process.barred().is_some()).await;
-            let why = process.barred().expect("it is");
-            assert!(matches!(why, Barred::Outdated { .. }), "{why}");
-            assert!(why.to_string().contains("is unknown to it"), "{why}");
+            let reason = process.barred().expect("it is");
+            assert!(matches!(reason, Barred::Outdated { .. }), "{reason}");
+            assert!(reason.to_string().contains("is unknown to it"), "{reason}");
             process.end(false);
             cluster.network.close(0);
             cluster.agree(set_ref("after", 1).1).await;

@@ -50,13 +50,13 @@ type PortableSnapshot = SnapshotOf<TypeConfig, Vec<u8>>;
 
 impl<T> Portable<T> {
     fn pack(&self, snapshot: Snapshot) -> io::Result<PortableSnapshot> {
-        let SnapshotData::Own(kept) = snapshot.snapshot else {
+        let SnapshotData::Own(stored) = snapshot.snapshot else {
             return Err(io::Error::other("it is not this node's own"));
         };
-        let file = self.disk.open(&kept.path)?;
+        let file = self.disk.open(&stored.path)?;
         Ok(PortableSnapshot {
             meta: snapshot.meta,
-            snapshot: read_exact_at(&*file, kept.len as usize, 0)?,
+            snapshot: read_exact_at(&*file, stored.len as usize, 0)?,
         })
     }
 }

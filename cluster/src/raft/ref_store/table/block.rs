@@ -57,12 +57,13 @@ impl Block {
         Self { bytes, key, value }
     }
 
-    /// Advances to the next entry whose key is at least `least`. Returns `false` if there is none.
-    pub(super) fn advance_to(&mut self, least: &[u8]) -> io::Result<bool> {
+    /// Advances to the next entry whose key is at least `start_key`. Returns `false` if there is
+    /// none.
+    pub(super) fn advance_to(&mut self, start_key: &[u8]) -> io::Result<bool> {
         while self.value.end < self.bytes.len() {
             self.step()
                 .ok_or_else(|| damaged("an entry is truncated"))?;
-            if self.key() >= least {
+            if self.key() >= start_key {
                 return Ok(true);
             }
         }

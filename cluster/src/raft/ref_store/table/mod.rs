@@ -49,7 +49,7 @@ struct Handle {
 /// Iterates over a table's entries in ascending key order.
 pub(super) struct Cursor<'a> {
     table: &'a Table,
-    least: &'a [u8],
+    start_key: &'a [u8],
     /// The blocks on the path from the root to the current entry.
     path: Vec<Block>,
 }
@@ -75,11 +75,11 @@ impl Table {
         self.read(self.head)
     }
 
-    /// Returns a cursor over the entries whose keys are at least `least`.
-    pub(super) fn seek<'a>(&'a self, least: &'a [u8]) -> io::Result<Cursor<'a>> {
+    /// Returns a cursor over the entries whose keys are at least `start_key`.
+    pub(super) fn seek<'a>(&'a self, start_key: &'a [u8]) -> io::Result<Cursor<'a>> {
         Ok(Cursor {
             table: self,
-            least,
+            start_key,
             path: vec![Block::new(self.read(self.root)?)],
         })
     }
@@ -109,7 +109,7 @@ impl Cursor<'_> {
             let Some(block) = self.path.last_mut() else {
                 return Ok(None);
             };
-            if !block.advance_to(self.least)? {
+            if !block.advance_to(self.start_key)? {
                 self.path.pop();
             } else if is_leaf {
                 return Ok(self.path.last().map(|leaf| (leaf.key(), leaf.value())));

@@ -19,10 +19,10 @@ fn write(entries: &Entries) -> Arc<dyn DiskFile> {
     file
 }
 
-fn read(file: &Arc<dyn DiskFile>, least: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn read(file: &Arc<dyn DiskFile>, start_key: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let table = Table::open(Arc::clone(file))?;
     assert_eq!(table.head()?, b"head");
-    let (mut cursor, mut entries) = (table.seek(least)?, Vec::new());
+    let (mut cursor, mut entries) = (table.seek(start_key)?, Vec::new());
     while let Some((key, value)) = cursor.next()? {
         entries.push((key.to_vec(), value.to_vec()));
     }
@@ -65,12 +65,12 @@ mod slow {
         #[test]
         fn a_table_reads_like_the_map_that_it_was_written_from(
             entries in collection::btree_map(keys(), collection::vec(any::<u8>(), 0..9), 0..120),
-            least in keys(),
+            start_key in keys(),
         ) {
             let file = write(&entries);
-            for least in [Vec::new(), least] {
-                let expected = Vec::from_iter(entries.clone().split_off(&least));
-                prop_assert_eq!(read(&file, &least).unwrap(), expected);
+            for start_key in [Vec::new(), start_key] {
+                let expected = Vec::from_iter(entries.clone().split_off(&start_key));
+                prop_assert_eq!(read(&file, &start_key).unwrap(), expected);
             }
         }
     }
