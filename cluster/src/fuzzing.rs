@@ -55,7 +55,7 @@ impl Damage {
         let disk = disk.after_power_cut(disk.operations(), Keep::Everything);
         let mut files = Vec::new();
         for directory in directories.iter().map(Path::new) {
-            let entries = disk.list(directory).expect("it is a folder");
+            let entries = disk.list(directory).expect("it is a directory");
             files.extend(entries.iter().map(|entry| directory.join(&entry.name)));
         }
         files.sort();
@@ -77,7 +77,9 @@ impl Damage {
                 (0x80, Ok(len)) => len.saturating_sub(offset),
                 _ => offset,
             };
-            opened.write_at(bytes, offset).expect("there is room");
+            opened
+                .write_at(bytes, offset)
+                .expect("the disk has free space");
             input = rest;
         }
         disk

@@ -312,7 +312,10 @@ impl RaftConsensus {
         ] {
             // Each command is rejected if it was applied before, so repeating it is harmless.
             if let Response::Refused { reason } = self.propose(command).await? {
-                tracing::debug!(reason, "this part of the cluster was created before");
+                tracing::debug!(
+                    reason,
+                    "skipping a cluster creation step that was already applied"
+                );
             }
         }
         Ok(())

@@ -114,7 +114,7 @@ pub(super) async fn attempt(
         }
         None => {
             recorder.record().counts.indeterminate += 1;
-            "no answer".into()
+            "no response".into()
         }
     };
     recorder.trace(format_args!(
@@ -128,7 +128,9 @@ fn check_error(recorder: &Recorder, number: usize, what: &str, error: &Error) {
         error,
         Error::NotFound(_) | Error::Corrupt(_) | Error::Invalid(_)
     ) {
-        recorder.violation(format!("node {number} answered a {what}: {error}"));
+        recorder.violation(format!(
+            "node {number} gave a wrong response to a {what}: {error}"
+        ));
     }
 }
 

@@ -302,7 +302,7 @@ impl Cluster {
     pub(super) async fn agree(&self, command: Command) {
         if let Err(reason) = self.try_agree(command.clone()).await {
             self.recorder
-                .violation(format!("{command:?} is refused: {reason}"));
+                .violation(format!("{command:?} is rejected: {reason}"));
         }
     }
 
@@ -323,14 +323,15 @@ impl Cluster {
             let open = self.unfinished();
             if open.is_empty() {
                 let took = begun.elapsed().as_millis();
-                self.recorder.trace(format_args!("whole after {took} ms"));
+                self.recorder
+                    .trace(format_args!("converged after {took} ms"));
                 return;
             }
             if begun.elapsed() > TIMEOUT || !self.recorder.is_good() {
                 let open = open.join("; ");
                 return self
                     .recorder
-                    .violation(format!("not whole after {TIMEOUT:?}: {open}"));
+                    .violation(format!("not converged after {TIMEOUT:?}: {open}"));
             }
             sleep(Duration::from_millis(250)).await;
         }
@@ -383,7 +384,9 @@ impl Cluster {
                 .count();
             let surplus = held.iter().filter(|b| !view.owns(*id, **b)).count();
             if missing + surplus > 0 {
-                open.push(format!("{name} lacks {missing} and has {surplus} too many"));
+                open.push(format!(
+                    "{name} is missing {missing} blobs and has {surplus} too many"
+                ));
             }
         }
         if leaders.len() != 1 || leaders.contains(&None) {

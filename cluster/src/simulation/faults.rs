@@ -37,7 +37,7 @@ async fn one(cluster: &Cluster) {
             }
         }
         15..20 => {
-            recorder.trace(format_args!("node {node} refuses calls"));
+            recorder.trace(format_args!("node {node} rejects calls"));
             network.firewall(node);
         }
         20..25 => {

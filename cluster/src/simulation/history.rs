@@ -122,7 +122,7 @@ impl Key {
             if got < known || (call.is_write && got == known) {
                 let what = if call.is_write { "write" } else { "read" };
                 found(format!(
-                    "a {what} got revision {got} after revision {known} had been told"
+                    "a {what} got revision {got} after revision {known} had been returned"
                 ));
             }
         }
@@ -144,7 +144,7 @@ mod tests {
                 let r = h.read_begins();
                 h.read(1, r, Some((5, 10)));
             }),
-            ("a write without an answer is read", true, |h| {
+            ("a write without a response is read", true, |h| {
                 h.write_begins(1, 10);
                 let r = h.read_begins();
                 h.read(1, r, Some((5, 10)));

@@ -88,7 +88,7 @@ pub(crate) fn leader_in_the_way(seed: u64) -> Outcome {
         };
         let response = proposer.consensus.propose(nothing).await;
         if !matches!(response, Ok(Response::Done { .. })) {
-            let what = format!("nothing is agreed without node {leader}: {response:?}");
+            let what = format!("nothing is committed without node {leader}: {response:?}");
             cluster.recorder().violation(what);
         }
         cluster.heal().await;
@@ -127,7 +127,7 @@ async fn elected(cluster: &Cluster, numbers: &BTreeSet<usize>) -> usize {
         is_one.then_some(leader)
     };
     if !cluster::within(ELECTION, || leader().is_some()).await {
-        let what = format!("nodes {numbers:?} tell of no leader among them");
+        let what = format!("nodes {numbers:?} report no leader among them");
         cluster.recorder().violation(what);
     }
     leader().unwrap_or_default()
@@ -145,7 +145,7 @@ fn expect(cluster: &Cluster, when: &str, numbers: &BTreeSet<usize>, leader: Opti
     for number in numbers {
         let reported = known_leader(cluster, *number);
         if reported != leader {
-            let what = format!("{when} node {number} tells of leader {reported:?}, not {leader:?}");
+            let what = format!("{when} node {number} reports leader {reported:?}, not {leader:?}");
             cluster.recorder().violation(what);
         }
     }

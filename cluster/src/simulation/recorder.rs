@@ -152,7 +152,7 @@ impl Recorder {
             if let Some(open) = owners.find(|id| !only.handed_off.contains(id)) {
                 let epoch = only.epoch;
                 self.violation(format!(
-                    "epochs before {epoch} have ended, and owner {open} has not what it owns"
+                    "epochs before {epoch} have ended, and owner {open} is missing blobs that it owns"
                 ));
             }
         }

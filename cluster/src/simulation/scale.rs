@@ -116,7 +116,10 @@ async fn count_messages(cluster: &Cluster, nodes: usize) {
     let miss = async |_| raft.barrier().await.unwrap();
     let heartbeats = calls_of(cluster, "a miss of a ref", miss).await["AppendEntries"];
     // Allow for four other voters, plus the regular heartbeats to all nodes during that time.
-    assert!(heartbeats < 4.0 + nodes as f64 / 4.0, "learners are asked");
+    assert!(
+        heartbeats < 4.0 + nodes as f64 / 4.0,
+        "read barriers contact learners"
+    );
 }
 
 /// Prints and returns the average number of calls between nodes, by method, for one execution of
@@ -203,13 +206,13 @@ mod long {
             let begun = Instant::now();
             operator::join(&cluster).await;
             cluster.converge().await;
-            println!("whole after a join in {:.1?}", begun.elapsed());
+            println!("converged after a join in {:.1?}", begun.elapsed());
 
             let (begun, id) = (Instant::now(), cluster.nodes()[&(nodes - 1)].identity.id);
             cluster.retire(nodes - 1);
             cluster.agree(Command::Remove { id, force: true }).await;
             cluster.converge().await;
-            println!("whole after a loss in {:.1?}", begun.elapsed());
+            println!("converged after a loss in {:.1?}", begun.elapsed());
         });
         assert_eq!(outcome.violations, [""; 0]);
     }

@@ -138,7 +138,7 @@ mod slow {
         let seeds = seeds.len() as u64;
         eprintln!(
             "{seeds} seeds: {:.0} s simulated in {:.1} s ({:.0} times), {messages} messages, \
-         {responses} answers, {refs} of refs checked, {faults} faults",
+         {responses} responses, {refs} of refs checked, {faults} faults",
             simulated.as_secs_f64(),
             took.as_secs_f64(),
             simulated.as_secs_f64() / took.as_secs_f64(),

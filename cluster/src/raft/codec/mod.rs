@@ -83,7 +83,7 @@ pub(crate) fn decode<T: Codec>(bytes: &[u8]) -> Result<T, Error> {
     let rest = reader.into_inner();
     if !rest.is_empty() {
         return Err(Error::Invalid(format!(
-            "a Raft value is followed by {} bytes too many",
+            "a Raft value has {} trailing bytes",
             rest.len()
         )));
     }

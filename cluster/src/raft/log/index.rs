@@ -77,7 +77,7 @@ impl Index {
             Some(slot) => slot.log_id.index + 1,
             None => self.purged.map_or(log_id.index, |purged| purged.index + 1),
         };
-        (log_id.index != next).then(|| format!("entry {} where {next} is next", log_id.index))
+        (log_id.index != next).then(|| format!("expected entry {next}, found {}", log_id.index))
     }
 
     /// Adds entries, each given with its encoded length. Returns the sequence number of this

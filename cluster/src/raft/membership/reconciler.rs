@@ -89,7 +89,7 @@ pub(crate) async fn run(this: Arc<RaftConsensus>, task: Task) {
         }
         if let Err(error) = task.run(step(&this, &observed, &mut loop_state)).await {
             // The usual causes are a leader change or another membership change in progress.
-            tracing::debug!(error, "membership does not change yet");
+            tracing::debug!(error, "membership change failed; retrying");
         }
     }
 }
@@ -397,7 +397,7 @@ async fn activate(
         return Ok(());
     }
     *waiting_since = None;
-    tracing::info!(nodes = ?ready, "nodes become owners");
+    tracing::info!(nodes = ?ready, "activating nodes as blob owners");
     let done = this.propose(Command::Activate { nodes: ready }).await;
     done.map(drop).map_err(|error| error.to_string())
 }

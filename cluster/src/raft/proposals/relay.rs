@@ -82,8 +82,10 @@ pub(crate) async fn propose(this: &RaftConsensus, command: Command) -> Response 
                 Ok(ForwardResponse::NotLeader(leader)) => {
                     hint = leader.filter(|id| *id != this.me.0);
                 }
-                Ok(ForwardResponse::Failed(cause)) => tracing::debug!(cause, "not committed yet"),
-                Err(error) => tracing::debug!(%error, "not committed yet"),
+                Ok(ForwardResponse::Failed(cause)) => {
+                    tracing::debug!(cause, "relayed proposal not committed yet")
+                }
+                Err(error) => tracing::debug!(%error, "relayed proposal not committed yet"),
             }
         }
         pause().await;

@@ -85,7 +85,7 @@ impl CleanMarker {
         let distrust = if words[0] != "closed" && (boot != self.boot || boot.is_empty()) {
             Some("the machine lost power while it was in use")
         } else if attempts >= ATTEMPTS_LIMIT {
-            Some("the process exited each time it was opened")
+            Some("the process exited during each attempt to open it")
         } else {
             None
         };

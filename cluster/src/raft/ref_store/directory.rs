@@ -131,7 +131,7 @@ impl RowStores for RefStoreDirectory {
         match trusted.map_or_else(|| self.create_over_base(), Ok) {
             Ok(rows) => Ok(Arc::new(rows)),
             Err(error) => {
-                tracing::debug!(%error, "applied state begins without a table of refs");
+                tracing::debug!(%error, "no usable ref table; starting with an empty applied state");
                 self.recreate()
             }
         }
@@ -176,7 +176,7 @@ impl Drop for DatabaseDir {
             && state.dir_name != self.name
             && let Err(error) = remove(&self.path())
         {
-            tracing::warn!(%error, "old applied state stays until the next start");
+            tracing::warn!(%error, "cannot remove old applied state; the next start will retry");
         }
     }
 }

@@ -360,7 +360,7 @@ impl Drop for SledRefStore {
         if let Err(error) = self.db_file.sync_all()
             && !is_full(&error)
         {
-            tracing::warn!(%error, "applied state on a failed volume is left open");
+            tracing::warn!(%error, "cannot sync applied state; leaving its database open");
             mem::forget(self.db.clone());
         }
     }

@@ -89,7 +89,7 @@ fn rows_are_thrown_away_unless_they_may_be_believed() {
         drop(rows);
         if let Some(text) = text {
             let [rows] = &database_dirs(dir.path())[..] else {
-                panic!("not one folder of rows");
+                panic!("expected exactly one database directory");
             };
             let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
             let text = text.replace("ROWS", rows).replace("BOOT", boot.trim());
@@ -327,7 +327,7 @@ fn a_power_cut_leaves_the_base_and_a_lost_base_leaves_nothing() {
     set(&*rows, 2);
     drop(rows);
     let [dir_name] = &database_dirs(dir.path())[..] else {
-        panic!("not one folder of rows")
+        panic!("expected exactly one database directory")
     };
     fs::remove_file(dir.path().join(dir_name).join(base::NAME)).unwrap();
     let (_, rows) = open(dir.path());

@@ -148,7 +148,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                         return Ok(RaftSnapshot { meta, snapshot });
                     }
                     Err(BuildError::Superseded) => {
-                        tracing::info!("a snapshot was cancelled for another; starting it again")
+                        tracing::info!("a snapshot build was superseded; restarting it")
                     }
                     Err(BuildError::Damaged) => self.shared.compaction_due.notify_one(),
                     Err(BuildError::Io(error)) if is_shortage(&error) => {

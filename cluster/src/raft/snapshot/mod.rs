@@ -229,7 +229,7 @@ impl Drop for TemporarySnapshot {
             && let Err(error) = self.disk.remove(&self.path)
         {
             let path = self.path.display();
-            tracing::debug!(%path, %error, "temporary snapshot stays until the next start");
+            tracing::debug!(%path, %error, "cannot remove a temporary snapshot; the next start will retry");
         }
     }
 }

@@ -38,7 +38,7 @@ impl StateMachine {
         let Some(damage) = reading.await.map_err(io::Error::other)?? else {
             return Ok(false);
         };
-        tracing::warn!(error = %damage, "the newest snapshot is damaged; making another");
+        tracing::warn!(error = %damage, "the newest snapshot is damaged; building a new one");
         let machine = self.clone();
         let beginning = blocking::run(move || machine.idle_builder());
         match beginning.await.map_err(io::Error::other)? {

@@ -118,7 +118,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // With no snapshot at all, openraft would consider the disk broken. So a new one is built
         // now, which cancels any build in progress.
         if is_damaged && (newest.is_none() || self.shared.before_images().is_none()) {
-            tracing::warn!("the newest snapshot is damaged; making another");
+            tracing::warn!("the newest snapshot is damaged; building a new one");
             return self.builder().build_snapshot().await.map(Some);
         }
         Ok(newest.map(|(file, head)| RaftSnapshot {

@@ -109,6 +109,6 @@ pub(super) fn being_rebuilt() -> io::Error {
 pub(super) fn warn_of_lost_rows(error: &io::Error) {
     tracing::warn!(
         %error,
-        "applied state is lost to this process; rebuilding it from the snapshot and the journal"
+        "the applied state database failed; rebuilding it from the snapshot and the journal"
     );
 }

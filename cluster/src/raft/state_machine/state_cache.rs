@@ -71,7 +71,7 @@ impl StateCache {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, "the cached cluster state cannot be read; blobs wait until refs are open");
+                    tracing::warn!(%error, "the cached cluster state cannot be read; blob requests wait until refs are loaded");
                 }
                 Self::default()
             }

@@ -72,11 +72,13 @@ impl Service {
         named: impl IntoIterator<Item = LogId>,
     ) -> Result<(), Status> {
         if matches!(self.gate.stage(), Stage::CatchingUp { term } if vote.leader_id.term < term) {
-            return Err(Status::aborted("the node catches up with a later leader"));
+            return Err(Status::aborted(
+                "the node is catching up with a newer leader",
+            ));
         }
         match is_foreign(&self.raft.metrics().borrow_watched(), vote, named) {
             true => Err(Status::aborted(
-                "the node has committed other entries than this leader",
+                "the node's committed entries differ from this leader's",
             )),
             false => Ok(()),
         }

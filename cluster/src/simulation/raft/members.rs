@@ -191,7 +191,7 @@ mod long {
             let dial = cluster.network.dial(follower, CancellationToken::new());
             let peers = GrpcPeers::new(id, states, dial).listening(removal_notice.clone());
             let leader = id_of(&cluster, leader);
-            until("another node refuses it", async || {
+            until("another node rejects it", async || {
                 let response = peers.report(leader).await;
                 response.is_err_and(|error| error.to_string().contains("was removed"))
             })
@@ -276,7 +276,7 @@ mod long {
             };
             let term = raft_of(&cluster, 0).roles().term;
             let dials = cluster.network.dials();
-            until("it has asked several times", async || {
+            until("it has checked in several times", async || {
                 cluster.network.dials() > dials + 6
             })
             .await;
@@ -329,7 +329,7 @@ mod long {
             let peers = GrpcPeers::new(me, raft_of(&cluster, 0).state(), misled);
             let error = peers.report(to).await.unwrap_err().to_string();
             assert!(error.contains("this is node"), "{error}");
-            until("the right node answers", async || {
+            until("the right node responds", async || {
                 peers.report(to).await.is_ok()
             })
             .await;
