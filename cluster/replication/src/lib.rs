@@ -1,9 +1,9 @@
-//! Blobs on several nodes. From the bottom up:
+//! Stores blobs across several nodes. The modules, from the bottom up:
 //!
 //! - [`peer`] calls other nodes, and serves their calls from the local store;
 //! - [`gateway`] sends a client's reads and writes to the owners of each blob;
 //! - [`chunking`] stores large blobs as chunks, and [`action_cache`] stores versioned records;
-//! - [`repair`] moves copies to their owners, and [`retention`] decides which must be kept.
+//! - [`repair`] moves copies to their owners, and [`retention`] decides which are retained.
 //!
 //! The stable paths of these items are those in `weir_cluster`. What it does not export, or hides,
 //! is internal to Weir.

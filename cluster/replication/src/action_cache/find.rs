@@ -1,4 +1,4 @@
-//! Search of the cluster for action results, for operators.
+//! Cluster-wide search for action results, for use by operators.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use weir_state::{
 
 use super::ActionCache;
 
-/// A part of the results in the cluster that fit a filter.
+/// One page of the action results in the cluster that match a filter.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ClusterPage {
     pub page: ResultPage,
-    /// Members that did not answer. What they alone hold is not found.
+    /// Members that did not respond. Results that only they hold are missing from the page.
     pub silent: Vec<NodeId>,
 }
 
 impl ActionCache {
-    /// Finds results on all members, behind the key `after`. A node that has not heard of a
-    /// newer result may give the one before it.
+    /// Searches all members for results that match `filter`, starting after the key `after`. A node
+    /// that does not have the newest version of a result may return an older one.
     pub async fn find(&self, filter: &ResultFilter, after: Option<ActionKey>) -> ClusterPage {
         let parts = &self.parts;
         let asked = self.members().into_iter().map(async |node| {
@@ -47,12 +47,12 @@ impl ActionCache {
         }
     }
 
-    /// Remembers on this node what became of a result.
+    /// Records an event in the life of an action's result, in this node's event log.
     pub fn note(&self, action: ActionKey, event: ResultEvent) {
         self.parts.events.add(action, event);
     }
 
-    /// Events of an action's result on the members that answer, oldest first.
+    /// Collects the events of an action's result from all members that respond, oldest first.
     pub async fn events(&self, action: ActionKey) -> Vec<ResultEvent> {
         let parts = &self.parts;
         let asked = self.members().into_iter().map(async |node| {
@@ -73,7 +73,8 @@ impl ActionCache {
     }
 }
 
-/// Joins the pages of several nodes, as far as all of them reach.
+/// Merges the pages of several nodes, up to the last key that all of them cover. The newest version
+/// of each result wins.
 fn merge(pages: Vec<ResultPage>) -> ResultPage {
     let next = pages.iter().filter_map(|page| page.next).min();
     let mut found: BTreeMap<ActionKey, FoundResult> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Lookup of the newest record of an action among its owners.
+//! Queries the owners of an action for its newest record.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,18 +12,19 @@ use crate::{
     peer::EpochFenced,
 };
 
-/// Wait of an update for the owners beyond a quorum. One of them may have a record that the
-/// others have evicted: numbered without it, the update would lose to it.
+/// How long an update waits for the remaining owners after a quorum has responded. One of them may
+/// hold a record that the others have evicted, and that record would override an update with a
+/// lower version number.
 const REMAINING_OWNERS_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Response = (NodeId, Result<Option<Verified>, Error>);
 
-/// Which owners to ask.
+/// Selects which owners of an action are queried.
 #[derive(Clone, Copy)]
 pub(super) enum Ask<'a> {
-    /// As few as meet every acknowledged write.
+    /// The fewest owners that are certain to overlap every acknowledged write.
     Quorum,
-    /// All, for an update, with the record that it proposes.
+    /// All owners, as an update requires. Holds the record that the update proposes, if any.
     All(Option<&'a Verified>),
 }
 
@@ -33,14 +34,15 @@ pub(super) struct NewestRecord {
     pub(super) newest: Option<Verified>,
     /// Nodes that hold the newest record.
     pub(super) holders: Vec<NodeId>,
-    /// `true` if an owner has stored the proposal.
+    /// `true` if an owner has stored the proposed record.
     pub(super) is_accepted: bool,
     /// Number of owners that have responded.
     pub(super) responses: usize,
 }
 
 impl ActionCache {
-    /// Asks the owners, until enough have responded. An update asks all, and waits a moment longer.
+    /// Queries the owners until a read quorum has responded. An update queries all owners, and
+    /// waits briefly for the remaining ones.
     pub(super) async fn ask(
         &self,
         view: &View,
@@ -99,7 +101,8 @@ impl ActionCache {
             if proposal.is_some() {
                 let rest = found.add_rest(&mut asking, &mut pending, proposal);
                 let _ = timeout(SPARE_DELAY, rest).await;
-                // A lookup does not wait for a slow disk, as the proposal may.
+                // A proposal may be waiting for a slow disk, so also send a plain lookup, which
+                // does not.
                 pending
                     .iter()
                     .for_each(|node| asking.push(ask(*node, None)));
@@ -120,8 +123,9 @@ impl ActionCache {
 }
 
 impl Parts {
-    /// The owners that a read asks first, and the spares. The first can also show that W owners
-    /// hold the record, so that the read need not copy it.
+    /// Splits the owners into those that a read queries first, and the spares. The first group is
+    /// also large enough to show that a write quorum holds the record, so that the read need not
+    /// copy it.
     fn choose_readers(&self, view: &View, quorum: &JointQuorum) -> (Vec<NodeId>, Vec<NodeId>) {
         let mut chosen = Vec::new();
         self.spares.split(view, quorum.nodes(), |node| {
@@ -131,7 +135,8 @@ impl Parts {
         })
     }
 
-    /// Asks an owner for its newest record, and notes whether it responded.
+    /// Requests an owner's newest record, optionally proposing a new one, and records whether the
+    /// owner was reachable.
     async fn query_owner(
         self: Arc<Self>,
         node: NodeId,
@@ -158,7 +163,8 @@ impl Parts {
         (node, newest)
     }
 
-    /// Renews the lease of a record on a spare, as a lookup there would have.
+    /// Schedules a lease renewal for a record on a spare owner, in place of the lookup that it did
+    /// not receive.
     fn renew_later(self: &Arc<Self>, view: &View, node: NodeId, record: Digest) {
         let (parts, lease) = (Arc::clone(self), view.lease());
         let send = move |records: Vec<Digest>| async move {
@@ -182,7 +188,7 @@ impl Parts {
 }
 
 impl NewestRecord {
-    /// Adds the first response of each pending owner.
+    /// Waits for the pending owners, and adds the first response of each.
     async fn add_rest(
         &mut self,
         asking: &mut Calls<Response>,

@@ -1,33 +1,35 @@
 //! Replication of the action cache: small records that are replaced by newer versions.
 //!
-//! A record is a blob of a keyspace of its own, and is never changed: each version is another
-//! blob, whose hash begins with the key of the action and the number of the version
-//! ([`Keyspace::results`](weir_core::Keyspace::results)). So records are stored, repaired, moved and
-//! evicted as all blobs are, and the newest that anybody has wins.
+//! A record is an immutable blob in a separate keyspace. Each version is a different blob, whose
+//! hash starts with the action's key and the version number
+//! ([`Keyspace::results`](weir_core::Keyspace::results)). Records are therefore stored, repaired,
+//! moved and evicted like any other blob, and the newest version on any owner wins.
 //!
 //! ```text
-//!   get:  ask W owners ────► the newest of a read quorum ──► copy it to W owners, if they take it ──► answer
-//!   put:  ask the owners ──► its version + 1 ──► write to W owners ──► answer
+//!   get:  query W owners ────► newest record of a read quorum ──► copy it to W owners ──► respond
+//!   put:  query all owners ──► newest version + 1 ──────────────► write it to W owners ─► respond
 //! ```
 //!
-//! [`ActionCache::put_optimistic`] joins the two rounds of a `put`: its question carries the record,
-//! numbered after this node's newest, and each owner that has no such version stores it. The second
-//! round is left for conflicts, and for owners that could not store it.
+//! [`ActionCache::put_optimistic`] combines the two rounds of a `put`. Its query carries the
+//! record, with a version one higher than this node's newest, and each owner that does not have
+//! such a version stores it. A second round is only needed after a conflict, or for owners that
+//! could not store it.
 //!
-//! A read asks the other owners only if those fail or are slow. Otherwise it renews their lease of
-//! the record later, together with those of other reads.
+//! A read only queries the remaining owners if the first ones fail or are slow. Otherwise it renews
+//! the record's lease on them later, batched with other reads.
 //!
-//! Promised, without any clock:
+//! These guarantees hold without relying on clocks:
 //!
-//! - an update that was acknowledged is not followed by the answer of before it: readers and
-//!   writers meet in each live epoch (`quorum`);
-//! - a read needs R−W+1 owners that respond, and none that can write;
-//! - once an answer was given, no reader gets an older one, if W owners could store it. If they
-//!   could not, the record of an update that was never acknowledged may be seen and vanish again;
-//! - of two updates at the same time one wins, the same everywhere.
+//! - After an update is acknowledged, no read returns the previous record, because read and write
+//!   quorums overlap in each live epoch (`quorum`).
+//! - A read needs R−W+1 owners to respond, and none of them has to be writable.
+//! - Once a read has returned a record, no later read returns an older one, provided that W owners
+//!   could store it. Otherwise the record of an unacknowledged update may appear and then disappear
+//!   again.
+//! - Of two concurrent updates, the same one wins on every node.
 //!
-//! Not promised: that a version outlives the eviction of its copies. Older versions were used
-//! before it, so they go first.
+//! There is no guarantee that a version survives the eviction of its copies. Older versions were
+//! last used before it, so they are evicted first.
 
 mod find;
 mod lookup;
@@ -61,12 +63,14 @@ use crate::{
     peer::{EpochFenced, Peers},
 };
 
-/// Largest record, without what names it.
+/// Maximum size of a record's payload, excluding the action key and version that precede it.
 pub const MAX_RECORD_BYTES: usize = SMALL_BLOB_BYTES as usize - RECORD_HEAD_BYTES;
 
-/// Wait of a read for owners that did not respond to their last call. They may be back.
+/// Timeout of a read that depends on owners that did not respond to their last call. They are still
+/// tried, because they may have recovered.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Wait of a read for the copies that it makes. They go on in the background after that.
+/// How long a read waits for the record to be copied to a write quorum. Copying then continues in
+/// the background.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The action cache of a cluster. Cheap to clone.
@@ -75,12 +79,12 @@ pub struct ActionCache {
     parts: Arc<Parts>,
 }
 
-/// What a caller wants of the owners of an action.
+/// An operation on the record of one action.
 #[derive(Clone, Copy)]
 enum Request<'a> {
     Read,
     Write(&'a [u8]),
-    /// A write whose first round carries the record.
+    /// An optimistic write, whose first round already carries the record.
     Propose(&'a [u8]),
 }
 
@@ -99,13 +103,15 @@ struct Parts {
     peers: Arc<dyn Peers>,
     view: watch::Receiver<Arc<View>>,
     events: ResultEvents,
-    /// Peers whose last call got no response. A blocking mutex: held for set operations only.
+    /// Peers that did not respond to their last call. A blocking mutex, held only for set
+    /// operations.
     unreachable: Mutex<HashSet<NodeId>>,
     spares: Arc<Spares>,
 }
 
 impl Parts {
-    /// `true` if the quorum cannot be met without peers that did not respond last time.
+    /// Returns `true` if the quorum cannot be met without peers that did not respond to their last
+    /// call.
     fn needs_unreachable(&self, quorum: &JointQuorum) -> bool {
         let unreachable = self.unreachable.lock();
         if unreachable.is_empty() {
@@ -140,16 +146,18 @@ impl ActionCache {
         }
     }
 
-    /// The newest record of an action beside the blobs of `space`.
+    /// Returns the newest record of an action, from the results keyspace that belongs to `space`.
     ///
-    /// Fails if too few owners answer to be sure of it: that is a miss as well.
+    /// Fails if too few owners respond to identify the newest record. Callers should treat that as
+    /// a miss.
     pub async fn get(&self, space: Keyspace, action: ActionKey) -> Result<Option<Bytes>, Error> {
         let newest = self.exchange(space.results(), action, Request::Read);
         let newest = newest.await?;
         Ok(newest.map(|record| record.into_bytes().slice(RECORD_HEAD_BYTES..)))
     }
 
-    /// Stores a record of at most [`MAX_RECORD_BYTES`], in the place of all before it.
+    /// Stores a record of at most [`MAX_RECORD_BYTES`], which replaces all earlier records of the
+    /// action.
     pub async fn put(
         &self,
         space: Keyspace,
@@ -160,10 +168,10 @@ impl ActionCache {
         stored.await.map(drop)
     }
 
-    /// As [`Self::put`], in one round unless it conflicts with another record.
+    /// Like [`Self::put`], but takes a single round unless it conflicts with another record.
     ///
-    /// While it runs, readers may see its record, then that of a concurrent update, then its own
-    /// again. That does not matter for results, of which each is as good as the other.
+    /// While it runs, readers may see its record, then that of a concurrent update, and then its
+    /// own again. That is acceptable for action results, which are interchangeable.
     pub async fn put_optimistic(
         &self,
         space: Keyspace,
@@ -174,7 +182,8 @@ impl ActionCache {
         stored.await.map(drop)
     }
 
-    /// Finds the newest record or makes a newer one, and sees that W owners have it.
+    /// Reads the newest record or writes a new one, and replicates it to a write quorum. Retries if
+    /// the epoch changes.
     async fn exchange(
         &self,
         space: Keyspace,
@@ -204,7 +213,7 @@ impl ActionCache {
         }
     }
 
-    /// One attempt of [`Self::exchange`], under one view.
+    /// Makes one attempt at [`Self::exchange`], using a single view.
     async fn exchange_under(
         &self,
         view: &View,
@@ -216,7 +225,8 @@ impl ActionCache {
         let stored = match request.record() {
             None => self.read(view, &quorum, space, action).await?,
             Some(bytes) => {
-                // A node that is cut off would keep the records of updates that fail.
+                // Do not propose while partitioned, or this node would store the records of failed
+                // updates.
                 let proposes = matches!(request, Request::Propose(_))
                     && !view.is_alone()
                     && !self.parts.needs_unreachable(&quorum);
@@ -230,8 +240,8 @@ impl ActionCache {
         Ok(stored)
     }
 
-    /// Rejects what was done in a cluster of fewer nodes than W, if it has grown meanwhile: by
-    /// then it counts on more copies.
+    /// Fails with a stale epoch if a cluster smaller than the write quorum has grown during the
+    /// operation, because the larger cluster relies on more copies.
     async fn check_growth(
         &self,
         view: &View,
@@ -244,13 +254,13 @@ impl ActionCache {
             return Err(Error::StaleEpoch { theirs, ours });
         }
         if !view.is_alone() {
-            // Others may have heard of it before this node did.
+            // Other nodes may have learned of the new epoch before this one.
             self.ask(view, quorum, space, action, Ask::Quorum).await?;
         }
         Ok(())
     }
 
-    /// Finds the newest record, and copies it to W owners, as far as they take it.
+    /// Finds the newest record, and makes a best-effort attempt to copy it to a write quorum.
     async fn read(
         &self,
         view: &View,
@@ -279,7 +289,7 @@ impl ActionCache {
         Ok(newest)
     }
 
-    /// Has W owners hold these bytes as a record that is newer than all before it.
+    /// Stores `bytes` on a write quorum, as a record that is newer than all existing ones.
     async fn update(
         &self,
         view: &View,
@@ -317,7 +327,8 @@ impl ActionCache {
         }
         match self.write(view, quorum, &record, holders, true).await {
             Ok(()) => Ok(record),
-            // Not a rejection: a later read may find the proposal (promise P12).
+            // The outcome is indeterminate, not a rejection: a later read may find the proposed
+            // record (guarantee P12).
             Err(full @ Error::Exhausted(_)) if found.is_accepted => {
                 let causes = vec![(self.parts.me, full)];
                 Err(indeterminate_error(
@@ -331,7 +342,8 @@ impl ActionCache {
         }
     }
 
-    /// Writes a record to the owners beside those that hold it, and returns when W have it.
+    /// Writes a record to the owners that are not in `holders`, and returns once a write quorum has
+    /// it.
     async fn write(
         &self,
         view: &View,
@@ -371,7 +383,7 @@ impl ActionCache {
             return Ok(());
         }
         let (needed, got) = (quorum.write(), holders.len());
-        // One owner with room is enough for a later read to find the update (promise P12).
+        // If even one owner stored the update, a later read may find it (guarantee P12).
         let error = if is_update && got > 0 {
             indeterminate_error
         } else {
@@ -381,7 +393,7 @@ impl ActionCache {
     }
 }
 
-/// Makes a record. Its hash begins with the action's key and its version.
+/// Builds a record blob, whose hash starts with the action's key and the version.
 fn record(space: Keyspace, action: ActionKey, version: u32, bytes: &[u8]) -> Verified {
     let mut whole = BytesMut::with_capacity(RECORD_HEAD_BYTES + bytes.len());
     whole.put_slice(&action.0);

@@ -1,22 +1,22 @@
 //! Joint quorum of the owners of a slot in all live epochs.
 //!
-//! Pure. A record is written to W owners of each live epoch, and looked for on so many owners of
-//! each that every W of them are met. So a reader meets each write that was acknowledged, though
-//! one of both has not heard of the newest epoch yet. Fallback replicas do not count: nobody
-//! could ask all of them.
+//! This module is pure. A record is written to W owners in each live epoch, and is read from enough
+//! owners in each to overlap any W of them. A reader therefore sees every acknowledged write, even
+//! if the reader or the writer does not know the newest epoch yet. Fallback replicas do not count,
+//! because a reader could not query all of them.
 
 use weir_core::{NodeId, Slot};
 use weir_state::placement::view::View;
 
-/// See the [module](self).
+/// The read and write quorums of one slot across all live epochs. See the [module](self).
 pub(super) struct JointQuorum {
     epochs: Vec<Owners>,
 }
 
-/// The owners in one epoch.
+/// The owners of the slot in one epoch.
 struct Owners {
     nodes: Vec<NodeId>,
-    /// W, or as many as there are owners.
+    /// Size of the write quorum: W, or the number of owners if that is smaller.
     write: usize,
 }
 
@@ -33,7 +33,7 @@ impl JointQuorum {
         }
     }
 
-    /// All owners, each once, those of the newest epoch first.
+    /// Returns all distinct owners, starting with those of the newest epoch.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         for node in self.epochs.iter().flat_map(|epoch| &epoch.nodes) {
@@ -44,12 +44,12 @@ impl JointQuorum {
         nodes
     }
 
-    /// `true` if no acknowledged write can have missed all of these nodes.
+    /// Returns `true` if these nodes form a read quorum, which overlaps every acknowledged write.
     pub(super) fn is_met_by(&self, answered: &[NodeId]) -> bool {
         self.all(answered, |epoch| epoch.nodes.len() + 1 - epoch.write)
     }
 
-    /// `true` if a record that these nodes hold may be acknowledged.
+    /// Returns `true` if `holders` form a write quorum in every live epoch.
     pub(super) fn is_written_by(&self, holders: &[NodeId]) -> bool {
         self.all(holders, |epoch| epoch.write)
     }
@@ -62,7 +62,7 @@ impl JointQuorum {
         !self.epochs.is_empty() && self.epochs.iter().all(enough)
     }
 
-    /// Fewest owners of the newest epoch that hold a record which is acknowledged.
+    /// Returns the size of the write quorum in the newest epoch.
     pub(super) fn write(&self) -> usize {
         self.epochs.first().map_or(1, |epoch| epoch.write)
     }
@@ -74,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// Any quorum that reads meets any that writes, also across a change of epoch.
+    /// Every read quorum overlaps every write quorum, even across an epoch change.
     #[test]
     fn readers_meet_writers_in_any_epochs() {
         let old = state_of(&["a", "b", "c", "d", "e"], 3, 2);

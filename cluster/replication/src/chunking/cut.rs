@@ -1,18 +1,20 @@
-//! Cut points: FastCDC 2020 as the Remote Execution API defines it, with seed 0. Pure.
+//! Pure computation of chunk boundaries, with FastCDC 2020 and seed 0 as the Remote Execution API
+//! defines it.
 
 use fastcdc::v2020::{FastCDC, Normalization};
 use weir_core::blob::SMALL_BLOB_BYTES;
 
-/// The average size that FastCDC aims for. It saves as much as the API's recommended 512 KiB, and
-/// its largest chunks are still small blobs.
+/// Target average chunk size for FastCDC. It saves as much space as the API's recommended 512 KiB,
+/// and the largest chunks still count as small blobs.
 pub const AVERAGE_CHUNK_BYTES: u64 = 256 << 10;
-/// Size of the largest chunk.
+/// Maximum size of a chunk.
 pub const MAX_CHUNK_BYTES: u64 = 4 * AVERAGE_CHUNK_BYTES;
 const MIN_CHUNK_BYTES: u64 = AVERAGE_CHUNK_BYTES / 4;
 const _: () = assert!(MAX_CHUNK_BYTES <= SMALL_BLOB_BYTES);
 
-/// The lengths of the chunks in `bytes`, which begin at a cut point. Unless they are the end of
-/// their blob, the rest is left out, since its cut point depends on what follows.
+/// Returns the lengths of the chunks in `bytes`, which must start at a chunk boundary. Unless
+/// `is_end` is set, an incomplete last chunk is omitted, because its boundary depends on the bytes
+/// that follow.
 #[must_use]
 pub fn chunk_lengths(bytes: &[u8], is_end: bool) -> Vec<usize> {
     let [min, average, max] =
@@ -31,7 +33,8 @@ mod tests {
 
     use super::*;
 
-    /// A change here would end deduplication against everything that is stored.
+    /// Changing the boundaries would prevent deduplication against all chunks that are already
+    /// stored.
     #[test]
     fn cut_points_are_stable() {
         let hashes = (0..65_536_u32).map(|number| Digest::of(&number.to_be_bytes()).hash);

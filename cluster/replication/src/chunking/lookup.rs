@@ -1,4 +1,5 @@
-//! Presence of chunked blobs for clients. Every check renews the leases of all parts.
+//! Presence checks of chunked blobs on behalf of clients. Every check renews the leases of all
+//! parts.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -12,25 +13,25 @@ use super::{
     lists::{Access, groups},
 };
 
-/// The distinct parts of these lists.
+/// Returns the distinct parts (records, tables and chunks) of the given chunk lists.
 pub(super) fn parts_of<'a>(lists: impl IntoIterator<Item = &'a Arc<ChunkList>>) -> Vec<Digest> {
     distinct(lists.into_iter().flat_map(|list| list.parts()))
 }
 
-/// Removes repeats, and keeps the order.
+/// Removes duplicate digests, preserving the order.
 pub(super) fn distinct(digests: impl Iterator<Item = Digest>) -> Vec<Digest> {
     let mut seen = HashSet::new();
     digests.filter(|digest| seen.insert(*digest)).collect()
 }
 
-/// The digests at these indices.
+/// Returns the digests at the given indices.
 pub(super) fn select(digests: &[Digest], indices: &[u32]) -> HashSet<Digest> {
     indices.iter().map(|at| digests[*at as usize]).collect()
 }
 
 impl Chunked {
-    /// The chunks of a blob, each confirmed by a write quorum and leased. `None` if the blob is not
-    /// stored as chunks, or if a part is unconfirmed.
+    /// Returns the chunks of a blob, after confirming each on a write quorum and renewing its
+    /// lease. Returns `None` if the blob is not stored as chunks, or if a part cannot be confirmed.
     pub async fn split(&self, blob: Digest, lease: Lease) -> Result<Option<Vec<Digest>>, Error> {
         if !self.may_be_chunked(blob) {
             return Ok(None);
@@ -43,8 +44,8 @@ impl Chunked {
         Ok(list.map(|list| list.chunks().to_vec()))
     }
 
-    /// Looks for the whole blobs and their records in one request, so that only blobs with a record
-    /// cost a further one.
+    /// Finds the blobs that are stored neither whole nor chunked. Whole blobs and list records are
+    /// checked in one request, so that only blobs with a record need another.
     pub(super) async fn find_missing_in_both_forms(
         &self,
         digests: &[Digest],
@@ -66,7 +67,7 @@ impl Chunked {
         Ok(missing)
     }
 
-    /// The lists of those blobs whose parts are all on a write quorum.
+    /// Returns the chunk lists of the blobs whose parts are all on a write quorum.
     async fn confirmed(
         &self,
         blobs: &[Digest],
@@ -79,13 +80,15 @@ impl Chunked {
         Ok(lists)
     }
 
-    /// Omits a list that cannot be read now. "Missing" and "unseen" both allow for that.
+    /// Returns the chunk lists of `blobs`, omitting any that cannot be read now. Callers report
+    /// those blobs as missing or unseen, neither of which implies certain absence.
     async fn readable_lists(&self, blobs: &[Digest]) -> Vec<Arc<ChunkList>> {
         let lists = self.lists(blobs, Access::Use).await.into_iter();
         lists.filter_map(|(_, list)| list.ok()).collect()
     }
 
-    /// Corrects `copies`, which is about whole blobs, for those of the unseen that are chunked.
+    /// Updates `copies`, which only covers whole blobs, with the unseen blobs that are stored as
+    /// chunks.
     pub(super) async fn add_chunked_copies(
         &self,
         digests: &[Digest],
@@ -118,10 +121,10 @@ impl Chunked {
         Ok(copies)
     }
 
-    /// Checks that each of these parts has a readable copy. [`Error::NotFound`] names the first one
+    /// Checks that each of `parts` has a readable copy. [`Error::NotFound`] names the first part
     /// that is certainly absent.
     pub(super) async fn check_readable(&self, parts: &[Digest], lease: Lease) -> Result<(), Error> {
-        // Fallback replicas and former owners are found only by a read.
+        // Copies on fallback replicas and former owners can only be found by reading.
         let unseen = self.inner.find_copies(parts, lease).await?.unseen;
         let unseen = unseen.iter().map(|at| parts[*at as usize]);
         let (small, large): (Vec<_>, Vec<_>) = unseen.partition(|it| it.size <= SMALL_BLOB_BYTES);

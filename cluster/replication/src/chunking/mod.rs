@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each part is an ordinary blob to the layers below, so replication, repair, scrubbing and
-//! eviction know nothing of chunks. Nothing counts references: whatever leases or marks a blob does
-//! that to all of its parts. Invariants:
+//! eviction are unaware of chunks. There are no reference counts: leasing or marking a blob leases
+//! or marks all of its parts. Invariants:
 //!
 //! - a blob is present if it is stored whole, or if all of its parts are. Both may be true;
 //! - only a blob above [`MAX_CHUNK_BYTES`] has a record, so a chunk never has one, and requests for
@@ -17,8 +17,9 @@
 //! - cut points depend on the bytes alone, so a blob has one possible list, which can be cached
 //!   forever. The parameters in `cut` must never change.
 //!
-//! Unlike a whole upload, one that fails leaves its chunks behind until they are evicted. So chunks
-//! get a short lease, which the end of their upload extends.
+//! Unlike a failed upload of a whole blob, a failed chunked upload leaves its chunks behind until
+//! they are evicted. Chunks therefore get a short lease, which is extended when the upload
+//! completes.
 
 mod cut;
 mod lists;
@@ -52,14 +53,14 @@ pub use self::cut::{AVERAGE_CHUNK_BYTES, MAX_CHUNK_BYTES, chunk_lengths};
 use self::lists::ListCache;
 pub use weir_core::blob::{ChunkList, ListRecord};
 
-/// Largest blob that is chunked. Its list takes about 50 MB of memory.
+/// Maximum size of a chunked blob. The chunk list of such a blob takes about 50 MB of memory.
 const MAX_CHUNKED_BYTES: u64 = 256 << 30;
 
-/// Lease of the chunks and the progress of an unfinished upload: the time in which it can be resumed
-/// on a full cluster. An upload renews it as it goes.
+/// Lease on the chunks and progress records of an unfinished upload. In a full cluster, this is how
+/// long the upload can be resumed. A running upload renews it.
 const UNFINISHED: Lease = Lease::of(15 * 60);
 
-/// The cluster's blobs, with large ones stored as chunks. Clones share everything.
+/// A layer over the cluster's blobs that stores large ones as chunks. Clones share all state.
 #[derive(Clone)]
 pub struct Chunked {
     inner: Arc<dyn ClusterBlobs>,
@@ -68,17 +69,17 @@ pub struct Chunked {
     shared: Arc<Resources>,
 }
 
-/// Settings of one gateway. They do not affect which blobs it can read.
+/// Chunking settings of one gateway. They do not affect which blobs it can read.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkingConfig {
-    /// Larger uploads are chunked; `None` stores all of them whole.
+    /// Uploads larger than this are chunked. `None` stores all uploads whole.
     pub above_bytes: Option<u64>,
-    /// Memory for the uploads that are being chunked. An upload that finds none left is stored
-    /// whole. A quarter as much again lets uploads and reads work ahead.
+    /// Memory budget for chunked uploads. When it is exhausted, further uploads are stored whole.
+    /// An additional quarter of this amount is used for pipelining uploads and prefetching reads.
     pub memory_bytes: u64,
 }
 
-/// Totals of the chunked uploads through this gateway since its start.
+/// Byte totals of the chunked uploads through this gateway since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ChunkCounters {
     pub uploaded_bytes: u64,
@@ -88,13 +89,15 @@ pub struct ChunkCounters {
 
 struct Resources {
     lists: ListCache,
-    /// See [`Chunked::set_erased_chunks`]. A blocking mutex: held to take or put a pointer.
+    /// Hashes of the chunks that are being erased; see [`Chunked::set_erased_chunks`]. A blocking
+    /// mutex, held only to clone or replace the pointer.
     erased: parking_lot::Mutex<Arc<BTreeSet<[u8; 32]>>>,
-    /// One permit for each upload.
+    /// Limits concurrent chunked uploads, each of which holds one permit.
     uploads: Arc<Semaphore>,
-    /// One permit for each MiB that uploads and reads hold to work ahead. Nobody waits for these.
+    /// Memory for pipelining uploads and prefetching reads, at one permit per MiB. Callers never
+    /// wait for these permits.
     spare_mib: Arc<Semaphore>,
-    /// The uploads whose tails are being stored.
+    /// The interrupted uploads whose final progress (their tail) is currently being stored.
     interrupted: watch::Sender<BTreeSet<BlobHash>>,
     uploaded_bytes: AtomicU64,
     new_bytes: AtomicU64,
@@ -134,7 +137,7 @@ impl Chunked {
         }
     }
 
-    /// `true` if the cluster version allows chunked blobs.
+    /// Returns `true` if the cluster version allows chunked blobs.
     #[must_use]
     pub fn is_available(&self) -> bool {
         self.state.borrow().version >= ClusterVersion::CHUNKING
@@ -148,8 +151,8 @@ impl Chunked {
         }
     }
 
-    /// `true` if the cluster may have records. A node that has just joined does not know the
-    /// version yet, and must not report a chunked blob as absent.
+    /// Returns `true` if the cluster may contain chunk list records. A node that has just joined
+    /// does not know the cluster version yet, and must not report a chunked blob as absent.
     fn may_have_records(&self) -> bool {
         self.is_available() || self.state.borrow().version == ClusterVersion::default()
     }
@@ -160,13 +163,13 @@ impl Chunked {
             && self.may_have_records()
     }
 
-    /// `true` if this gateway chunks an upload of the blob.
+    /// Returns `true` if this gateway would chunk an upload of the blob.
     fn cuts(&self, blob: Digest) -> bool {
         let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);
         is_large && self.may_be_chunked(blob) && self.is_available()
     }
 
-    /// The distinct blobs among these that may be chunked, ascending.
+    /// Returns those of `blobs` that may be stored as chunks, sorted and without duplicates.
     fn candidates<'a>(&self, blobs: impl IntoIterator<Item = &'a Digest>) -> Vec<Digest> {
         let blobs = blobs.into_iter().copied();
         let mut candidates: Vec<_> = blobs.filter(|blob| self.may_be_chunked(*blob)).collect();
@@ -179,7 +182,7 @@ impl Chunked {
         self.lease().min(UNFINISHED)
     }
 
-    /// The lease that reads and uploads grant.
+    /// Returns the lease that reads and uploads grant, from the cluster settings.
     fn lease(&self) -> Lease {
         Lease::of(self.state.borrow().settings.lease_seconds)
     }

@@ -1,18 +1,19 @@
-//! Progress of uploads, kept in the cluster so that any gateway can resume one.
+//! Stores the progress of uploads in the cluster, so that any gateway can resume them.
 //!
 //! ```text
 //!   blob   ├─ section 0 ─┼─ section 1 ─┼─ tail 0 of section 2 ─┤
 //!                                      ├─ tail 1 of section 2 ──────┤ ◄─ resumes here
 //! ```
 //!
-//! Each is a partial list, stored under a hash of the upload's name and its numbers. A section is
-//! stored when it is complete, so it survives the gateway. A tail is stored when the upload is
-//! interrupted. Lists cannot be replaced, so each interruption that got further adds a tail.
+//! Sections and tails are partial chunk lists, stored under a hash of the upload's name and their
+//! numbers. A section is stored as soon as it is complete, so it survives a gateway crash. A tail
+//! is stored when the upload is interrupted. Lists are immutable, so each interruption that got
+//! further than the last adds another tail.
 //!
-//! To resume, a gateway reads the chunks back and writes them to a new upload. That restores the hash
-//! state without trusting a stored one, and sends no chunk again.
+//! To resume, a gateway reads the chunks back and writes them to a new upload. That restores the
+//! hash state without trusting a stored one, and no chunk is sent twice.
 //!
-//! Nothing removes these lists. They are small, and are evicted like any unused blob.
+//! These lists are never removed explicitly. They are small, and are evicted like any unused blob.
 
 use std::{
     collections::BTreeSet,
@@ -37,18 +38,21 @@ use super::{
     lookup::select,
 };
 
-/// Smallest section. If the gateway dies, this much is sent again, beside the windows in its memory.
+/// Minimum size of a section. If the gateway dies, the client resends up to one section, plus the
+/// windows that were in the gateway's memory.
 const SECTION_BYTES: u64 = 8 << 20;
-/// Most sections of an upload; those of larger blobs are longer.
+/// Maximum number of sections in an upload. Larger blobs have longer sections.
 const SECTIONS: u64 = 256;
-/// Sections that are loaded concurrently.
+/// Maximum number of sections that are loaded concurrently.
 const CONCURRENT_LOADS: usize = 16;
-/// Most tails of a section, and how many of them are looked for at once.
+/// Maximum number of tails in one section. They are looked up `TAILS_PER_LOOKUP` at a time.
 const TAILS: u64 = 1_024;
 const TAILS_PER_LOOKUP: u64 = 16;
-/// Most tails that a gateway stores at once; further interruptions leave none.
+/// Maximum number of tails that a gateway stores concurrently. Further interrupted uploads get no
+/// tail.
 const CONCURRENT_TAILS: usize = 256;
-/// Longest wait for a tail that this gateway is storing. Clients ask right after an interruption.
+/// Maximum time that a progress query waits for a tail that this gateway is still storing. Clients
+/// query the progress right after an interruption.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn section_bytes(blob: Digest) -> u64 {
@@ -69,8 +73,8 @@ fn total_bytes(chunks: &[Digest]) -> u64 {
     chunks.iter().map(|chunk| chunk.size).sum()
 }
 
-/// The bytes that an interrupted upload received after its last chunk. While they exist, requests for
-/// its progress wait.
+/// The bytes that an interrupted upload received after its last complete chunk. While this value
+/// exists, queries for the upload's progress wait.
 pub(super) struct Interruption {
     layer: Chunked,
     upload: BlobHash,
@@ -78,7 +82,8 @@ pub(super) struct Interruption {
 }
 
 impl Interruption {
-    /// None if this gateway stores too many tails, or one of this upload.
+    /// Registers an interrupted upload. Returns `None` if this gateway is already storing too many
+    /// tails, or one for this upload.
     pub(super) fn new(layer: &Chunked, blob: Digest, name: &str, rest: Bytes) -> Option<Self> {
         let upload = section_hash(blob, name, 0);
         let add = |all: &mut BTreeSet<_>| all.len() < CONCURRENT_TAILS && all.insert(upload);
@@ -103,12 +108,12 @@ pub(super) struct ProgressRecorder {
     layer: Chunked,
     blob: Digest,
     name: Arc<OnceLock<String>>,
-    /// The open section.
+    /// Number of the current, incomplete section.
     number: u64,
     chunks: Vec<Digest>,
-    /// Bytes of the blob in all sections.
+    /// Number of bytes of the blob that have been added, over all sections.
     offset: u64,
-    /// Stores the last complete section.
+    /// The task that stores the most recently completed section.
     storing: Option<JoinHandle<()>>,
 }
 
@@ -125,7 +130,8 @@ impl ProgressRecorder {
         }
     }
 
-    /// Adds the next chunk, which is stored. The upload never waits for its progress.
+    /// Adds the next chunk, which must already be stored. A completed section is stored in the
+    /// background, so that the upload never waits for it.
     pub(super) fn add(&mut self, chunk: Digest) {
         let Some(name) = self.name.get() else { return };
         self.chunks.push(chunk);
@@ -147,7 +153,7 @@ impl ProgressRecorder {
         }));
     }
 
-    /// Records the open section as a tail, unless an earlier attempt got as far.
+    /// Stores the incomplete section as a tail, unless an earlier attempt got at least as far.
     pub(super) async fn interrupt(mut self, interruption: Interruption) {
         if let Some(storing) = self.storing.take() {
             let _ = storing.await;
@@ -185,7 +191,7 @@ fn log_failure(outcome: Result<(), Error>) {
 }
 
 impl Chunked {
-    /// `true` if this gateway records the progress of interrupted uploads of the blob.
+    /// Returns `true` if this gateway records the progress of interrupted uploads of the blob.
     #[must_use]
     pub fn records_progress(&self, blob: Digest) -> bool {
         self.config.above_bytes.is_some() && self.is_available() && self.may_have_progress(blob)
@@ -205,12 +211,13 @@ impl Chunked {
         }
     }
 
-    /// The offset up to which any gateway can resume the upload of this name.
+    /// Returns the offset from which any gateway can resume the upload called `name`.
     pub async fn progress(&self, blob: Digest, name: &str) -> Result<u64, Error> {
         Ok(total_bytes(&self.stored_prefix(blob, name).await?))
     }
 
-    /// The first `offset` bytes of an interrupted upload; `None` if fewer were stored.
+    /// Reads the first `offset` bytes of an interrupted upload. Returns `None` if fewer were
+    /// stored.
     pub async fn read_prefix(
         &self,
         blob: Digest,
@@ -222,7 +229,7 @@ impl Chunked {
         Ok((offset <= stored).then(|| self.read_range(blob, &chunks, 0..offset, Access::Use)))
     }
 
-    /// The chunks of an upload up to the first gap, now with renewed leases.
+    /// Returns the stored chunks of an upload up to the first missing one, and renews their leases.
     async fn stored_prefix(&self, blob: Digest, name: &str) -> Result<Vec<Digest>, Error> {
         if !self.may_have_progress(blob) {
             return Ok(Vec::new());
@@ -261,7 +268,7 @@ impl Chunked {
         Ok(chunks)
     }
 
-    /// The number of tails of a section, and the chunks of the last one if it is readable.
+    /// Returns the number of tails in a section, and the chunks of the last tail if it is readable.
     async fn last_tail(
         &self,
         blob: Digest,
@@ -287,7 +294,7 @@ impl Chunked {
         })
     }
 
-    /// The number of these lists before the first one that is absent.
+    /// Returns how many of `lists` are stored, counting up to the first absent one.
     async fn count_stored(&self, lists: &[BlobHash]) -> Result<usize, Error> {
         let records: Vec<_> = lists.iter().copied().map(ListRecord::key).collect();
         let missing = self

@@ -1,10 +1,10 @@
 //! Purges of chunked blobs: finds the chunks that no other blob uses.
 //!
-//! Nothing counts references, so this reads every chunk list of the cluster. The result stays true
-//! only while chunking is suspended ([`BlobPurges::suspends_chunking`]).
+//! Chunks have no reference counts, so this reads every chunk list in the cluster. The result only
+//! remains valid while chunking is suspended ([`BlobPurges::suspends_chunking`]).
 //!
-//! Stores erase by hash, so a chunk is shared if a list in any namespace has its hash. Partial lists
-//! do not count: an upload that has lost a chunk resumes before it.
+//! Stores erase by hash, so a chunk is shared if a list in any namespace contains its hash. Partial
+//! lists do not count, because an upload that has lost a chunk resumes before that chunk.
 
 pub mod erasure_list;
 mod guards;
@@ -24,29 +24,31 @@ use weir_state::{BlobPurges, ContentHash};
 use super::{ChunkList, ListRecord, lists::compute};
 use crate::gateway::Replicated;
 
-/// Records that are requested together.
+/// Number of list records that are read in one batch.
 const RECORD_BATCH: usize = 4_096;
-/// Tables that are in memory together.
+/// Maximum number of chunk tables that are read and held in memory concurrently.
 const CONCURRENT_TABLES: usize = 4;
 
 /// The effect of a purge on chunked blobs.
 #[derive(Default, Debug)]
 pub struct ChunkSurvey {
-    /// The hashes to erase: those of `all` that no other chunked blob uses.
+    /// The hashes to erase: the subset of `all` that no other chunked blob uses.
     pub erased: BTreeSet<[u8; 32]>,
-    /// The tables and chunks of these and all earlier purged blobs, shared ones included.
+    /// Hashes of the tables and chunks of the newly and previously purged blobs, including shared
+    /// ones.
     pub all: BTreeSet<[u8; 32]>,
-    /// Number of the chunks of these blobs in `erased`.
+    /// Number of chunks of the newly purged blobs that are in `erased`.
     pub exclusive_chunks: u64,
-    /// Number of the chunks that stay for other blobs.
+    /// Number of chunks that are retained because other blobs use them.
     pub shared_chunks: u64,
-    /// Those blobs, each with the number of chunks that it shares; highest first.
+    /// The blobs that share chunks with the purged ones, each with the number of shared chunks,
+    /// highest first.
     pub sharing: Vec<(Digest, u64)>,
-    /// The blobs that have purged blobs as chunks, each with their number.
+    /// The blobs that contain a purged blob as a chunk, each with the number of such chunks.
     pub incomplete: Vec<(Digest, u64)>,
 }
 
-/// The two steps of a purge that work below the chunking layer, on blobs as they are stored.
+/// Performs the two steps of a purge that operate on stored blobs, below the chunking layer.
 #[derive(Clone)]
 pub struct ChunkPurger(Replicated);
 
@@ -56,8 +58,8 @@ impl ChunkPurger {
         Self(blobs)
     }
 
-    /// Determines the effect of purging `hashes` in addition to `purges`. Counts as no use of any
-    /// blob. Fails if a durable list may be out of reach.
+    /// Determines the effect of purging `hashes` in addition to `purges`. Does not count as a use
+    /// of any blob. Fails if a durable chunk list may be unreachable.
     pub async fn survey(
         &self,
         hashes: &BTreeSet<ContentHash>,
@@ -67,7 +69,8 @@ impl ChunkPurger {
         survey(&self.0, hashes, purges, earlier).await
     }
 
-    /// The hashes of a list; none if it is lost.
+    /// Reads the hashes in an erasure list. Returns an empty set if there is no list or it was
+    /// lost.
     async fn read_hashes(&self, list: Option<Digest>) -> Result<BTreeSet<[u8; 32]>, Error> {
         let Some(list) = list else {
             return Ok(BTreeSet::new());
@@ -76,7 +79,8 @@ impl ChunkPurger {
         Ok(erasure_list::decode(&bytes.unwrap_or_default()))
     }
 
-    /// Stores a list of the hashes to erase, together with those of an earlier list.
+    /// Stores an erasure list that contains `hashes` and the hashes of the `earlier` list, and
+    /// returns its digest.
     pub async fn store_list(
         &self,
         hashes: &BTreeSet<[u8; 32]>,
@@ -141,7 +145,7 @@ async fn survey(
     Ok(survey)
 }
 
-/// The records of all chunked blobs.
+/// Returns the list records of all chunked blobs, excluding partial lists.
 async fn complete_records(blobs: &Replicated) -> Result<Vec<ListRecord>, Error> {
     let keys = Vec::from_iter(blobs.blobs_of_kind(BlobKind::ChunkList).await?);
     let mut records = Vec::new();
@@ -159,7 +163,7 @@ async fn complete_records(blobs: &Replicated) -> Result<Vec<ListRecord>, Error> 
     Ok(records)
 }
 
-/// The list of a record; `None` if its table was evicted.
+/// Reads the chunk list of a record. Returns `None` if its table was evicted.
 async fn read_list(blobs: &Replicated, record: ListRecord) -> Result<Option<ChunkList>, Error> {
     let Some(table) = read_part(blobs, record.table).await? else {
         return Ok(None);
@@ -168,7 +172,8 @@ async fn read_list(blobs: &Replicated, record: ListRecord) -> Result<Option<Chun
     list.map(Some)
 }
 
-/// Reads a record or table; `None` if it has no write quorum of copies and none is within reach.
+/// Reads a list record or chunk table. Returns `None` if no copy is reachable and the unreachable
+/// nodes cannot hold a write quorum of copies.
 async fn read_part(blobs: &Replicated, part: Digest) -> Result<Option<Bytes>, Error> {
     if let Ok(bytes) = blobs.peek_whole(part).await {
         return Ok(Some(bytes));

@@ -1,4 +1,4 @@
-//! Reads of chunked blobs: a stream of batches of chunks, fetched ahead while memory allows.
+//! Reads a chunked blob as a stream of chunk batches, which are prefetched while memory allows.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -18,10 +18,11 @@ use super::{
     lookup::parts_of,
 };
 
-/// Most batches that one read fetches ahead. Each has at most 1 MiB.
+/// Maximum number of batches that one read prefetches. Each has at most 1 MiB.
 const BATCHES_AHEAD: usize = 8;
 
-/// A client that reads a blob in many ranges pays for one check of all chunks in this time.
+/// How long a presence check of all chunks remains valid, so that a client that reads a blob in
+/// many ranges does not repeat it for each.
 const RECHECK_SECONDS: u32 = 10;
 
 /// The form in which chunks are fetched.
@@ -32,8 +33,9 @@ pub(super) enum Fetch {
 }
 
 impl Chunked {
-    /// The list of a blob that is about to be read, once all its parts are found and leased.
-    /// Otherwise a read could fail halfway, on a chunk that was evicted long ago or meanwhile.
+    /// Returns the chunk list of a blob that is about to be read, after finding and leasing all its
+    /// parts. Otherwise the read could fail halfway, on a chunk that was evicted before or during
+    /// it.
     async fn lease_for_read(&self, blob: Digest, offset: u64) -> Result<Arc<ChunkList>, Error> {
         let list = self.list(blob, Access::Use).await?;
         let (now, recheck) = (Instant::now(), Duration::from_secs(RECHECK_SECONDS.into()));
@@ -62,7 +64,8 @@ impl Chunked {
         Ok(self.read_chunks(blob, list.chunks().to_vec(), Fetch::Frames))
     }
 
-    /// Reads a range of the bytes that `chunks` add up to. Errors name `blob`.
+    /// Reads a byte range of the concatenation of `chunks`. A missing chunk is reported as `blob`
+    /// not being found.
     pub(super) fn read_range(
         &self,
         blob: Digest,
@@ -106,7 +109,7 @@ impl Chunked {
     }
 }
 
-/// An absent part is an absent blob to the caller, who knows nothing of parts.
+/// Converts a missing part into a missing `blob`, because callers are unaware of parts.
 pub(super) fn about(blob: Digest, error: Error) -> Error {
     match error {
         Error::NotFound(_) => Error::NotFound(blob),
@@ -117,12 +120,12 @@ pub(super) fn about(blob: Digest, error: Error) -> Error {
 struct Reader {
     layer: Chunked,
     fetch: Fetch,
-    /// Chunks that were not requested yet.
+    /// The chunks that have not been requested yet.
     chunks: VecDeque<Digest>,
     fetching: VecDeque<Fetching>,
 }
 
-/// A batch that is being fetched, or waits for the client.
+/// A batch of chunks that is being fetched, or is waiting for the client to read it.
 struct Fetching {
     task: AbortOnDrop<Result<Vec<Frame>, Error>>,
     _memory: Option<OwnedSemaphorePermit>,
@@ -162,7 +165,8 @@ impl Reader {
     }
 }
 
-/// Fetches a batch of chunks. Unless frames are wanted, each chunk is one plain frame.
+/// Fetches a batch of chunks. Unless stored frames are requested, each chunk is returned as one
+/// uncompressed frame.
 fn fetch(
     blobs: Arc<dyn ClusterBlobs>,
     chunks: Vec<Digest>,

@@ -1,4 +1,5 @@
-//! [`ClusterBlobs`] of the chunking layer: marks and losses of parts (guarantee P7).
+//! The chunking layer's implementation of [`ClusterBlobs`], which marks the parts of a blob and
+//! detects their loss (guarantee P7).
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -19,12 +20,13 @@ use super::{
     lookup::distinct,
 };
 
-/// The parts of a blob that has a record, as far as they are known.
+/// The known parts of a blob that has a list record.
 struct Parts {
     blob: Digest,
     digests: Vec<Digest>,
-    /// Why the list could not be read. If that names an absent part, it is the only one in
-    /// `digests`: a read can miss a copy that is moving, so its absence needs to be confirmed.
+    /// The error that prevented reading the chunk list. If it names a missing part, that part is
+    /// the only entry in `digests`: a read can miss a copy that is moving, so its absence must be
+    /// confirmed.
     error: Option<Error>,
 }
 
@@ -46,8 +48,8 @@ impl Chunked {
         lists.into_iter().map(parts).collect()
     }
 
-    /// Fails if the unreached nodes may hold every copy of a record. Its chunks on the other nodes
-    /// would stay unmarked.
+    /// Fails if the unreached nodes may hold every copy of a list record, because that record's
+    /// chunks on the other nodes would remain unmarked.
     fn check_no_record_is_hidden(&self, marked: &MarkOutcome) -> Result<(), Error> {
         let (unreached, state) = (&marked.unreached, self.state.borrow());
         if unreached.len() < state.settings.write_quorum as usize {
@@ -64,7 +66,7 @@ impl Chunked {
 
     async fn peek_chunked(&self, blob: Digest) -> Result<BlobStream, Error> {
         let list = self.list(blob, Access::Peek).await?;
-        // Callers expect an absent blob to fail here, and not halfway.
+        // Callers expect the read of an absent blob to fail when it is opened, not halfway through.
         let presence = self.inner.presence(list.parts().collect()).await;
         if !presence.lost.is_empty() {
             return Err(Error::NotFound(blob));
@@ -116,8 +118,8 @@ impl ClusterBlobs for Chunked {
         let candidates = self.candidates(&blobs);
         blobs.extend(candidates.iter().map(|blob| ListRecord::key(*blob)));
         let mut presence = self.inner.presence(blobs).await;
-        // Blobs with a record and no whole copy, and its idle time. Chunks are shared, so theirs
-        // says nothing of the blob.
+        // Maps each blob that has a record but no whole copy to the record's idle time. Chunks are
+        // shared, so their idle times do not reflect the use of this blob.
         let mut recorded = HashMap::new();
         for blob in &candidates {
             let record = ListRecord::key(*blob);
@@ -149,7 +151,7 @@ impl ClusterBlobs for Chunked {
         presence
     }
 
-    /// For a chunked blob, these are the copies of its record.
+    /// For a chunked blob, returns the copies of its list record.
     async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
         let has_copy = |copies: &[CopyStatus]| {
             (copies.iter()).any(|copy| matches!(copy.idle_seconds, Ok(Some(_))))

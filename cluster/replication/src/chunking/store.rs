@@ -1,4 +1,5 @@
-//! [`BlobStore`] of the chunking layer: decides in which form to look for a blob.
+//! The chunking layer's implementation of [`BlobStore`], which decides whether to look for a blob
+//! whole or as chunks.
 
 use std::time::Duration;
 
@@ -15,13 +16,14 @@ use weir_core::{
 
 use super::{Chunked, ListRecord, lists::Access, read::about};
 
-/// Time after which the less likely form is tried as well. A hung owner delays the proof that one
-/// form is absent, and must not delay the read of the other.
+/// Delay after which the less likely form of a blob (whole or chunked) is also tried. A hung owner
+/// delays the proof that one form is absent, and must not delay reading the other.
 const HEDGE: Duration = Duration::from_millis(100);
 
 type Attempt<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// The first success of two attempts. [`Error::NotFound`] only if both end with it.
+/// Returns the first success of two hedged attempts. Fails with [`Error::NotFound`] only if both
+/// do.
 async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Result<T, Error> {
     let (first, rest) = match timeout(HEDGE, &mut likely).await {
         Ok(first) => (first, other),
@@ -37,7 +39,7 @@ async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Res
 }
 
 impl Chunked {
-    /// Opens a blob in the form in which it is stored.
+    /// Opens a blob whether it is stored whole or chunked, trying the more likely form first.
     pub(super) async fn open<'a, T>(
         &self,
         blob: Digest,
@@ -72,7 +74,8 @@ impl Chunked {
 
     async fn size_in_record(&self, blob: BlobHash) -> Result<u64, Error> {
         let key = ListRecord::key(blob);
-        // Most lookups that get here are misses, for which this is much faster than a read.
+        // Most lookups that reach this point are misses, which `size_of` detects much faster than a
+        // read.
         let size = self.inner.size_of(key.into()).await?;
         size.ok_or(Error::NotFound(key))?;
         let record = self.record(blob, Access::Use).await?;

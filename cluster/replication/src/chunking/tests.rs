@@ -1,4 +1,4 @@
-//! Protects: a chunked blob has the guarantees of a whole one, and shares its chunks.
+//! Tests that a chunked blob has the same guarantees as a whole one, and that chunks are shared.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,7 +35,7 @@ impl Cluster {
         self.state.send_modify(set);
     }
 
-    /// A gateway with an empty cache.
+    /// Returns a gateway on node `id` with an empty list cache.
     fn gateway(&self, id: u64) -> Chunked {
         self.gateway_with(id, ChunkingConfig::default().memory_bytes)
     }
@@ -49,7 +49,7 @@ impl Cluster {
         Chunked::new(inner, self.state.subscribe(), config)
     }
 
-    /// Uploads a blob, and waits for the last copies of its parts.
+    /// Uploads a blob, and waits until all copies of its parts have been written.
     async fn upload(&self, bytes: &Bytes) -> Arc<ChunkList> {
         let gateway = self.gateway(1);
         let blob = put_bytes(&gateway, bytes.clone()).await.unwrap();
@@ -147,7 +147,7 @@ async fn marks_reach_every_copy_of_every_part() {
     assert!(presence.lost.is_empty());
     assert_eq!(Vec::from_iter(presence.idle.into_keys()), [blob]);
 
-    // Pushes and fetches mark through a lease.
+    // Pushes and fetches mark blobs by means of a lease.
     let gateway = cluster.gateway(3);
     let all_marked = async |pass| {
         while !is_marked(pass) {
@@ -280,7 +280,7 @@ mod slow {
         assert!(upload.record_progress("name"));
         upload.write(bytes.slice(..12 * MIB)).await.unwrap();
         drop(upload);
-        // The gateway of an upload waits for its last progress.
+        // The gateway that handled the upload waits until its final progress is stored.
         let offset = gateway.progress(blob, "name").await.unwrap();
         assert_eq!(offset, 12 << 20);
         assert_eq!(other.progress(blob, "name").await.unwrap(), offset);
@@ -304,7 +304,7 @@ mod slow {
         let cluster = Cluster::new();
         let bytes = sample(12, 10 * MIB);
         let blob = Digest::of(&bytes);
-        // More tails than one lookup finds, a shorter attempt, and the end of a section.
+        // Cover more tails than one lookup finds, a shorter attempt, and the end of a section.
         let ends = (1..=20).map(|step| step * 1_000);
         let mut longest = 0;
         for (attempt, end) in ends.chain([5, 3 * MIB, 9 * MIB, 9 * MIB + 1]).enumerate() {

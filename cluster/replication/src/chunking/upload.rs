@@ -4,8 +4,8 @@
 //!   write ─► window ─► cut ─► task: hash the blob and its chunks, store the missing ones ─► collector
 //! ```
 //!
-//! Each task passes the hash of the blob on to the next. Windows are stored concurrently, and
-//! the collector lists their chunks in order.
+//! Each task passes the blob's hash state on to the next. Windows are stored concurrently, and the
+//! collector lists their chunks in order.
 
 use std::{
     mem,
@@ -39,21 +39,22 @@ use super::{
     progress::{Interruption, ProgressRecorder},
 };
 
-/// Bytes that are cut and stored together. The end of a window, up to one chunk, begins the next.
+/// Size of a window: the bytes that are chunked and stored together. Its incomplete last chunk is
+/// carried over into the next window.
 const WINDOW_BYTES: usize = 2 * MAX_CHUNK_BYTES as usize;
 
-/// Memory that every upload has: one window is filled while another is stored.
+/// Memory reserved for each chunked upload: one window is filled while another is stored.
 pub(super) const MEMORY_BYTES: u64 = 2 * WINDOW_BYTES as u64;
 
-/// Most windows that wait for the collector. All but one need spare memory.
+/// Maximum number of windows queued for the collector. All but one need spare memory.
 const WINDOWS_AHEAD: usize = 8;
 
 /// A task that stores a window, and returns its chunks.
 type WindowTask = JoinHandle<Result<Vec<Digest>, Error>>;
 
 impl Chunked {
-    /// As [`BlobStore::put`], but chunks the blob whatever this gateway's threshold is, and waits
-    /// for the memory to do so. A blob that cannot be chunked is stored whole.
+    /// Like [`BlobStore::put`], but chunks the blob regardless of this gateway's size threshold,
+    /// and waits for the memory to do so. A blob that cannot be chunked is stored whole.
     pub async fn put_chunked(&self, blob: Digest) -> Result<Put, Error> {
         if self.is_purged(blob) {
             return Ok(Put::Present);
@@ -68,7 +69,8 @@ impl Chunked {
         Ok(self.begin(blob, memory))
     }
 
-    /// Begins the upload of a blob that this gateway chunks.
+    /// Starts the upload of a blob above the chunking threshold. It is stored whole if chunking is
+    /// suspended or out of memory.
     pub(super) async fn put_large(&self, blob: Digest) -> Result<Put, Error> {
         if self.find_missing(&[blob], self.lease()).await?.is_empty() {
             return Ok(Put::Present);
@@ -105,7 +107,8 @@ impl Chunked {
         }))
     }
 
-    /// Stores those chunks of a window that no write quorum has, and renews the leases of the others.
+    /// Stores the chunks of a window that are not on a write quorum yet, and renews the leases of
+    /// the others. Returns the digests of all chunks.
     pub(super) async fn store_window(
         &self,
         mut chunks: Vec<Verified>,
@@ -124,7 +127,7 @@ impl Chunked {
         Ok(digests)
     }
 
-    /// Stores parts whole, whatever their size.
+    /// Stores each of `parts` as a whole blob, regardless of its size.
     pub(super) async fn store_parts(
         &self,
         mut parts: Vec<Verified>,
@@ -151,8 +154,8 @@ async fn acquire(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Error
     permit.map_err(|closed| Error::Internal(closed.to_string()))
 }
 
-/// Lists the chunks of all windows in order, until one fails. It outlives a dropped upload, so that
-/// what was received can be resumed.
+/// Collects the chunks of all windows in order, and stops at the first failure. This task outlives
+/// a dropped upload, so that the upload can be resumed from what was received.
 async fn collect_chunks(
     layer: Chunked,
     mut windows: mpsc::Receiver<WindowTask>,
@@ -169,7 +172,7 @@ async fn collect_chunks(
         let lease = layer.unfinished_lease();
         if renewed.elapsed().as_secs() > u64::from(lease.seconds / 3) {
             renewed = Instant::now();
-            // The commit finds out whether a chunk is gone.
+            // Ignore the result, because the commit checks for missing chunks.
             let _ = layer.inner.find_missing(&chunks, lease).await;
         }
     }
@@ -184,23 +187,24 @@ struct ChunkedUpload {
     blob: Digest,
     /// The name under which progress is recorded.
     name: Arc<OnceLock<String>>,
-    /// The hash of the blob, once the last window's task has passed it on. Absent after an error.
+    /// The blob's hash state, which resolves once the previous window's task has passed it on.
+    /// `None` after an error.
     stage: Option<BoxFuture<'static, Result<Stage, Error>>>,
     received: u64,
-    /// The bytes since the last cut point.
+    /// The bytes received since the last chunk boundary.
     window: Vec<u8>,
-    /// How many of those were in the window before.
+    /// Number of bytes at the start of `window` that were already hashed with the previous window.
     hashed: usize,
-    /// One permit, for the window that needs no spare memory.
+    /// A single permit, for the one window that needs no spare memory.
     own_memory: Arc<Semaphore>,
-    /// These two are absent from the commit on.
+    /// The channel to the collector. It and `interrupt` are cleared when the commit starts.
     windows: Option<mpsc::Sender<WindowTask>>,
     interrupt: Option<oneshot::Sender<Interruption>>,
     collector: Option<JoinHandle<Result<Vec<Digest>, Error>>>,
 }
 
 impl ChunkedUpload {
-    /// Allocates a window that begins with these bytes.
+    /// Allocates a new window that starts with the bytes carried over from the previous one.
     fn start_window(&mut self, rest: &[u8]) {
         let coming = (self.blob.size - self.received).min(WINDOW_BYTES as u64) as usize;
         self.window = Vec::with_capacity(WINDOW_BYTES.min(rest.len() + coming));
@@ -208,7 +212,7 @@ impl ChunkedUpload {
         self.hashed = rest.len();
     }
 
-    /// Cuts the window, and starts to store its chunks.
+    /// Splits the window into chunks, and starts a task that stores them.
     async fn flush(&mut self) -> Result<(), Error> {
         let mut window = Bytes::from(mem::take(&mut self.window));
         let (to_cut, to_hash) = (window.clone(), window.slice(self.hashed..));
@@ -223,7 +227,7 @@ impl ChunkedUpload {
         let (layer, (hand_on, next)) = (self.layer.clone(), oneshot::channel());
         let task = async move {
             let (_memory, stage) = (memory, stage.await?);
-            // Nobody receives it if the upload was dropped.
+            // The receiver no longer exists if the upload was dropped.
             let hand_on = |stage| drop(hand_on.send(stage));
             let chunks = compute(move || stage.update_with_chunks(&to_hash, chunks, hand_on));
             layer.store_window(chunks.await?).await
@@ -262,7 +266,7 @@ impl Drop for ChunkedUpload {
         };
         let rest = mem::take(&mut self.window).into();
         if let Some(interruption) = Interruption::new(&self.layer, self.blob, name, rest) {
-            // It fails if the collector has.
+            // Sending only fails if the collector has already failed.
             let _ = interrupt.send(interruption);
         }
     }
@@ -302,8 +306,8 @@ impl Upload for ChunkedUpload {
         let chunks = collector.await.map_err(task_failed)??;
         let (layer, blob) = (&self.layer, self.blob);
         let purge = layer.check_no_purge(None)?;
-        // The lease of the blob begins now, and that of its first chunks may even have ended.
-        // A purged chunk is absent: the upload succeeds, and the blob is a miss.
+        // The blob's lease starts now, and the leases of its first chunks may already have expired.
+        // Purged chunks are skipped: the upload succeeds, but the blob is a miss.
         let renewed = distinct(chunks.iter().copied().filter(|it| !layer.is_purged(*it)));
         match layer.check_readable(&renewed, layer.lease()).await {
             Err(Error::NotFound(_)) => return Err(chunk_vanished()),
@@ -321,7 +325,7 @@ impl Upload for ChunkedUpload {
     }
 }
 
-/// An error that clients retry.
+/// Returns a retryable error for a chunk that disappeared during its upload.
 fn chunk_vanished() -> Error {
     Error::NoQuorum(QuorumError {
         doing: "find a chunk that was stored earlier in this upload",

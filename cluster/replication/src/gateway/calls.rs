@@ -1,4 +1,4 @@
-//! Concurrent calls of one request, without a task for each.
+//! Runs the concurrent calls of one request without spawning a task for each.
 
 use std::{
     collections::VecDeque,
@@ -12,7 +12,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use tokio::runtime::Handle;
 use weir_core::task::spawn;
 
-/// Calls to owners, polled by the request's own task.
+/// A set of calls to owners, polled by the request's own task.
 ///
 /// When this is dropped, unfinished calls continue in the background, so that copies are written
 /// and leases renewed on the slowest owner too. Each call must have a deadline.
@@ -33,12 +33,12 @@ impl<T: Send + 'static> Calls<T> {
         self.running.push(call.boxed());
     }
 
-    /// `true` if [`Self::next`] has returned the outcome of every call.
+    /// Returns `true` if [`Self::next`] has returned the outcome of every call.
     pub(crate) fn is_empty(&self) -> bool {
         self.running.is_empty() && self.finished.is_empty()
     }
 
-    /// The outcome of the next call to finish; `None` if no call is left. Cancel safe.
+    /// Returns the outcome of the next call to finish, or `None` if no call is left. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<T> {
         poll_fn(|context| {
             self.advance(context);
@@ -50,7 +50,7 @@ impl<T: Send + 'static> Calls<T> {
         .await
     }
 
-    /// Keeps the calls running while the request waits for something else.
+    /// Awaits `wait`, and keeps polling the calls in the meantime.
     pub(crate) async fn run_during<R>(&mut self, wait: impl Future<Output = R>) -> R {
         let mut wait = pin!(wait);
         poll_fn(|context| {

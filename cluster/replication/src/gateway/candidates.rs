@@ -1,20 +1,19 @@
-//! Choice of nodes for the copies of a blob, and the proof that a blob is absent.
+//! Chooses the nodes that store a blob's copies, and decides when a blob is certainly absent.
 //!
-//! Pure. Both rest on one order that writers and readers share: owners in ring
-//! order, then fallback replicas in ring order ([`View::fallbacks`]).
+//! This module is pure. Both decisions depend on an order that writers and readers share: the
+//! owners in ring order, then the fallback replicas in ring order ([`View::fallbacks`]).
 
 use weir_core::{Digest, Error, NodeId};
 use weir_state::placement::view::{Holders, View};
 
 use super::{epoch_retry::newer_epoch, quorum_error::quorum_error};
 
-/// Chooses the next node to write a blob to: an owner that was not tried yet, then
-/// a fallback replica, dead ones last. `alive` are the nodes that hold the blob or still
-/// may.
+/// Chooses the next node to write a blob to: an untried owner, then a fallback replica, with dead
+/// nodes last. `alive` lists the nodes that hold the blob or may still store it.
 ///
-/// While the nodes alive span too few zones for the quorum, a living node in a
-/// further zone comes first: the tempting rule, ring order alone, would stack
-/// fallback replicas into one zone while other zones live.
+/// If those nodes span too few zones for the quorum, a live node in another zone is preferred. The
+/// tempting alternative, plain ring order, would put all fallback replicas in one zone although
+/// other zones are available.
 #[must_use]
 pub fn next_writer(
     view: &View,
@@ -38,8 +37,8 @@ pub fn next_writer(
     wanted.or(living.first()).or(dead.first()).copied()
 }
 
-/// Chooses the first nodes to write a blob to: its owners, and in the place of dead
-/// ones, living nodes as far as there are any.
+/// Chooses the first nodes to write a blob to: its owners, with each dead owner replaced by a live
+/// node where possible.
 #[must_use]
 pub fn first_writers(view: &View, digest: Digest, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let (mut writers, dead): (Vec<_>, Vec<_>) =
@@ -51,20 +50,21 @@ pub fn first_writers(view: &View, digest: Digest, is_dead: impl Fn(NodeId) -> bo
     writers
 }
 
-/// Error of a read when no node had the blob: NOT_FOUND if that is certain, else
-/// that too few nodes could be asked.
+/// Returns the error for a read that found the blob on no node: NOT_FOUND if its absence is
+/// certain, and otherwise a quorum error.
 ///
-/// It is certain when every owner, current or former, answered that it has no copy
-/// and fewer fallback replicas than the write quorum failed to answer: a durable blob that
-/// no owner holds was written while all owners were down, to at least W fallback replicas,
-/// one of which has then answered. A failed fallback replica is thus no reason to refuse
-/// every miss while one of many nodes is down.
+/// Absence is certain if every current and former owner responded that it has no copy, and fewer
+/// fallback replicas than the write quorum failed to respond. A durable blob that no owner holds
+/// was written to at least W fallback replicas while all owners were down, so one of those would
+/// have responded. A single failed fallback replica therefore does not turn every miss into an
+/// error.
 ///
-/// Where an owner has left for good, the quorum may have been that owner and a
-/// single fallback replica, so any that failed makes the result indeterminate. That ends with the
-/// epoch that names the owner: it lives until every fallback replica has handed over.
+/// If an owner has permanently left, the write quorum may have been that owner and a single
+/// fallback replica, so any failed fallback makes the result indeterminate. This lasts as long as
+/// the epoch that includes the owner, which ends once every fallback replica has handed off its
+/// blobs.
 ///
-/// Nothing is certain if a node is at a newer epoch, whose owners `holders` may not name.
+/// Absence is never certain if a node is at a newer epoch, whose owners `holders` may not include.
 #[must_use]
 pub fn absence(
     digest: Digest,
@@ -74,7 +74,7 @@ pub fn absence(
 ) -> Error {
     let owns = |node: &NodeId| holders.owners.contains(node) || holders.former.contains(node);
     let owner_failed = failed.iter().any(|(node, _)| owns(node));
-    // Who is neither, left the cluster since it was asked.
+    // A node that is neither an owner nor a fallback has left the cluster since it was queried.
     let is_fallback = |node: &NodeId| holders.fallbacks.contains(node) && !owns(node);
     let fallbacks_failed = failed.iter().filter(|(node, _)| is_fallback(node)).count();
     let enough = if holders.owner_left { 1 } else { write_quorum };
@@ -107,7 +107,7 @@ mod tests {
         expected.extend(view.fallbacks(digest));
         assert_eq!(tried, expected);
         assert_eq!(tried.len(), 5);
-        // Who is dead is tried when nobody else is left.
+        // A dead node is only tried when no other is left.
         let dead = expected[1];
         let mut tried = Vec::new();
         while let Some(next) = next_writer(&view, digest, &tried, &tried, |node| node == dead) {
@@ -127,7 +127,7 @@ mod tests {
         let fallbacks = view.fallbacks(digest);
         let one_dead = first_writers(&view, digest, |node| node == owners[0]);
         assert_eq!(one_dead, [owners[1], owners[2], fallbacks[0]]);
-        // With too few alive the owners are as good as any.
+        // If too few nodes are alive, the owners are used anyway.
         let mut all_dead = first_writers(&view, digest, |_| true);
         all_dead.sort_unstable();
         let mut expected = owners.clone();
@@ -182,7 +182,7 @@ mod tests {
             (&[4, 5], false),
             (&[1], false),
             (&[3], false),
-            // Nodes that left.
+            // These nodes have left the cluster.
             (&[8, 9], true),
         ] {
             let error = super::absence(digest, &holders, 2, down(failed));

@@ -1,8 +1,9 @@
-//! Compression of uploads on their gateway, once for all owners. They decompress and hash the
-//! frames, and then store them.
+//! Compresses uploads on the gateway, once for all owners. The owners decompress and hash the
+//! frames to verify them, and then store them as received.
 //!
-//! A node leaves the work to the compressors of the stores if it is alone, where no copy would be
-//! saved, or if its threads have enough to do. `compress_between_zones` makes it wait for them.
+//! A gateway leaves compression to the stores' background compressors if it is the only node, where
+//! there is no duplicate work to save, or if its threads are busy. With `compress_between_zones` it
+//! waits for a thread instead.
 
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
@@ -16,20 +17,21 @@ use weir_state::{ClusterVersion, placement::view::View};
 
 use super::{GatewayState, framing::Part};
 
-/// Pieces of work for each core that may run or wait, before the node counts as short of CPU. One
-/// chunked upload alone may have nine.
+/// Number of running or queued compression jobs per core at which the node is considered short of
+/// CPU. A single chunked upload may have nine.
 const QUEUED_PER_CORE: usize = 16;
 
-/// Most bytes that are compressed on the async thread: some 100 µs.
+/// Maximum number of bytes that are compressed directly on the async thread, which takes about 100
+/// µs.
 const INLINE_BYTES: u64 = 16 << 10;
 
-/// One permit for each piece of work.
+/// Creates the semaphore that limits compression jobs, each of which holds one permit.
 pub(super) fn permits() -> Arc<Semaphore> {
     let cores = available_parallelism().map_or(1, NonZero::get);
     Arc::new(Semaphore::new(cores * QUEUED_PER_CORE))
 }
 
-/// `true` if an upload that begins now is compressed.
+/// Returns `true` if the gateway should compress an upload that starts now.
 pub(super) fn is_on(gateway: &GatewayState, view: &View) -> bool {
     let state = view.state();
     let is_useful = || gateway.local.compresses() && gateway.compressors.available_permits() > 0;
@@ -37,7 +39,7 @@ pub(super) fn is_on(gateway: &GatewayState, view: &View) -> bool {
         && (state.settings.compress_between_zones || is_useful())
 }
 
-/// Adds their frames to those small blobs that shrink.
+/// Attaches compressed frames to each of the small blobs that is compressible.
 pub(super) async fn compress_blobs(
     gateway: &GatewayState,
     mut blobs: Vec<Verified>,
@@ -51,7 +53,8 @@ pub(super) async fn compress_blobs(
     .await
 }
 
-/// The form in which a part of a stream is sent.
+/// Converts a part of a streamed upload into the frame to send, compressing it if it was selected
+/// for that.
 pub(super) async fn compress_part(
     gateway: &GatewayState,
     part: Part,

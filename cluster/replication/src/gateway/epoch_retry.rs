@@ -6,15 +6,16 @@ use tokio::sync::watch;
 use weir_core::{Epoch, Error, NodeId};
 use weir_state::placement::view::{self, View};
 
-/// Retries of one request. Each needs a further membership change while the request runs. Nodes
-/// that join together begin an epoch each, so a few in a row are normal; beyond that, the caller
-/// is better served by an error than by a request that never ends.
+/// Maximum number of retries of one request. Each retry implies another membership change during
+/// the request. Nodes that join together start one epoch each, so a few in a row are normal. Beyond
+/// that, an error is better for the caller than a request that never ends.
 const MAX_RETRIES: usize = 3;
 
-/// Wait for a newer view. Views follow Raft, which lags by milliseconds while it is healthy.
+/// Maximum time to wait for a newer view. Views follow Raft, which lags by only milliseconds when
+/// it is healthy.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The newest epoch that any of these errors names.
+/// Returns the newest epoch reported by any `StaleEpoch` error in `errors`.
 pub(super) fn newest_epoch_in<'a>(errors: impl Iterator<Item = &'a Error>) -> Option<Epoch> {
     let named = errors.filter_map(|error| match error {
         Error::StaleEpoch { ours, .. } => Some(*ours),
@@ -23,7 +24,7 @@ pub(super) fn newest_epoch_in<'a>(errors: impl Iterator<Item = &'a Error>) -> Op
     named.max()
 }
 
-/// The same for the errors of nodes.
+/// Returns the newest epoch that any of the failed nodes reported in a `StaleEpoch` error.
 pub(super) fn newer_epoch(failed: &[(NodeId, Error)]) -> Option<Epoch> {
     newest_epoch_in(failed.iter().map(|(_, error)| error))
 }
@@ -35,8 +36,8 @@ pub(crate) struct EpochRetry {
 }
 
 impl EpochRetry {
-    /// Spends one retry, and returns a view of at least `epoch`, the one that the rejecting node
-    /// named. `None` if the budget is exhausted, or if no such view arrives in time.
+    /// Uses up one retry, and waits for a view of at least `epoch`, which the rejecting node
+    /// reported. Returns `None` if the budget is exhausted or no such view arrives in time.
     pub(crate) async fn next_view(
         &mut self,
         views: &watch::Receiver<Arc<View>>,

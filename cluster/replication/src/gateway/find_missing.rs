@@ -1,24 +1,23 @@
-//! `find_missing` over the cluster: the blobs that no write quorum of their owners
-//! has.
+//! Cluster-wide `find_missing`, which reports the blobs that are not on a write quorum of their
+//! owners.
 //!
-//! Each owner gets one message, however many digests there are. The nearest
-//! owners that make up a write quorum get theirs at once. The others are
-//! [spares](super::spares): if the search is decided without them, their messages
-//! only renew leases, and are sent later. The answer goes out as soon as
-//! each digest is decided. Present is said only on the word of a write quorum
-//! (promise P6); a blob that is said to be missing may exist on fewer nodes, and
-//! uploading it again makes it whole.
+//! Each owner gets one message, regardless of the number of digests. The nearest owners that form a
+//! write quorum get theirs immediately. The others are [spares](super::spares): if the search is
+//! decided without them, their messages only renew leases and are sent later. The response is
+//! returned as soon as every digest is decided. A blob is only reported present if a write quorum
+//! confirms it (guarantee P6). A blob that is reported missing may exist on fewer nodes, and
+//! uploading it again restores its copies.
 //!
-//! - stragglers: finish behind the answer, for the leases.
-//! - on failure, or after [`HEDGE`] of silence: the next node in ring order is
-//!   asked for what is undecided, in one further round. Where an owner is known
-//!   to be dead that is done at once.
-//! - after [`STRAGGLER_TIMEOUT`]: a blob that a quorum of owners has responded
-//!   for, and one of them lacks, is missing. An owner whose disk hangs is not
-//!   worth waiting for, since "missing" only costs an upload.
-//! - on cancel: messages under way finish.
+//! - Stragglers: their calls finish after the response, in order to renew leases.
+//! - On failure, or after [`HEDGE`] without a response: the next node in ring order is queried for
+//!   the undecided blobs, in one additional round. For an owner that is known to be dead, this
+//!   happens immediately.
+//! - After [`STRAGGLER_TIMEOUT`]: a blob is reported missing if a quorum of owners has responded
+//!   and one of them does not have it. An owner with a hung disk is not worth waiting for, since a
+//!   false "missing" only costs an upload.
+//! - On cancellation: calls in flight finish.
 //!
-//! [`copies`] runs the same search for readers, to whom one copy is enough.
+//! [`copies`] runs the same search for readers, which only need one copy.
 
 pub(super) mod copies;
 mod dispatch;
@@ -41,14 +40,14 @@ use super::{
     quorum_error,
 };
 
-/// Digests in one message: 5 MiB of what a peer accepts. A longer list is asked in
-/// slices.
+/// Maximum number of digests in one message. They take 5 MiB, which is within a peer's message
+/// limit. Longer lists are queried in slices.
 const MESSAGE_DIGESTS: usize = 128 << 10;
 
-/// Silence after which the next node is asked as well.
+/// Time without a response after which the next node is also queried.
 const HEDGE: Duration = Duration::from_millis(500);
 
-/// Wait for a silent owner whose copy would complete the quorum of a blob.
+/// Maximum time to wait for an unresponsive owner whose copy would complete a blob's quorum.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn find_missing(
@@ -91,47 +90,48 @@ async fn find_slice<T>(
     }
 }
 
-/// What a search waits for.
+/// The number of copies that a search tries to confirm.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
     /// A write quorum of copies.
     Quorum,
-    /// The same while nodes respond promptly; after that one copy is enough.
+    /// A write quorum while nodes respond promptly, and otherwise a single copy.
     AnyCopy,
 }
 
-/// A question to one node.
+/// A `find_missing` request to one node.
 struct Message {
     node: NodeId,
     digests: Vec<u32>,
-    /// `true` once the next nodes were asked in its place.
+    /// `true` once other nodes have been queried in place of this one.
     replaced: bool,
-    /// `true` if the node counted as dead: it may be back.
+    /// `true` if the node was considered dead. It is still queried, because it may have recovered.
     to_dead: bool,
-    /// `false` if the node is asked in place of an owner.
+    /// `false` if the node is queried in place of an owner.
     to_owner: bool,
     open: bool,
 }
 
-/// Answers for one digest so far.
+/// The responses received so far for one digest.
 struct Tally {
     quorum: Quorum,
-    /// Nodes whose answer is awaited, and how many of them are dead.
+    /// Number of nodes whose response is pending. `dead` counts those that are considered dead.
     open: u16,
     dead: u16,
     answers: u16,
-    /// Those of the answers that came from owners. A fallback replica's "missing" says little.
+    /// Number of responses that came from owners. A blob's absence from a fallback replica means
+    /// little.
     owner_answers: u16,
     decided: Option<bool>,
 }
 
 impl Tally {
-    /// The result if no further answers come.
+    /// Returns `true` if the responses so far confirm the blob, assuming that no more arrive.
     fn is_present(&self) -> bool {
         self.quorum.status(std::iter::empty()) == QuorumStatus::Reached
     }
 
-    /// `true` if enough owners have responded for a quorum, and too few of them have a copy.
+    /// Returns `true` if a quorum of owners has responded, and too few of them have a copy.
     fn is_likely_missing(&self) -> bool {
         let need = self.quorum.size().acks();
         usize::from(self.owner_answers) >= need && self.quorum.acks() < need
@@ -150,11 +150,11 @@ struct Search<'a> {
     tallies: Vec<Tally>,
     undecided: usize,
     messages: Vec<Message>,
-    /// Nodes asked for a digest besides its owners.
+    /// The nodes other than its owners that were queried for each digest.
     further: HashMap<u32, Vec<NodeId>>,
     causes: Vec<(NodeId, Error)>,
     calls: Calls<NodeResponse>,
-    /// Messages to spares that are not sent yet. They count as open.
+    /// Indices of the messages to spare owners that have not been sent yet. They count as pending.
     deferred: Vec<usize>,
 }
 
@@ -250,7 +250,7 @@ impl<'a> Search<'a> {
         self.tallies.iter().filter(|tally| tally.decided.is_none())
     }
 
-    /// Adds one message for each node, to be sent by the caller.
+    /// Adds one message for each node in `plan`. The caller sends them.
     fn plan(&mut self, plan: BTreeMap<NodeId, Vec<u32>>) {
         for (node, digests) in plan {
             let to_dead = self.gateway.liveness.is_dead(node);
@@ -313,11 +313,12 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Asks the next node of each undecided digest of a message, once.
+    /// Queries the next candidate for each undecided digest of message `number`, unless that was
+    /// already done.
     fn query_others(&mut self, number: usize) {
         let message = &mut self.messages[number];
-        // The nodes asked in place of owners have nobody in their own place:
-        // one more round at most.
+        // Nodes that stand in for owners are not replaced themselves, which limits the search to
+        // one additional round.
         if message.replaced {
             return;
         }
@@ -351,7 +352,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Decides the digests of this message for which enough answers have come.
+    /// Decides each digest of message `number` that has enough responses.
     fn decide(&mut self, number: usize) {
         for index in &self.messages[number].digests {
             let tally = &mut self.tallies[*index as usize];
@@ -360,12 +361,11 @@ impl<'a> Search<'a> {
             }
             let spread = tally.quorum.is_spread();
             let (acks, need) = (tally.quorum.acks(), tally.quorum.size().acks());
-            // Whoever is dead is waited for if its copy counts, not for its zone.
-            // Zones of the others do not matter: waiting for them changes
-            // nothing but the time.
+            // A dead node is only waited for if its copy is needed, not for its zone. The zones of
+            // the other nodes do not matter: waiting for them only affects the latency.
             let answered = tally.open == 0 || tally.open == tally.dead && acks >= need;
             let is_lost = acks + usize::from(tally.open) < need;
-            // A reader still wants to hear of the first copy.
+            // A search for readers keeps waiting until it has seen one copy.
             if spread || answered || is_lost && (self.goal == Goal::Quorum || acks > 0) {
                 tally.decided = Some(spread || tally.is_present());
                 self.undecided -= 1;

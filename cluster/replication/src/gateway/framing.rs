@@ -1,7 +1,7 @@
-//! Cuts a streamed upload into the parts that go to its owners. Pure.
+//! Pure splitting of a streamed upload into the parts that are sent to its owners.
 //!
-//! Stores keep frames that begin at the multiples of [`FRAME_BYTES`], so compressible bytes are
-//! copied together up to the next one. Other bytes are passed on as they come.
+//! Stores need frames that start at multiples of [`FRAME_BYTES`], so compressible bytes are
+//! buffered up to the next such boundary. Other bytes are passed on as they arrive.
 
 use std::mem;
 
@@ -14,7 +14,8 @@ pub(super) enum Part {
     Frame(Bytes),
 }
 
-/// It holds at most one frame's worth of bytes, in `gathered` or in `frame`.
+/// Splits an upload into plain parts and frames to compress. It buffers at most one frame's worth
+/// of bytes, in `gathered` or in `frame`.
 pub(super) struct Framing {
     is_compressing: bool,
     size: u64,
@@ -24,7 +25,7 @@ pub(super) struct Framing {
 }
 
 impl Framing {
-    /// For a blob of `size` bytes.
+    /// Creates the splitter for a blob of `size` bytes.
     pub(super) fn new(size: u64, is_compressing: bool) -> Self {
         Self {
             is_compressing: is_compressing && size >= MIN_COMPRESSED_BYTES as u64,
@@ -35,7 +36,8 @@ impl Framing {
         }
     }
 
-    /// Takes the next piece, which must not exceed the blob, and returns what is to be sent now.
+    /// Adds the next piece of the upload, which must not extend past the end of the blob. Returns
+    /// the parts that are ready to send.
     pub(super) fn add(&mut self, mut piece: Bytes) -> Vec<Part> {
         let mut parts = Vec::new();
         while !piece.is_empty() {
@@ -67,7 +69,7 @@ impl Framing {
         parts
     }
 
-    /// The number of bytes at the start of a piece that belong to no compressed frame.
+    /// Returns the number of bytes at the start of `piece` that are not part of a compressed frame.
     fn plain_len(&self, piece: &[u8]) -> usize {
         if !self.frame.is_empty() {
             return 0;
@@ -86,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    /// The offset of each frame, after checking that the parts are the blob.
+    /// Returns the offset of each frame, after checking that the parts add up to the blob.
     fn frames_of(blob: &Bytes, piece_bytes: usize, is_compressing: bool) -> Vec<usize> {
         let mut framing = Framing::new(blob.len() as u64, is_compressing);
         let (mut sent, mut frames) = (Vec::new(), Vec::new());

@@ -16,10 +16,10 @@ use weir_state::placement::{
 use super::{MissingReplica, Spares, latency::Latencies, liveness::Liveness, put_batch};
 use crate::peer::{EpochFenced, Foreground, Peers};
 
-/// Wait for the first view of a node that has just started.
+/// Maximum time that a request waits for the first view on a node that has just started.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The stores and view of a gateway, and what it has observed of its peers.
+/// A gateway's stores and view, and its observations of its peers.
 pub(super) struct GatewayState {
     pub(super) me: NodeId,
     pub(super) local: Arc<dyn Inventory>,
@@ -28,16 +28,17 @@ pub(super) struct GatewayState {
     pub(super) latencies: Latencies,
     pub(super) liveness: Liveness,
     pub(super) spares: Arc<Spares>,
-    /// Counts client requests, to which repair yields.
+    /// Counts client requests, so that repair can yield to them.
     pub(super) foreground: Foreground,
-    /// Bytes that may still be sent to each node in batches. A blocking mutex: held for
-    /// map operations only.
+    /// For each node, the remaining budget of batch bytes in flight. A blocking mutex, held only
+    /// for map operations.
     pub(super) in_flight: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
     pub(super) finishing: Arc<Semaphore>,
-    /// See [`super::compression::permits`].
+    /// Limits concurrent compression jobs; see [`super::compression::permits`].
     pub(super) compressors: Arc<Semaphore>,
     pub(super) lacking: mpsc::Sender<MissingReplica>,
-    /// Taken once, by repair. A blocking mutex: held for one `take`.
+    /// The receiver of missing-replica reports, until repair takes it. A blocking mutex, held only
+    /// for that `take`.
     pub(super) lacking_notes: Mutex<Option<mpsc::Receiver<MissingReplica>>>,
 }
 
@@ -46,20 +47,20 @@ impl GatewayState {
         self.view.borrow().clone()
     }
 
-    /// The view that a verb uses. A node that has just started waits for its first
-    /// placement: without one nothing could be asked of anybody.
+    /// Returns the view for a new operation. A node that has just started first waits for a
+    /// placement, without which it knows no owners.
     pub(super) async fn ready_view(&self) -> Arc<View> {
         let view = self.view();
         if view.epoch() > Epoch(0) {
             return view;
         }
         let mut views = self.view.clone();
-        // Without one in time the verb says what is lacking.
+        // After a timeout, the operation itself fails and reports the reason.
         view::at_least(&mut views, Epoch(1), BEGIN_TIMEOUT).await;
         self.view()
     }
 
-    /// The store of a node, be it this one or a peer.
+    /// Returns the store of `node`, which may be this node or a peer, fenced at `epoch`.
     pub(super) fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore> {
         if node == self.me {
             return Arc::new(EpochFenced::new(node, &self.local, &self.view, epoch));
@@ -67,19 +68,20 @@ impl GatewayState {
         self.peers.store(node, epoch)
     }
 
-    /// Bytes that may be sent to a node in batches: see
+    /// Returns the semaphore that limits the batch bytes in flight to `node`; see
     /// [`put_batch::IN_FLIGHT_BYTES`].
     pub(super) fn batch_budget(&self, node: NodeId) -> Arc<Semaphore> {
         let mut in_flight = self.in_flight.lock();
         if in_flight.len() >= NODE_LIMIT {
-            // Forgets nodes that left; messages under way keep their semaphores.
+            // Clear the map, so that departed nodes do not accumulate. Calls in flight keep their
+            // semaphores.
             in_flight.clear();
         }
         let budget = || Arc::new(Semaphore::new(put_batch::in_flight_bytes()));
         Arc::clone(in_flight.entry(node).or_insert_with(budget))
     }
 
-    /// Reports to repair that a node lacks a blob, if it is an owner.
+    /// Reports to repair that `node` is missing a blob, if it is an owner of that blob.
     pub(super) fn note_missing(&self, node: NodeId, digest: Digest) {
         if !self.view.borrow().owns(node, digest) {
             return;

@@ -1,14 +1,14 @@
-//! `get` and `get_frames` over the cluster: one blob from the node that answers first.
+//! Cluster-wide `get` and `get_frames`, which stream one blob from the first node that responds.
 //!
-//! Candidates are asked in read order, one at a time; silence past a node's
-//! patience starts the next beside it, and the first buffer wins. A stream that
-//! fails or falls silent goes on from another candidate at the offset reached,
-//! unseen by the caller. Only the buffer that won is held in memory.
+//! Candidates are queried one at a time, in read order. If a node does not respond within its hedge
+//! delay, the next is queried concurrently, and the first buffer to arrive wins. A stream that
+//! fails or stalls is transparently resumed from another candidate at the current offset. Only the
+//! winning buffer is held in memory.
 //!
-//! - stragglers: dropped when another's first buffer is there.
-//! - on failure: the next candidate; the caller sees an error only when no
-//!   candidate is left, and NOT_FOUND only when [`absence`] allows it.
-//! - on cancel: dropping the stream drops whatever is under way.
+//! - Stragglers: dropped when another node's first buffer arrives.
+//! - On failure: the next candidate is tried. The caller only sees an error when no candidate is
+//!   left, and NOT_FOUND only when [`absence`] allows it.
+//! - On cancellation: dropping the stream cancels all calls in flight.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -25,12 +25,12 @@ use super::{
     read_order::read_order,
 };
 
-/// Silence in the middle of a stream after which the read continues from another
-/// node, or from the same if no other has the bytes sooner.
+/// How long a stream may stall before the read is resumed from another node, or from the same node
+/// if that responds first.
 const BUFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Fallback replicas asked at once: most of them lack the blob, and one by one a miss
-/// would take as many round trips as there are nodes.
+/// Number of fallback replicas that are queried concurrently. Most do not have the blob, so
+/// querying them one by one would make a miss take one round trip per node.
 const CONCURRENT_FALLBACKS: usize = 8;
 
 pub(super) async fn get<P: Piece>(
@@ -57,11 +57,11 @@ pub(super) async fn get<P: Piece>(
     Ok(Box::pin(rest))
 }
 
-/// Nodes that were not asked yet: owners first, the others only once those are used
-/// up, as finding them walks the ring.
+/// The nodes that have not been queried yet. Owners come first. The others are only computed once
+/// the owners are exhausted, because that requires walking the ring.
 struct Candidates {
     queue: VecDeque<NodeId>,
-    /// All nodes that may hold the blob, once they were needed.
+    /// All nodes that may hold the blob, computed once the owners are exhausted.
     holders: Option<Holders>,
 }
 
@@ -95,7 +95,7 @@ impl Candidates {
         self.queue.pop_front()
     }
 
-    /// Number of candidates to ask at once.
+    /// Returns the number of candidates to query concurrently.
     fn width(&self) -> usize {
         if self.holders.is_some() {
             CONCURRENT_FALLBACKS
@@ -105,7 +105,7 @@ impl Candidates {
     }
 }
 
-/// First buffer of a node's answer (none for an empty range) and the rest.
+/// The first buffer of a node's response (`None` for an empty range), and the remaining stream.
 type Opened<P> = (Option<P>, Pieces<P>);
 
 type Response<P> = (NodeId, Result<Opened<P>, Error>);
@@ -115,12 +115,12 @@ struct Reader<P> {
     gateway: Arc<GatewayState>,
     view: Arc<View>,
     digest: Digest,
-    /// Offset of the next byte to return, and the end of the range.
+    /// Offset of the next byte to return. The requested range ends at `end`.
     offset: u64,
     end: u64,
     source: Option<(NodeId, Pieces<P>)>,
     candidates: Candidates,
-    /// Nodes that answered that they have no good copy.
+    /// Nodes that responded that they have no intact copy.
     lacking: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
     retry: EpochRetry,
@@ -142,7 +142,7 @@ impl<P: Piece> Reader<P> {
         }
     }
 
-    /// Returns the next buffer; `None` at the end or after an error.
+    /// Returns the next buffer, or `None` at the end of the range or after an error.
     async fn next(&mut self) -> Option<Result<P, Error>> {
         if self.offset >= self.end {
             return None;
@@ -152,7 +152,8 @@ impl<P: Piece> Reader<P> {
             drop(stream);
             tracing::debug!(%node, digest = ?self.digest, offset = self.offset, "a read has stalled");
             self.gateway.latencies.failed(node);
-            // It may only be busy. This ends: each turn of a node brings a buffer, or is its last.
+            // The node may only be busy, so try it again later. This terminates, because each
+            // attempt on a node either yields a buffer or is its last.
             self.candidates.queue.push_back(node);
             return self.open().await.transpose();
         };
@@ -173,8 +174,7 @@ impl<P: Piece> Reader<P> {
         self.open().await.transpose()
     }
 
-    /// Finds a node that has the bytes from `offset` on, and returns its first
-    /// buffer.
+    /// Finds a node that can serve the bytes from `offset` onwards, and returns its first buffer.
     async fn open(&mut self) -> Result<Option<P>, Error> {
         let mut asked: FuturesUnordered<BoxFuture<'static, Response<P>>> = FuturesUnordered::new();
         let mut under_way: Vec<NodeId> = Vec::new();
@@ -201,7 +201,7 @@ impl<P: Piece> Reader<P> {
                     under_way.retain(|other| *other != node);
                     match opened.and_then(|opened| self.first_of(node, opened)) {
                         Ok((first, stream)) => {
-                            // The losers may be needed yet, if the winner fails.
+                            // The other nodes may still be needed if the winner fails.
                             let losers = under_way.into_iter().rev();
                             losers.for_each(|loser| self.candidates.queue.push_front(loser));
                             self.won(node, stream);
@@ -226,8 +226,8 @@ impl<P: Piece> Reader<P> {
         }
     }
 
-    /// For when no candidate is left. Returns the error of the read unless a node named a newer
-    /// epoch, and its view arrives.
+    /// Restarts the search after all candidates have failed, if a node reported a newer epoch and
+    /// its view arrives in time. Otherwise returns the read's final error.
     async fn restart_with_newer_view(&mut self) -> Result<(), Error> {
         let epoch = newer_epoch(&self.failed).ok_or_else(|| self.absence())?;
         let newer = self.retry.next_view(&self.gateway.view, epoch).await;
@@ -261,7 +261,7 @@ impl<P: Piece> Reader<P> {
         }
     }
 
-    /// Accepts the first buffer; only an empty range has none.
+    /// Validates the first buffer of a response, which may only be absent for an empty range.
     fn first_of(&mut self, node: NodeId, (first, stream): Opened<P>) -> Result<Opened<P>, Error> {
         match first {
             Some(buffer) => Ok((Some(self.accept(node, buffer)?), stream)),
@@ -270,7 +270,7 @@ impl<P: Piece> Reader<P> {
         }
     }
 
-    /// Accepts a buffer if it lies within the range that was requested.
+    /// Checks that a buffer lies within the requested range, and advances the offset past it.
     fn accept(&mut self, node: NodeId, buffer: P) -> Result<P, Error> {
         let len = buffer.checked_len().ok_or(Error::Corrupt(self.digest))?;
         let reached = self.offset + len;
@@ -291,7 +291,7 @@ impl<P: Piece> Reader<P> {
         Error::Unreachable { node, cause }
     }
 
-    /// Records a node's error, for repair and for the final answer.
+    /// Records a node's error, for repair and for the final result of the read.
     fn note(&mut self, node: NodeId, error: Error) {
         match error {
             Error::NotFound(_) => self.lacking.push(node),
@@ -306,8 +306,8 @@ impl<P: Piece> Reader<P> {
         }
     }
 
-    /// Continues with this node's stream, and reports owners without a good copy to
-    /// repair.
+    /// Makes the stream from `node` the source of the read, and reports owners without an intact
+    /// copy to repair.
     fn won(&mut self, node: NodeId, stream: Pieces<P>) {
         for lacking in self.lacking.drain(..) {
             self.gateway.note_missing(lacking, self.digest);

@@ -1,16 +1,15 @@
-//! `get_batch` and `get_frames_batch` over the cluster: whole small blobs, each from the
+//! Cluster-wide `get_batch` and `get_frames_batch`, which read whole small blobs, each from the
 //! nearest node that has it.
 //!
-//! This node's own store is asked first for all of them. The rest is grouped
-//! by the nearest owner of each, one message for each of those nodes; what a
-//! node lacks or fails to give goes on, again in groups, to the next owner, and
-//! after the last owner to everybody else that may have it at once. So a blob
-//! that does not exist costs as many round trips as it has owners and one more,
-//! however many nodes there are.
+//! All blobs are first looked up in the local store. The remaining ones are grouped by their
+//! nearest owner, with one message for each node. Blobs that a node does not return are regrouped
+//! and requested from the next owner, and after the last owner from all other possible holders
+//! concurrently. A blob that does not exist therefore costs one round trip per owner plus one,
+//! regardless of the cluster's size.
 //!
-//! - stragglers: dropped when every digest is answered.
-//! - on failure, or after [`HEDGE`] of silence: the next candidates.
-//! - on cancel: all messages are dropped.
+//! - Stragglers: dropped once every digest is decided.
+//! - On failure, or after [`HEDGE`] without a response: the next candidates are queried.
+//! - On cancellation: all calls are dropped.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -30,19 +29,20 @@ use super::{
     read_form::WholeBlob,
 };
 
-/// Digests in one message; bounds what a peer answers beside the blobs.
+/// Maximum number of digests in one message, which bounds the per-item overhead of the response.
 const MESSAGE_DIGESTS: usize = 10_000;
 
-/// Silence after which the next candidates are asked as well.
+/// Time without a response after which the next candidates are also queried.
 const HEDGE: Duration = Duration::from_millis(500);
-/// The same for the own store. Longer, or a disk that is only busy would double the reads.
+/// Time without a response from the local store after which other nodes are also queried. It is
+/// longer than for peers, or a disk that is merely busy would double the reads.
 const OWN_HEDGE: Duration = Duration::from_secs(2);
-/// The same while the own store has just lost such a race: its disk may hang.
+/// Hedge delay for the local store after it has recently been slower than the other nodes, which
+/// suggests a hung disk.
 const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
 
-/// Delay before the blobs that some nodes lack are asked for elsewhere, so that
-/// they go in one message to each of the next nodes. Without it each answer would
-/// begin as many messages as there are nodes.
+/// Delay before missing blobs are requested from the next nodes, so that they are batched into one
+/// message per node. Without it, each response could trigger a message to every node.
 const GATHER: Duration = Duration::from_millis(5);
 
 pub(super) async fn get_batch<B: WholeBlob>(
@@ -63,7 +63,7 @@ pub(super) async fn get_batch<B: WholeBlob>(
     }
 }
 
-/// Also returns a newer epoch, if one is the reason why a miss is uncertain.
+/// Reads the blobs using one view. Also returns a newer epoch, if that is why a miss is uncertain.
 async fn read_with<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
@@ -83,7 +83,8 @@ async fn read_with<B: WholeBlob>(
     (responses, newer)
 }
 
-/// Reads all blobs from other nodes if the own store is silent; none unless they have all.
+/// Waits for the hedge delay, and then reads all blobs from other nodes. Returns `None` unless all
+/// were found.
 async fn without_own<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
@@ -103,7 +104,8 @@ async fn without_own<B: WholeBlob>(
     Some(responses)
 }
 
-/// Asks other nodes for the blobs that this node could not read. Returns [`Batch::newer_epoch`].
+/// Queries other nodes for the blobs that could not be read locally, and updates their results.
+/// Returns [`Batch::newer_epoch`].
 async fn elsewhere<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
@@ -149,14 +151,14 @@ async fn elsewhere<B: WholeBlob>(
     batch.newer_epoch
 }
 
-/// State of the read of one blob.
+/// The state of the read of one blob in a batch.
 struct Read<B> {
     asked: Vec<NodeId>,
-    /// Messages under way that may still bring it.
+    /// Number of messages in flight that may still return the blob.
     open: usize,
     lacking: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
-    /// All nodes that may hold the blob, once they were needed.
+    /// All nodes that may hold the blob, computed once the owners are exhausted.
     holders: Option<Holders>,
     decided: Option<Result<B, Error>>,
 }
@@ -183,10 +185,10 @@ impl<B> Read<B> {
     }
 }
 
-/// A question to one node.
+/// A batch read request to one node.
 struct Message {
     digests: Vec<u32>,
-    /// Time to ask the next candidates as well; none if that was done.
+    /// The time at which the next candidates are also queried, or `None` if that has happened.
     hedge_at: Option<Instant>,
 }
 
@@ -202,15 +204,15 @@ struct Batch<'a, B> {
     digests: &'a [Digest],
     reads: Vec<Read<B>>,
     undecided: usize,
-    /// Messages under way.
+    /// The messages in flight, by number.
     messages: BTreeMap<usize, Message>,
-    /// Digests to ask the next candidates for, and the time for it.
+    /// Indices of the digests that will be requested from their next candidates at `go_on_at`.
     going_on: Vec<u32>,
     go_on_at: Option<Instant>,
     sent: usize,
-    /// The newest epoch that a node named for a blob that was not found.
+    /// The newest epoch that a node reported for a blob that was not found.
     newer_epoch: Option<Epoch>,
-    /// Aborted when dropped.
+    /// The calls in flight, which are aborted when the batch is dropped.
     tasks: JoinSet<NodeResponse<B>>,
 }
 
@@ -224,7 +226,7 @@ impl<B: WholeBlob> Batch<'_, B> {
                 Some(()) = gathered => self.go_on(),
                 response = self.tasks.join_next() => match response {
                     Some(Ok(response)) => self.take(response),
-                    // A task panicked, or none is left: what is open stays so.
+                    // If a task panicked or none is left, the affected reads remain undecided.
                     Some(Err(_)) => {}
                     None => return,
                 },
@@ -278,7 +280,8 @@ impl<B: WholeBlob> Batch<'_, B> {
                 }
                 Err(error) => read.note(node, error),
             }
-            // While others may still bring it, only an owner has a successor.
+            // While other calls may still return the blob, only an owner's failure triggers another
+            // query.
             if read.open == 0 || read.holders.is_none() {
                 self.going_on.push(index);
             }
@@ -293,14 +296,14 @@ impl<B: WholeBlob> Batch<'_, B> {
     fn go_on(&mut self) {
         self.go_on_at = None;
         let mut indices = mem::take(&mut self.going_on);
-        // Two nodes may have answered for the same blob.
+        // Two nodes may have responded for the same blob.
         indices.sort_unstable();
         indices.dedup();
         self.query_next(indices);
     }
 
-    /// Asks the next candidates for each of these blobs; one without any, and with
-    /// nothing under way, is decided.
+    /// Queries the next candidates for each of the given blobs. A blob with no candidates left and
+    /// no calls in flight gets its final error.
     fn query_next(&mut self, indices: Vec<u32>) {
         let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for index in indices {
@@ -329,7 +332,7 @@ impl<B: WholeBlob> Batch<'_, B> {
         }
     }
 
-    /// Asks one node, in messages of bounded size.
+    /// Requests blobs from one node, in messages of bounded size.
     fn send(&mut self, node: NodeId, indices: Vec<u32>) {
         let mut message = Vec::new();
         let mut bytes = 0;
@@ -373,11 +376,11 @@ impl<B: WholeBlob> Batch<'_, B> {
     }
 }
 
-/// Chooses the nodes to ask next: the nearest owner not asked yet, and when all
-/// were, everybody else, of whom there are at most [`REACH`] for each live epoch.
+/// Chooses the nodes to query next: the nearest owner that has not been queried, or after the last
+/// owner all other possible holders. There are at most [`REACH`] of those for each live epoch.
 ///
-/// Of those hardly anybody has the blob. The tempting way, to go on one by one,
-/// made each reference that was never uploaded cost 32 round trips.
+/// Those nodes rarely have the blob. The tempting alternative, querying them one by one, made every
+/// reference to a blob that was never uploaded cost 32 round trips.
 ///
 /// [`REACH`]: weir_state::placement::REACH
 fn next_readers<B>(

@@ -1,4 +1,4 @@
-//! Search of all inventories for the blobs of one kind, which nothing indexes.
+//! Scans the inventories of all nodes for the blobs of one kind, for which there is no index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,14 @@ use weir_state::placement::view::View;
 
 use super::{GatewayState, Replicated, fan_out::CONCURRENT_NODES};
 
-/// Slots in one request: 1/256 of a node's inventory, or 2 MB of ten million blobs.
+/// Number of slots listed in one request. That is 1/256 of a node's inventory, or 2 MB if it has
+/// ten million blobs.
 const PAGE_SLOTS: usize = 64;
 
 impl Replicated {
-    /// Lists the blobs of one kind in all namespaces. Counts as no use of them.
+    /// Lists the blobs of one kind in all namespaces. Does not count as a use of those blobs.
     ///
-    /// Fails if so many nodes do not respond that they may hold every copy of a durable blob.
+    /// Fails if enough nodes are unresponsive to hold every copy of a durable blob.
     pub(crate) async fn blobs_of_kind(&self, kind: BlobKind) -> Result<BTreeSet<Digest>, Error> {
         let slots: Vec<_> = Slot::all().collect();
         let (mut found, mut failed) = (BTreeSet::new(), BTreeMap::new());

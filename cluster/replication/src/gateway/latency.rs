@@ -1,4 +1,4 @@
-//! Latency of each peer, to read from the fastest and to notice silence early.
+//! Tracks each peer's latency, in order to read from the fastest and to hedge early.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,17 +9,18 @@ use weir_state::placement::view::View;
 
 use super::read_order::Distance;
 
-/// Longest wait for the first byte before the next candidate is asked as well.
+/// Maximum wait for the first byte from a node in the same zone before the next candidate is also
+/// queried.
 const HEDGE_DELAY_SAME_ZONE: Duration = Duration::from_millis(200);
 const HEDGE_DELAY_OTHER_ZONE: Duration = Duration::from_millis(500);
-/// Shortest such wait: below it a busy scheduler looks like silence.
+/// Minimum hedge delay. Below this, a busy scheduler would look like an unresponsive peer.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(50);
-/// Multiple of the usual latency that counts as silence.
+/// The hedge delay as a multiple of the peer's smoothed latency.
 const HEDGE_DELAY_FACTOR: u32 = 8;
-/// Time for which a peer that failed is asked last. Peers themselves fail fast
-/// while they know of a rejection; this spares them even the question.
+/// How long a peer is queried last after it has failed. Calls to a peer already fail fast while it
+/// is known to reject connections; this avoids even making them.
 const FAILURE_MEMORY: Duration = Duration::from_secs(5);
-/// Peers remembered; above it everything is forgotten and learned again.
+/// Maximum number of tracked peers. When it is exceeded, all measurements are discarded.
 const NODES_LIMIT: usize = 4_096;
 
 /// Latencies and recent failures of all peers.
@@ -36,7 +37,7 @@ struct PeerLatency {
 }
 
 impl Latencies {
-    /// Records the time that a peer took for its first byte.
+    /// Records a peer's time to first byte, and clears its failure.
     pub(super) fn observe(&self, node: NodeId, took: Duration) {
         let mut nodes = self.nodes.lock();
         if nodes.len() >= NODES_LIMIT && !nodes.contains_key(&node) {
@@ -51,12 +52,12 @@ impl Latencies {
         };
     }
 
-    /// Records that a peer failed a call for a reason of its own.
+    /// Records that a call failed because of the peer, rather than because of the request.
     pub(super) fn failed(&self, node: NodeId) {
         self.nodes.lock().entry(node).or_default().failed_at = Some(Instant::now());
     }
 
-    /// Distance of a node, to sort candidates for a read by.
+    /// Returns the key by which `node` is sorted among the candidates for a read.
     pub(super) fn distance(&self, view: &View, node: NodeId) -> Distance {
         let peer = self.nodes.lock().get(&node).copied().unwrap_or_default();
         Distance {
@@ -69,7 +70,7 @@ impl Latencies {
         }
     }
 
-    /// Wait for a node's first byte before another one is asked as well.
+    /// Returns how long to wait for the first byte from `node` before also querying another node.
     pub(super) fn patience(&self, view: &View, node: NodeId) -> Duration {
         let distance = self.distance(view, node);
         let most = if distance.other_zone {

@@ -1,11 +1,11 @@
-//! Failure detector: a peer that answers anything is alive.
+//! Failure detector: a peer is alive if it responds to any call.
 //!
-//! Silence alone proves nothing, since a busy node has its callers wait. So a
-//! node that is silent in one call is asked how it is, which it answers from
-//! memory whatever its disk does. One that does not answer that either counts as
-//! dead until it answers something, and is asked again now and then.
+//! A slow call proves nothing, since a busy node makes its callers wait. So the node is then probed
+//! with a status request, which it serves from memory regardless of its disk. If it does not
+//! respond to that either, it is considered dead until it responds to any call, and is probed
+//! periodically.
 //!
-//! Writes pass dead nodes by, and nobody waits for one where others are enough.
+//! Writes skip dead nodes, and no operation waits for one if the other nodes suffice.
 
 use std::{
     collections::HashMap,
@@ -22,17 +22,18 @@ use weir_state::placement::NODE_LIMIT;
 use super::GatewayState;
 use crate::peer::deadline::{LOOKUP_DEADLINE, STEP_DEADLINE, with_deadline};
 
-/// Silence in a call after which the node is probed.
+/// Time without a response to a call after which the node is probed.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
-/// The same for reads from a dead node: it may be back.
+/// Time without a response after which a read checks the liveness of a dead node. It still gets
+/// this long, because it may have recovered.
 const PROBE_DEAD_AFTER: Duration = Duration::from_millis(200);
 /// Interval between probes of a dead node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for which a response shows that a node is reachable.
+/// How long a node counts as reachable after it has responded.
 const HEARD_FOR: Duration = Duration::from_secs(2);
 
-/// Liveness of every peer that was called.
+/// The liveness of every peer that this gateway has called.
 #[derive(Default)]
 pub(super) struct Liveness {
     // A blocking mutex: held for map operations only, never across an await.
@@ -43,17 +44,18 @@ pub(super) struct Liveness {
 struct PeerLiveness {
     last_answer: Option<Instant>,
     dead: bool,
-    /// Held during a probe: other callers wait for the same answer.
+    /// Held during a probe, so that concurrent callers share its result.
     probing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Liveness {
-    /// `true` if a node is known not to answer anything.
+    /// Returns `true` if the node failed a probe and has not responded since.
     pub(super) fn is_dead(&self, node: NodeId) -> bool {
         self.nodes.lock().get(&node).is_some_and(|peer| peer.dead)
     }
 
-    /// Number of these nodes that have not responded within [`HEARD_FOR`], asked or not.
+    /// Returns how many of the given nodes have not responded within [`HEARD_FOR`], whether or not
+    /// they were called.
     pub(super) fn count_unheard(&self, among: impl Iterator<Item = NodeId>) -> usize {
         let (now, nodes) = (Instant::now(), self.nodes.lock());
         let is_heard = |node: &NodeId| {
@@ -63,11 +65,11 @@ impl Liveness {
         among.filter(|node| !is_heard(node)).count()
     }
 
-    /// Records an answer of a node, whatever it said.
+    /// Records that a node has responded, even if with an error, which marks it as alive.
     fn answered(&self, node: NodeId) {
         let mut nodes = self.nodes.lock();
         if nodes.len() >= NODE_LIMIT && !nodes.contains_key(&node) {
-            // Nodes that left; the others are learned again.
+            // Clear the map, so that departed nodes do not accumulate. The others are added again.
             nodes.clear();
         }
         let peer = nodes.entry(node).or_default();
@@ -75,7 +77,7 @@ impl Liveness {
         peer.dead = false;
     }
 
-    /// Marks a node as dead; `false` if it was already.
+    /// Marks a node as dead. Returns `false` if it already was.
     fn mark_dead(&self, node: NodeId) -> bool {
         let mut nodes = self.nodes.lock();
         !std::mem::replace(&mut nodes.entry(node).or_default().dead, true)
@@ -87,8 +89,9 @@ impl Liveness {
 }
 
 impl GatewayState {
-    /// Runs one step of a call to the store of a node, for as long as the node lives. The
-    /// own disk may hang, too, and has [`STEP_DEADLINE`].
+    /// Runs one step of a call to a node's store, and fails it if the node turns out to be dead. A
+    /// call to the local store is limited to [`STEP_DEADLINE`] instead, because its disk may hang
+    /// too.
     pub(super) async fn ask<T>(
         self: &Arc<Self>,
         node: NodeId,
@@ -97,8 +100,8 @@ impl GatewayState {
         self.call_with_probes(node, PROBE_AFTER, call).await
     }
 
-    /// The same for reads. A miss asks everybody, so that each would else wait for
-    /// whoever hangs.
+    /// Runs one step of a read, and gives up sooner if the node is already considered dead. A miss
+    /// queries every possible holder, so every miss would otherwise wait for a hung node.
     pub(super) async fn ask_reader<T>(
         self: &Arc<Self>,
         node: NodeId,
@@ -129,14 +132,14 @@ impl GatewayState {
             }
         };
         match outcome {
-            // It may only have been slow, or this call alone was cut off.
+            // The node may only have been slow, or only this call may have been interrupted.
             Err(Error::Unreachable { .. }) => self.probe_in_background(node),
             _ => self.liveness.answered(node),
         }
         outcome
     }
 
-    /// Returns when the node does not answer any more.
+    /// Probes a node periodically, and returns once it no longer responds.
     async fn until_dead(self: &Arc<Self>, node: NodeId, probe_after: Duration) {
         loop {
             sleep(probe_after).await;
@@ -155,7 +158,8 @@ impl GatewayState {
         spawn(async move { gateway.is_alive(node).await });
     }
 
-    /// `true` if a node has answered lately, or answers a probe now.
+    /// Returns `true` if the node has responded recently or responds to a probe now. Otherwise
+    /// marks it as dead.
     async fn is_alive(self: &Arc<Self>, node: NodeId) -> bool {
         let asked = Instant::now();
         let peer = self.liveness.peer(node);
@@ -173,7 +177,8 @@ impl GatewayState {
         answered
     }
 
-    /// Asks a node for its report, which it gives from memory.
+    /// Requests a node's status report, which it serves from memory. Returns `true` if it
+    /// responded.
     async fn probe(&self, node: NodeId) -> bool {
         let response = self.peers.report(node).await;
         let answered = !matches!(response, Err(Error::Unreachable { .. }));
@@ -183,8 +188,8 @@ impl GatewayState {
         answered
     }
 
-    /// Probes the other nodes in the zone of a dead one: they may be dead too, and
-    /// a write would find them out one after the other.
+    /// Probes the other nodes in a dead node's zone. They may be dead too, and a write would
+    /// otherwise discover that one node at a time.
     fn probe_zone(self: &Arc<Self>, dead: NodeId) {
         let view = self.view();
         let others = view.state().members.keys().copied();
@@ -195,7 +200,7 @@ impl GatewayState {
     }
 }
 
-/// Probes a dead node until it answers or is no member any more.
+/// Probes a dead node until it responds or is no longer a member.
 async fn probe_until_alive(gateway: Weak<GatewayState>, node: NodeId) {
     loop {
         sleep(PROBE_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! `mark` over the cluster: every node that holds a copy keeps it for a retention pass.
+//! Cluster-wide `mark`, which protects every copy of a blob from eviction for one retention pass.
 //!
 //! Each owner gets one message. Blobs that some owner is missing are then marked on all other
 //! nodes, and on the owners again, because a copy may have moved to one meanwhile (see
@@ -28,7 +28,7 @@ pub(super) async fn mark(gateway: &GatewayState, blobs: &[Digest], pass: u32) ->
         let Some(epoch) = newest.filter(|_| !retry.is_exhausted()) else {
             return outcome;
         };
-        // Marks are not urgent, so a late view costs one retry instead of the rest.
+        // Marks are not urgent, so if the view is late, use up one retry and continue.
         let newer = retry.next_view(&gateway.view, epoch).await;
         view = newer.unwrap_or_else(|| gateway.view());
     }
@@ -64,7 +64,7 @@ async fn mark_under(
     marking.outcome
 }
 
-/// One attempt to mark blobs, under one view.
+/// One attempt to mark blobs, using a single view.
 struct Marking<'a> {
     gateway: &'a GatewayState,
     view: &'a View,

@@ -1,41 +1,42 @@
-//! Replication: the reads and writes of a gateway, sent to the nodes that own each
-//! blob.
+//! Replication: sends a gateway's reads and writes to the nodes that own each blob.
 //!
 //! ```text
 //!             view (members, placement, epoch)
 //!               │
-//!   caller ──► verb ──┬──► own store   (when this node is one of them)
-//!                     ├──► store of a peer
-//!                     └──► store of a peer
+//!   caller ──► operation ──┬──► local store   (if this node is an owner)
+//!                          ├──► a peer's store
+//!                          └──► a peer's store
 //! ```
 //!
-//! The own store and those of peers are used in the same way, behind the same epoch fence:
-//! it rejects a copy that comes after a new epoch has begun to which it does not belong.
-//! One explicit function for each verb, one file each; the policy beside them
-//! ([`quorum`], [`read_order`], [`candidates`]) is pure. Invariants:
+//! The local store and the peers' stores are used in the same way, behind the same epoch fence. The
+//! fence rejects a copy that arrives after a new epoch has moved the blob to other owners. Each
+//! operation has its own function and file, and the policy modules ([`quorum`], [`read_order`],
+//! [`candidates`]) are pure. Invariants:
 //!
-//! - a write is OK when W owners or fallback replicas have the blob durably, in
-//!   min(W, zones) zones, or in those where nodes live ([`quorum`]);
-//! - a read says NOT_FOUND only when every node that could hold the blob has
-//!   said so, and none is at a newer epoch ([`candidates::absence`]);
-//! - a verb reads one view and keeps to it; only [`Error::StaleEpoch`] makes it
-//!   take a newer one, the one that it names (`epoch_retry`);
-//! - a write that began in a cluster of fewer nodes than W is checked again when it
-//!   is done, since others may have joined (`small_cluster`);
-//! - bytes are neither spooled nor hashed here: owners do that;
-//! - a node that is alone in its cluster pays nothing for any of this.
+//! - A write succeeds when W owners or fallback replicas have stored the blob durably, in min(W,
+//!   zones) zones or in all zones that have live nodes ([`quorum`]).
+//! - A read only returns NOT_FOUND if every node that could hold the blob has reported it missing,
+//!   and none is at a newer epoch ([`candidates::absence`]).
+//! - An operation uses one view throughout. It only switches to a newer one after
+//!   [`Error::StaleEpoch`], which names the required epoch (`epoch_retry`).
+//! - A write that started in a cluster of fewer than W nodes is checked again when it finishes,
+//!   since other nodes may have joined (`small_cluster`).
+//! - Bytes are neither spooled nor hashed here; the owners do that.
+//! - A single-node cluster has none of this overhead.
 //!
-//! | verb | stragglers | on failure | on cancel |
+//! | operation | stragglers | on failure | on cancellation |
 //! |---|---|---|---|
-//! | `put` | finish behind the answer; dropped when too far behind | a fallback replica takes over if all that was sent is still at hand | uploads are aborted |
-//! | `put_batch` | finish behind the answer | a fallback replica is sent the blobs | the batch goes on |
-//! | `find_missing` | finish behind the answer (they renew leases) | the spare owners, and the next node in ring order, are asked | as stragglers |
-//! | `find_copies` | as `find_missing`, but not waited for once each blob was seen | as `find_missing` | as stragglers |
-//! | `size_of` | dropped | everybody else who may hold the blob is asked | all are dropped |
-//! | `get`, `get_batch`, also of frames | dropped | the next candidate is asked, from the offset reached | all are dropped |
-//! | `mark` | awaited | the node is reported as unreached | all are dropped; marks stay |
-//! | `presence`, `locate`, `check_copies` | awaited | the node's blobs are indeterminate | all are dropped |
-//! | `peek`, `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
+//! | `put` | finish after the response; dropped when too far behind | a fallback replica takes over
+//! if everything sent is still buffered | uploads are aborted | | `put_batch` | finish after the
+//! response | a fallback replica is sent the blobs | the batch continues | | `find_missing` |
+//! finish after the response (they renew leases) | the spare owners, and the next node in ring
+//! order, are queried | as stragglers | | `find_copies` | as `find_missing`, but not waited for
+//! once each blob was seen | as `find_missing` | as stragglers | | `size_of` | dropped | all other
+//! possible holders are queried | all are dropped | | `get`, `get_batch`, also of frames | dropped
+//! | the next candidate is queried, from the current offset | all are dropped | | `mark` | awaited
+//! | the node is reported as unreached | all are dropped; marks stay | | `presence`, `locate`,
+//! `check_copies` | awaited | the node's blobs are indeterminate | all are dropped | | `peek`,
+//! `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
 
 mod calls;
 pub mod candidates;
@@ -96,17 +97,18 @@ use weir_state::placement::view::View;
 
 use crate::peer::{Foreground, Peers};
 
-/// Bytes of blobs in one message between nodes: half of what a peer accepts,
-/// which leaves room for digests and framing.
+/// Maximum number of blob bytes in one message between nodes. This is half of what a peer accepts,
+/// which leaves space for digests and framing.
 pub const MESSAGE_BYTES: u64 = 4 << 20;
-/// Bytes held by uploads whose last owners finish behind the answer; beyond it
-/// they are left to repair.
+/// Memory budget for uploads whose slowest owners finish after the response. When it is exhausted,
+/// the remaining copies are left to repair.
 const FINISHING_BYTES: usize = 64 << 20;
-/// Notes for repair that may wait; beyond it they are dropped, as repair compares
-/// everything in time.
+/// Maximum number of queued missing-replica reports. Further ones are dropped, because repair
+/// eventually compares all blobs anyway.
 const MAX_MISSING_NOTES: usize = 4_096;
 
-/// The lowest layer of [`ClusterBlobs`]: whole blobs on their owners. Clones share everything.
+/// The lowest layer of [`ClusterBlobs`], which stores whole blobs on their owners. Clones share all
+/// state.
 #[derive(Clone)]
 pub struct Replicated {
     gateway: Arc<GatewayState>,
@@ -115,8 +117,7 @@ pub struct Replicated {
 #[doc(hidden)]
 pub use MissingReplica as Lacking;
 
-/// An owner that should hold a blob and, as a read or write has just seen, does
-/// not.
+/// A report that an owner does not have a blob that it should hold, as observed by a read or write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissingReplica {
     pub owner: NodeId,
@@ -124,7 +125,7 @@ pub struct MissingReplica {
 }
 
 impl Replicated {
-    /// The cluster's blobs as seen from node `me`, whose own store is `local`.
+    /// Creates the gateway of node `me`, whose local store is `local`.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -152,20 +153,21 @@ impl Replicated {
         }
     }
 
-    /// The view that the next request will use.
+    /// Returns the view that the next request will use.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.gateway.view()
     }
 
-    /// Returns the queue of notes for repair; `None` if it was taken before. Unless
-    /// it is taken, the first few thousand wait and the rest are dropped.
+    /// Takes the queue of missing-replica reports for repair, or returns `None` if it was already
+    /// taken. Until it is taken, the first few thousand reports are queued and later ones are
+    /// dropped.
     #[must_use]
     pub fn take_lacking(&self) -> Option<mpsc::Receiver<MissingReplica>> {
         self.gateway.lacking_notes.lock().take()
     }
 
-    /// Count of client requests on this node, for repair to yield to.
+    /// Returns this node's counter of client requests, which repair uses to yield to clients.
     #[must_use]
     pub fn foreground(&self) -> Foreground {
         self.gateway.foreground.clone()
@@ -249,7 +251,8 @@ impl BlobStore for Replicated {
         Ok(finding.instrument(self.span("find_copies")).await)
     }
 
-    /// Fewer than a write quorum of other nodes have been silent for the last seconds.
+    /// Returns `true` if the peers that have not responded in the last few seconds are too few to
+    /// form a write quorum.
     fn reaches_every_quorum(&self) -> bool {
         let view = self.gateway.view();
         let members = view.state().members.keys().copied();
@@ -265,7 +268,7 @@ impl BlobStore for Replicated {
     }
 }
 
-/// These do not call `Self::span`, which would count them as client requests.
+/// These methods do not call `Self::span`, which would count them as client requests.
 #[async_trait]
 impl ClusterBlobs for Replicated {
     async fn mark(&self, blobs: &[Digest], pass: u32) -> Result<MarkOutcome, Error> {

@@ -1,4 +1,4 @@
-//! Reads over the cluster that do not count as a use of the blob.
+//! Cluster-wide reads that do not count as a use of the blob.
 //!
 //! They are background work: unlike `get`, they query one node at a time and do not hedge.
 
@@ -24,7 +24,7 @@ pub(super) async fn peek_whole(gateway: &GatewayState, blob: Digest) -> Result<B
     from_first_holder(gateway, blob, |node| read_on(gateway, node, blob)).await
 }
 
-/// Reads from the owners only.
+/// Reads blobs from their owners only, and omits those that cannot be read.
 pub(super) async fn peek_batch(gateway: &GatewayState, blobs: &[Digest]) -> HashMap<Digest, Bytes> {
     let view = gateway.view();
     let mut read = HashMap::new();
@@ -73,8 +73,8 @@ fn owners_self_first(me: NodeId, view: &View, blob: Digest) -> Vec<NodeId> {
     owners
 }
 
-/// Tries each node that may hold a blob, owners first. Returns the first success, or else the last
-/// error other than [`Error::NotFound`], if there was one.
+/// Tries each node that may hold a blob, owners first, and returns the first success. If all fail,
+/// returns the last error other than [`Error::NotFound`], if there was one.
 async fn from_first_holder<T, F>(
     gateway: &GatewayState,
     blob: Digest,
@@ -108,7 +108,7 @@ async fn read_on(gateway: &GatewayState, node: NodeId, blob: Digest) -> Result<B
     collect(open_on(gateway, node, blob).await?).await
 }
 
-/// Adds the blobs that a node returns to `read`.
+/// Reads `blobs` from one node, and adds those that it returns to `read`.
 async fn read_batch_on(
     gateway: &GatewayState,
     node: NodeId,

@@ -1,11 +1,12 @@
-//! `presence` and `locate` over the cluster: which blobs are certainly lost (guarantee P7).
+//! Cluster-wide `presence` and `locate`, which determine the blobs that are certainly lost
+//! (guarantee P7).
 //!
 //! A blob is lost only if every node that may hold it has reported it missing.
 //!
-//! Copies move meanwhile, but in one direction only: an owner fetches, and any other node drops
-//! what all owners hold. So the other nodes are queried first and the owners last. The tempting
-//! alternative, to query all concurrently, misses a copy that moves from a node that responds late
-//! to one that has already responded.
+//! Copies may move during the search, but only towards the owners: an owner fetches a blob, and
+//! other nodes drop it once all owners hold it. So the other nodes are queried first and the owners
+//! last. The tempting alternative, querying all nodes concurrently, misses a copy that moves from a
+//! node that responds late to one that has already responded.
 //!
 //! Each node responds only at the epoch of the request, since another epoch moves copies to other
 //! owners. A stale epoch is not retried: the blob is indeterminate until the next sweep.
@@ -40,11 +41,11 @@ pub(super) async fn presence(gateway: &GatewayState, blobs: BTreeSet<Digest>) ->
         idle: HashMap::new(),
         unresponsive: BTreeSet::new(),
     };
-    // The owners have nearly all blobs, which then need no further round.
+    // The owners have nearly all blobs, and those need no further round.
     search.query(owners).await;
     search.query(other_holders).await;
     search.query(owners).await;
-    // A durable blob is on at least W nodes. If fewer did not respond, it was found.
+    // A durable blob is on at least W nodes, so it was found if fewer than W failed to respond.
     let write_quorum = gateway.view().state().settings.write_quorum as usize;
     Presence {
         lost: search.missing.into_iter().collect(),
@@ -69,7 +70,8 @@ pub(super) async fn locate(gateway: &GatewayState, blob: Digest) -> Vec<CopyStat
     copies
 }
 
-/// Has each node that holds a copy verify it, and updates the status of those that fail.
+/// Requests verification from each node that holds a copy, and updates the status of the copies
+/// that fail.
 pub(super) async fn verify(gateway: &GatewayState, blob: Digest, copies: &mut [CopyStatus]) {
     let calls = copies.iter_mut().map(|copy| async move {
         if matches!(copy.idle_seconds, Ok(Some(_))) {
@@ -92,7 +94,7 @@ async fn verify_on(gateway: &GatewayState, node: NodeId, blob: Digest) -> Result
     Ok(())
 }
 
-/// A search for any copy of some blobs, under one view.
+/// A search for at least one copy of each of some blobs, using a single view.
 struct Search<'a> {
     gateway: &'a GatewayState,
     view: &'a View,

@@ -1,17 +1,16 @@
-//! `put` over the cluster: one blob as a stream, teed to its owners.
+//! Cluster-wide `put`, which streams one blob to all its owners.
 //!
-//! Nothing is spooled: the tee hands each buffer to one writer for each owner
-//! ([`super::replica_writer`]). It waits while fewer owners than a quorum keep up,
-//! and drops one that falls [`BEHIND_LIMIT`] behind while a quorum does.
+//! Nothing is spooled: the tee passes each buffer to one writer per owner
+//! ([`super::replica_writer`]). It waits while less than a quorum of owners keeps up. While a
+//! quorum does keep up, it drops any owner that falls more than [`BEHIND_LIMIT`] behind.
 //!
-//! - stragglers: finish behind the answer, while all of them hold no more than
-//!   [`FINISHING_BYTES`], and [`FINISHING_DEADLINE`] long; the rest is left to
-//!   repair.
-//! - on failure: an owner that cannot begin, or fails while everything sent is at
-//!   hand, is replaced by a fallback replica; otherwise its copy is lost, and the upload
-//!   with it when a quorum is out of reach.
-//! - on cancel: dropping the upload aborts every writer; owners drop what they have
-//!   staged.
+//! - Stragglers: they finish after the response, for up to [`FINISHING_DEADLINE`] and within a
+//!   total budget of [`FINISHING_BYTES`]. Other copies are left to repair.
+//! - On failure: an owner that cannot start, or that fails while everything sent so far is still
+//!   buffered, is replaced by a fallback replica. Otherwise its copy is lost, and the upload fails
+//!   if a quorum is no longer possible.
+//! - On cancellation: dropping the upload aborts every writer, and the owners discard their staged
+//!   data.
 //!
 //! [`FINISHING_BYTES`]: super::FINISHING_BYTES
 
@@ -44,17 +43,18 @@ use super::{
     },
 };
 
-/// Bytes that may wait for an owner that still counts as keeping up.
+/// Maximum number of bytes queued for an owner that still counts as keeping up.
 const KEEPING_UP: usize = 2 << 20;
-/// Bytes that may wait for an owner while a quorum keeps up: the most that an
-/// upload holds in memory, as writers share the bytes.
+/// Maximum number of bytes queued for an owner while a quorum keeps up. The writers share their
+/// buffers, so this also bounds the upload's memory.
 const BEHIND_LIMIT: usize = 4 << 20;
-/// Total wait of an upload for owners that are that far behind. Without it three
-/// equal disks would lose a copy to each other's fsyncs.
+/// Total time that an upload waits for owners that are more than `BEHIND_LIMIT` behind. Without it,
+/// an fsync on one of three equally fast disks would cost a copy.
 const BEHIND_TIMEOUT: Duration = Duration::from_millis(250);
-/// Wait for owners that may have the blob already, before bytes are asked for.
+/// How long to wait for the owners to report that they already have the blob, before accepting its
+/// bytes.
 const PRESENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Deadline for owners that finish behind the answer.
+/// Deadline for owners that finish their copy after the upload has been acknowledged.
 const FINISHING_DEADLINE: Duration = Duration::from_secs(60);
 
 pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<Put, Error> {
@@ -65,8 +65,8 @@ pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<P
     let quorum_size = view.quorum_size(digest);
     let replicas = Replicas::new(Arc::clone(gateway), Arc::clone(&view), digest);
     let tee = Tee::start(gateway, Arc::new(replicas), digest, quorum_size);
-    // Decided when a quorum has it, or when those that have not answered yet
-    // cannot make one. On time-out: uploading what is present harms nobody.
+    // The check is decided when a quorum has the blob, or when the pending owners can no longer
+    // form one. After a timeout the upload proceeds, since uploading a present blob is harmless.
     let decided = tee
         .replicas
         .wait_for(|replicas| match tee.status(replicas) {
@@ -102,8 +102,7 @@ struct Tee {
     quorum_size: QuorumSize,
     received: u64,
     framing: Framing,
-    /// Queue of each writer; none once its copy is lost or durable without more
-    /// bytes.
+    /// The queue of each writer, or `None` once its copy is lost or needs no more bytes.
     queues: Vec<Option<mpsc::UnboundedSender<Item>>>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
     behind_timeout: Duration,
@@ -156,7 +155,7 @@ impl Tee {
         }
     }
 
-    /// Status of the write: durable, still possible, or lost.
+    /// Returns whether the write has reached its quorum, can still reach it, or has failed.
     fn status(&self, replicas: &ReplicasState) -> QuorumStatus {
         self.status_by(replicas, |replica| match replica.phase {
             Phase::Durable => Ack::Yes,
@@ -164,7 +163,7 @@ impl Tee {
         })
     }
 
-    /// Status of the quorum if replicas count as `ack` says.
+    /// Returns the quorum status that results from counting each replica as `ack` specifies.
     fn status_by(&self, replicas: &ReplicasState, ack: impl Fn(&Replica) -> Ack) -> QuorumStatus {
         let is_dead = |node| self.gateway.liveness.is_dead(node);
         replicas.status(self.quorum_size, is_dead, ack)
@@ -175,7 +174,7 @@ impl Tee {
             return refusal.clone();
         }
         let (need, got) = (self.quorum_size.acks(), replicas.durable());
-        // Nobody stores a blob of which bytes are lacking.
+        // No owner can store the blob unless all its bytes have been sent.
         let is_sent = self.received == self.digest.size;
         let awaited = replicas
             .copies
@@ -184,7 +183,7 @@ impl Tee {
         write_error(need, got, awaited.count(), replicas.causes.clone())
     }
 
-    /// Waits until a quorum of owners keeps up.
+    /// Waits until a quorum of owners keeps up, which applies backpressure to the client.
     async fn wait_for_space(&self) -> Result<(), Error> {
         self.replicas
             .wait_for(|replicas| {
@@ -202,7 +201,7 @@ impl Tee {
             .await
     }
 
-    /// Drops owners that are too far behind, after a last chance.
+    /// Drops the owners that are too far behind, after briefly waiting for them to catch up.
     async fn drop_stragglers(&mut self) -> Result<(), Error> {
         let behind = |replicas: &ReplicasState| -> Vec<usize> {
             (0..)
@@ -244,7 +243,7 @@ impl Tee {
         let mut replicas = self.replicas.lock();
         for (index, queue) in self.queues.iter_mut().enumerate() {
             let Some(sender) = queue else { continue };
-            // Counted first: the writer may take it before we come back.
+            // Count the bytes first, because the writer may consume them before `send` returns.
             replicas.copies[index].queued += buffer.plain().len();
             if sender.send(Item::Buffer(buffer.clone())).is_err() {
                 replicas.copies[index].queued = 0;
@@ -260,8 +259,8 @@ impl Tee {
         }
     }
 
-    /// Lets the owners that are not done finish in the background, if there is room
-    /// for that. Repair is told of the copies that are given up.
+    /// Lets the unfinished owners continue in the background, if the memory budget allows.
+    /// Abandoned copies are reported to repair.
     fn finish_behind(&mut self) {
         let tasks: Vec<_> = self
             .tasks
@@ -320,7 +319,7 @@ impl Upload for Tee {
             return Err(self.mismatch(Mismatch::TooShort { got }));
         }
         for queue in self.queues.iter_mut().filter_map(Option::take) {
-            // A writer that is gone has recorded why.
+            // A writer that has exited has already recorded the reason.
             let _ = queue.send(Item::Commit);
         }
         let outcome = self
@@ -339,7 +338,7 @@ impl Upload for Tee {
 }
 
 impl Drop for Tee {
-    /// Aborts what [`Tee::finish_behind`] has not taken.
+    /// Aborts the writers that [`Tee::finish_behind`] has not moved to the background.
     fn drop(&mut self) {
         self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }

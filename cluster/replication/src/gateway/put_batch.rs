@@ -1,14 +1,14 @@
-//! `put_batch` over the cluster: small blobs in one message for each owner, with
-//! one answer for each blob.
+//! Cluster-wide `put_batch`, which sends small blobs in one message per owner and returns a result
+//! for each blob.
 //!
-//! - stragglers: finish behind the answer, fallback replicas for them included.
-//! - on failure: what a node did not store goes to the next node of each blob,
-//!   again one message for each of those.
-//! - on cancel: the batch goes on; what it stores stays.
+//! - Stragglers: they finish after the response, including any fallback replicas for them.
+//! - On failure: blobs that a node did not store are sent to their next candidates, again in one
+//!   message per node.
+//! - On cancellation: the batch continues, and stored blobs are not removed.
 //!
-//! The bytes that wait for one node are bounded ([`IN_FLIGHT_BYTES`]), so that a
-//! slow one costs copies, which repair makes up for, and never memory or time.
-//! Beyond that, messages wait as long as their caller does, who holds the bytes anyway.
+//! The bytes in flight to one node are limited ([`IN_FLIGHT_BYTES`]). A slow node therefore costs
+//! copies, which repair restores, but never memory or time. Above the limit, a message waits for as
+//! long as its caller does, since the caller holds the bytes anyway.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -35,16 +35,17 @@ use super::{
 };
 use crate::peer::deadline::STEP_DEADLINE;
 
-/// Bytes counted for a blob beside its own: digest, framing, bookkeeping.
+/// Bytes counted for each blob in addition to its contents, for its digest, framing and
+/// bookkeeping.
 const BLOB_OVERHEAD: u64 = 64;
 
-/// Bytes of batches under way to one node, over all batches: half a second of
-/// a gigabit link.
+/// Maximum number of bytes in flight to one node, over all batches. That is half a second on a
+/// gigabit link.
 pub(super) const IN_FLIGHT_BYTES: usize = 64 << 20;
-/// Wait of a message for room among those, if no caller waits for it.
+/// How long a message waits for space within `IN_FLIGHT_BYTES` if no caller is waiting for it.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// [`IN_FLIGHT_BYTES`] within the memory limit, and one message at least.
+/// Returns [`IN_FLIGHT_BYTES`] scaled to the memory limit, but at least the size of one message.
 pub(super) fn in_flight_bytes() -> usize {
     memory::scaled(IN_FLIGHT_BYTES).max(MESSAGE_BYTES as usize)
 }
@@ -84,21 +85,21 @@ pub(super) async fn put_batch(
     response.await.unwrap_or_else(lost)
 }
 
-/// Blobs to send to each node, by index.
+/// The indices of the blobs to send to each node.
 type Plan = BTreeMap<NodeId, Vec<u32>>;
 
-/// A node's answer to one message.
+/// A node's response to one batch message.
 struct NodeResponse {
     node: NodeId,
     blobs: Vec<u32>,
     outcome: Result<Vec<Result<(), Error>>, Error>,
 }
 
-/// State of the write of one blob.
+/// The state of the write of one blob in a batch.
 struct Write {
     quorum: Quorum,
     tried: Vec<NodeId>,
-    /// Nodes that were tried and either have the blob or may still answer.
+    /// The tried nodes that have stored the blob or may still do so.
     alive: Vec<NodeId>,
     open: Vec<NodeId>,
     causes: Vec<(NodeId, Error)>,
@@ -106,7 +107,7 @@ struct Write {
     decided: Option<Result<(), Error>>,
 }
 
-/// A batch under way.
+/// A batch write in progress.
 struct Batch {
     gateway: Arc<GatewayState>,
     view: Arc<View>,
@@ -115,7 +116,7 @@ struct Batch {
     writes: Vec<Write>,
     undecided: usize,
     calls: Calls<NodeResponse>,
-    /// Closed when the caller has its answer, or has gone.
+    /// Closed when the caller has received its response or was cancelled.
     caller: watch::Receiver<()>,
 }
 
@@ -133,7 +134,8 @@ impl Write {
         }
     }
 
-    /// Decides the write if nothing is left to wait for; `true` if it did so now.
+    /// Decides the write if no further response can change its outcome. Returns `true` if this call
+    /// decided it.
     fn decide(&mut self, view: &View, liveness: &Liveness) -> bool {
         if self.decided.is_some() {
             return false;
@@ -163,12 +165,12 @@ impl Write {
 }
 
 impl Batch {
-    /// Sends the batch, answers as soon as every blob is decided, and ends when no
-    /// message is under way.
+    /// Sends the batch, reports the results as soon as every blob is decided, and returns when no
+    /// message is in flight.
     async fn run(mut self, decided: oneshot::Sender<Vec<Result<(), Error>>>) {
         let mut plan = Plan::new();
         for (index, write) in (0..).zip(&mut self.writes) {
-            // A blob without owners is lost at once.
+            // The write of a blob without owners fails immediately.
             if write.decided.is_none() && !write.decide(&self.view, &self.gateway.liveness) {
                 self.undecided += 1;
                 for node in &write.open {
@@ -187,7 +189,7 @@ impl Batch {
                     let open = || Err(Error::Internal("a write was left undecided".into()));
                     write.decided.replace(Ok(())).unwrap_or_else(open)
                 });
-                // The caller may have gone.
+                // The caller may have been cancelled.
                 let _ = decided.send(verdicts.collect());
             }
             let Some(response) = self.calls.next().await else {
@@ -208,8 +210,8 @@ impl Batch {
         }
     }
 
-    /// Counts an answer, and returns the messages that follow from it. With `stay`
-    /// a node is asked again if the newer view has it as an owner.
+    /// Processes a node's response, and returns the follow-up messages. With `stay`, a blob is
+    /// resent to the same node if that is still an owner in the newer view.
     fn take(&mut self, answer: NodeResponse, stay: bool) -> Plan {
         let NodeResponse { node, blobs, .. } = answer;
         let mut plan = Plan::new();
@@ -304,12 +306,12 @@ impl Batch {
     }
 }
 
-/// Bytes that a blob takes of a message.
+/// Returns the number of bytes that a blob occupies in a message.
 fn cost(digest: Digest) -> u64 {
     digest.size + BLOB_OVERHEAD
 }
 
-/// Reserves room for a message among those under way to a node.
+/// Reserves space for a message within the limit of bytes in flight to `node`.
 async fn reserve(
     gateway: &GatewayState,
     node: NodeId,
@@ -317,7 +319,7 @@ async fn reserve(
     mut caller: watch::Receiver<()>,
 ) -> Result<OwnedSemaphorePermit, Error> {
     let bytes: u64 = blobs.iter().map(|blob| cost(blob.digest())).sum();
-    // A message of one large blob may be more than all the room there is.
+    // A message with one large blob may exceed the whole limit.
     let bytes = bytes.min(in_flight_bytes() as u64) as u32;
     let waiting = gateway.batch_budget(node).acquire_many_owned(bytes);
     let given_up = async {

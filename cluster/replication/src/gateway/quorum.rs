@@ -1,39 +1,38 @@
-//! Write quorum: counts the acknowledgements of a write over nodes and zones.
+//! Write quorum: counts the acknowledgements of a write by node and zone.
 //!
-//! Pure. Promise P1: W owners in min(W, zones) distinct zones, or in fewer while
-//! no node in a further zone lives and takes the blob. The tempting rule, to
-//! insist on the zones, stops all uploads of a cluster in two zones when the
-//! smaller one is gone.
+//! This module is pure. Guarantee P1 requires W owners in min(W, zones) distinct zones, or in fewer
+//! zones if no node in another zone is alive and accepts the blob. The tempting alternative, always
+//! requiring the zones, would stop all uploads in a two-zone cluster when the smaller zone is down.
 
 use weir_state::placement::quorum_size::{QuorumSize, ZoneSet};
 
-/// Acknowledgements of one blob. The caller counts each node once.
+/// Counts the acknowledgements of one blob. The caller must count each node only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorum {
     size: QuorumSize,
     acks: usize,
     zones: ZoneSet,
-    /// Zones of living nodes that answered that they have no copy.
+    /// The zones of live nodes that responded that they have no copy.
     lacking: ZoneSet,
 }
 
-/// A node that may still acknowledge.
+/// A node whose acknowledgement is still pending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Awaited {
     pub zone: Option<usize>,
-    /// `true` if it has not answered anything of late: it may ack, but nobody waits
-    /// for it if only its zone is lacking.
+    /// `true` if the node has not responded to any call recently. It may still acknowledge, but it
+    /// is not waited for if only its zone is needed.
     pub dead: bool,
 }
 
-/// Status of a write.
+/// The status of a write with respect to its quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuorumStatus {
-    /// The blob is durable, in as many zones as can be had now.
+    /// The blob is durable, in as many zones as are currently available.
     Reached,
-    /// The answers that are still awaited decide.
+    /// The outcome depends on responses that are still pending.
     Open,
-    /// Whatever is still answered, the quorum will not be reached.
+    /// The quorum cannot be reached, whatever the pending responses are.
     Lost,
 }
 
@@ -48,18 +47,18 @@ impl Quorum {
         }
     }
 
-    /// Counts a node that has the blob durably.
+    /// Counts a node that has stored the blob durably.
     pub fn ack(&mut self, zone: Option<usize>) {
         self.acks += 1;
         self.zones = self.zones.with(zone);
     }
 
-    /// Counts a living node that has no copy, and may be given one.
+    /// Counts a live node that has no copy but could store one.
     pub fn lacks(&mut self, zone: Option<usize>) {
         self.lacking = self.lacking.with(zone);
     }
 
-    /// Acks so far.
+    /// Returns the number of acknowledgements so far.
     #[must_use]
     pub fn acks(&self) -> usize {
         self.acks
@@ -70,7 +69,7 @@ impl Quorum {
         self.size
     }
 
-    /// Status of the write, given the nodes that may still ack.
+    /// Returns the status of the write, given the nodes whose acknowledgements are pending.
     pub fn status(&self, awaited: impl Iterator<Item = Awaited>) -> QuorumStatus {
         if self.is_spread() {
             return QuorumStatus::Reached;
@@ -85,20 +84,20 @@ impl Quorum {
         } else if self.acks < self.least() || further {
             QuorumStatus::Open
         } else if self.zones.covers(self.lacking) {
-            // Nobody is left in a further zone.
+            // No live node remains in any other zone.
             QuorumStatus::Reached
         } else {
             QuorumStatus::Lost
         }
     }
 
-    /// `true` if there are acks enough, from zones enough.
+    /// Returns `true` if there are enough acknowledgements from enough zones.
     #[must_use]
     pub fn is_spread(&self) -> bool {
         self.acks >= self.least() && self.zones.len() >= self.size.zones()
     }
 
-    /// Fewest acks that make a blob durable.
+    /// Returns the minimum number of acknowledgements that make a blob durable.
     fn least(&self) -> usize {
         self.size.acks()
     }
@@ -112,8 +111,9 @@ mod tests {
         Some(usize::from(letter.to_ascii_lowercase() - b'a'))
     }
 
-    /// Zones as letters: `owners`, then acks (`!` before a node that lacks the
-    /// blob), then those still awaited, dead ones in capitals.
+    /// Checks one case, with each node written as the letter of its zone. The arguments are the
+    /// `owners`, the acknowledgements (with `!` before a node that has no copy), and the pending
+    /// nodes (dead ones in capitals).
     fn check(
         write_quorum: usize,
         owners: &str,
@@ -150,21 +150,21 @@ mod tests {
             (2, "abc", "a", "b", Open),
             (2, "abc", "a", "", Lost),
             (2, "abc", "ab", "", Reached),
-            // Fewer nodes than W: all of them.
+            // With fewer than W nodes, all of them must acknowledge.
             (2, "a", "a", "", Reached),
             (2, "a", "", "", Lost),
-            // A node in a further zone is waited for as long as it lives …
+            // A node in another zone is waited for as long as it is alive.
             (2, "aab", "aa", "b", Open),
             (2, "aab", "aab", "", Reached),
-            // … and without one, two copies in one zone are enough.
+            // Without such a node, two copies in one zone are enough.
             (2, "aab", "aa", "", Reached),
             (2, "aab", "aa", "B", Reached),
             (2, "aab", "a", "B", Open),
             (2, "aab", "a", "", Lost),
-            // But not where a living node in a further zone could have a copy.
+            // They are not enough if a live node in another zone could store a copy.
             (2, "aab", "aa!b", "", Lost),
             (2, "aab", "a!bb", "", Reached),
-            // One zone: spread cannot be asked for.
+            // With a single zone, copies cannot be required to span zones.
             (2, "aaa", "aa", "", Reached),
             (2, "aaa", "aa!a", "a", Reached),
             // A fallback replica in another zone helps as well.

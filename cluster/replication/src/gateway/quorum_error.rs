@@ -1,27 +1,28 @@
-//! Errors of reads and writes that missed their quorum: rejected or indeterminate. Pure.
+//! Pure functions that classify a missed quorum as a rejection or as an indeterminate outcome.
 
 use weir_core::{Error, NodeId, types::error::QuorumError};
 
-/// Nodes without room after which a blob is sent to no further one.
+/// Number of nodes that must report being full before a blob is offered to no further node.
 const FULL_LIMIT: usize = 8;
 
 fn full((_, error): &(NodeId, Error)) -> bool {
     matches!(error, Error::Exhausted(_))
 }
 
-/// `true` if so many nodes had no room for a blob that the cluster counts as full.
+/// Returns `true` if so many nodes had no free space for a blob that the cluster counts as full.
 pub(super) fn is_cluster_full(causes: &[(NodeId, Error)]) -> bool {
     causes.iter().filter(|cause| full(cause)).count() >= FULL_LIMIT
 }
 
-/// `true` if a node had no room for a blob, and `holders` are too few even if all nodes that
-/// failed in another way have stored it.
+/// Returns `true` if a write was definitely rejected: a node had no free space, and `holders` would
+/// be too few even if every node that failed for another reason had stored the blob.
 pub(super) fn is_refused(needed: usize, holders: usize, causes: &[(NodeId, Error)]) -> bool {
     let indeterminate = causes.iter().filter(|cause| !full(cause)).count();
     indeterminate < causes.len() && holders + indeterminate < needed
 }
 
-/// Makes the error of the write of a blob, which `awaited` more nodes may still store.
+/// Builds the error for a failed blob write. `awaited` is the number of nodes that may still store
+/// the blob.
 pub(super) fn write_error(
     needed: usize,
     got: usize,
@@ -34,7 +35,7 @@ pub(super) fn write_error(
     quorum_error("write blob", needed, got, causes)
 }
 
-/// Makes the error of a verb for which too few nodes did their part.
+/// Builds the error for an operation that succeeded on too few nodes.
 pub(crate) fn quorum_error(
     doing: &'static str,
     needed: usize,
@@ -55,7 +56,7 @@ pub(crate) fn quorum_error(
     indeterminate_error(doing, needed, got, causes)
 }
 
-/// Makes the error of a verb that may have happened, whatever its causes are.
+/// Builds the error for an operation that may or may not have taken effect, regardless of `causes`.
 pub(crate) fn indeterminate_error(
     doing: &'static str,
     needed: usize,
@@ -73,7 +74,7 @@ pub(crate) fn indeterminate_error(
     })
 }
 
-/// Text of an error with its sources, for a quorum error that names the node itself.
+/// Formats an error with its source, for a quorum error that already names the node.
 fn cause(error: &Error) -> String {
     match error {
         Error::Unreachable { cause, .. } => cause.clone(),

@@ -10,9 +10,9 @@ use weir_core::{
 
 pub(super) type Pieces<P> = BoxStream<'static, Result<P, Error>>;
 
-/// Bytes of a blob that a node has returned.
+/// Blob data that a node has returned, as plain bytes or as frames.
 pub(super) trait Content: Clone + Send + Sync + 'static {
-    /// Number of bytes of the blob in it; `None` if it is visibly damaged.
+    /// Returns the uncompressed length of the data, or `None` if it is visibly damaged.
     fn checked_len(&self) -> Option<u64>;
 }
 
@@ -62,8 +62,8 @@ impl Piece for Bytes {
 }
 
 impl Piece for Frame {
-    /// A read that continues from another node does so in plain bytes: that node may have other
-    /// frame boundaries, or none.
+    /// A read that resumes on another node requests plain bytes, because that node may have
+    /// different frame boundaries or none.
     fn get(
         store: &dyn BlobStore,
         digest: Digest,

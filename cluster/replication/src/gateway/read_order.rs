@@ -1,30 +1,31 @@
-//! Read order: the nodes to ask for a blob, nearest first.
+//! Read order: the nodes to query for a blob, nearest first.
 //!
-//! Pure: the same holders and distances give the same order.
+//! This module is pure: the same holders and distances always give the same order.
 
 use std::time::Duration;
 
 use weir_core::NodeId;
 use weir_state::placement::view::Holders;
 
-/// Distance of a node from the one that asks; smaller ones are asked first.
+/// A node's distance from the reading node. Nodes with a smaller distance are queried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Distance {
-    /// `false` for the node that asks.
+    /// `false` for the reading node itself.
     pub remote: bool,
-    /// It failed a moment ago, and is asked after the others of its kind.
+    /// `true` if the node failed recently, which sorts it after otherwise comparable nodes.
     pub recently_failed: bool,
     pub other_zone: bool,
-    /// Smoothed time to its first byte; zero if it was never asked, so that it is.
+    /// The node's smoothed time to first byte. It is zero for a node that was never queried, so
+    /// that it gets tried.
     pub latency: Duration,
 }
 
-/// Sorts the nodes that may hold a blob: self, then owners, then former owners,
-/// each nearest first, then fallback replicas in the order in which writers chose them.
+/// Sorts the nodes that may hold a blob: this node, then the owners and then the former owners,
+/// each nearest first, and finally the fallback replicas in the order in which writers choose them.
 ///
-/// Former owners come before fallback replicas: a handoff is under way far more often
-/// than all owners were down at a write. This node comes first if it is among
-/// the holders given: asking it costs no message. `get` gives the owners alone at first.
+/// Former owners precede fallback replicas because a handoff in progress is far more common than a
+/// write during which all owners were down. This node comes first if it is among `holders`, because
+/// querying it needs no message. `get` initially passes only the owners.
 #[must_use]
 pub fn read_order(
     me: NodeId,
@@ -53,8 +54,8 @@ mod tests {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    /// Nodes below 10 are in the zone of node 1, node 9 is recently_failed; a node's
-    /// latency is its id in milliseconds.
+    /// Returns the read order. Nodes below 10 are in the zone of node 1, node 9 has recently
+    /// failed, and each node's latency in milliseconds equals its id.
     fn order(me: u64, owners: &[u64], former: &[u64], fallbacks: &[u64]) -> Vec<u64> {
         let holders = Holders {
             owners: ids(owners),

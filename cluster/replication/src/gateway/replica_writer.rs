@@ -1,4 +1,4 @@
-//! Writer of one replica: carries one copy of an upload to one node.
+//! The replica writer, which sends one copy of an upload to one node.
 //!
 //! ```text
 //!   Tee ─ bytes ─► queue ─► writer ─► upload on owner 1
@@ -8,10 +8,9 @@
 //!                          Replicas: progress of each copy
 //! ```
 //!
-//! A writer tries its owner and then fallback replicas. It can move to another node as long
-//! as everything it has sent is still at hand: what waits in its queue, and the
-//! first [`REPLAY_BYTES`] of the blob. Bytes are shared with the other writers, not
-//! copied.
+//! A writer tries its owner first, and then fallback replicas. It can switch to another node for as
+//! long as everything it has sent is still buffered. The buffers hold its queue and the first
+//! [`REPLAY_BYTES`] of the blob, and are shared with the other writers rather than copied.
 
 use std::sync::Arc;
 
@@ -30,16 +29,16 @@ use super::{
     quorum_error::is_cluster_full,
 };
 
-/// Vote of a replica in a quorum.
+/// How a replica is counted towards a quorum.
 pub(super) enum Ack {
     Yes,
-    /// The node lacks the blob, and takes it.
+    /// The node does not have the blob, but is ready to accept it.
     No,
-    /// Its answer is awaited.
+    /// The node's response is pending.
     Pending,
 }
 
-/// Progress of all replicas of one upload. Changed by the writers, read by the tee.
+/// The progress of all replicas of one upload. The writers update it, and the tee reads it.
 pub(super) struct Replicas {
     gateway: Arc<GatewayState>,
     digest: Digest,
@@ -54,47 +53,47 @@ pub(super) struct ReplicasState {
     tried: Vec<NodeId>,
     /// Errors of the nodes that failed.
     pub(super) causes: Vec<(NodeId, Error)>,
-    /// Error of an owner that found that the bytes do not match the digest.
+    /// The error from an owner that found that the bytes do not match the digest.
     pub(super) refusal: Option<Error>,
 }
 
-/// Progress of one copy.
+/// The progress of one copy of an upload.
 #[derive(Clone, Copy)]
 pub(super) struct Replica {
     pub(super) node: NodeId,
     pub(super) phase: Phase,
-    /// Bytes handed to the writer that its node has not accepted yet.
+    /// Number of bytes passed to the writer that its node has not accepted yet.
     pub(super) queued: usize,
 }
 
 impl Replica {
-    /// `true` while the copy is neither durable nor lost.
+    /// Returns `true` while the copy is neither durable nor lost.
     pub(super) fn is_under_way(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Open)
     }
 }
 
-/// Phase of a copy.
+/// The stage that one copy of an upload has reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// The node was asked and has not answered.
+    /// The upload was requested, and the node has not responded yet.
     Starting,
-    /// The node takes bytes.
+    /// The node is accepting bytes.
     Open,
-    /// The node has the blob durably.
+    /// The node has stored the blob durably.
     Durable,
-    /// No node is left for this copy.
+    /// The copy has failed, and no other node can take it over.
     Lost,
 }
 
-/// Message of the tee to a writer.
+/// A message from the tee to a replica writer.
 pub(super) enum Item {
     Buffer(CheckedFrame),
     Commit,
 }
 
 impl Replicas {
-    /// Starts with a copy at each owner, or at a fallback replica for a dead one.
+    /// Plans one copy on each owner, substituting a fallback replica for each dead owner.
     pub(super) fn new(gateway: Arc<GatewayState>, view: Arc<View>, digest: Digest) -> Self {
         let is_dead = |node| gateway.liveness.is_dead(node);
         let writers = first_writers(&view, digest, is_dead);
@@ -121,13 +120,13 @@ impl Replicas {
         self.state.lock()
     }
 
-    /// Changes one copy and wakes the tee.
+    /// Updates the progress of one copy, and wakes the tee.
     pub(super) fn update(&self, index: usize, change: impl FnOnce(&mut Replica)) {
         change(&mut self.lock().copies[index]);
         self.changed.notify_waiters();
     }
 
-    /// Waits until `check` returns something.
+    /// Calls `check` after each change until it returns `Some`, and returns that value.
     pub(super) async fn wait_for<T>(
         &self,
         mut check: impl FnMut(&ReplicasState) -> Option<T>,
@@ -135,7 +134,7 @@ impl Replicas {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // From here on a change is not missed.
+            // Register for notifications before checking, so that no change is missed.
             changed.as_mut().enable();
             if let Some(found) = check(&self.lock()) {
                 return found;
@@ -144,8 +143,8 @@ impl Replicas {
         }
     }
 
-    /// Records that a copy's node failed, and chooses the next node. With `give_up` the copy
-    /// is lost instead.
+    /// Records that a copy's node has failed, and chooses the next node for it. With `give_up`, the
+    /// copy is marked as lost instead.
     pub(super) fn fail_over(&self, index: usize, error: Error, give_up: bool) -> Option<NodeId> {
         let next = {
             let mut state = self.lock();
@@ -179,7 +178,7 @@ impl Replicas {
         next
     }
 
-    /// Reports to repair every copy that is still under way.
+    /// Reports every unfinished copy to repair.
     pub(super) fn note_unfinished(&self) {
         let state = self.lock();
         for replica in state.copies.iter().filter(|replica| replica.is_under_way()) {
@@ -187,7 +186,7 @@ impl Replicas {
         }
     }
 
-    /// Takes over a newer view.
+    /// Switches to `newer` if its epoch is later than that of the current view.
     fn update_view(&self, newer: Arc<View>) {
         let mut state = self.lock();
         if newer.epoch() > state.view.epoch() {
@@ -197,7 +196,8 @@ impl Replicas {
 }
 
 impl ReplicasState {
-    /// Status of the quorum if copies count as `ack` says. Lost ones do not.
+    /// Returns the quorum status that results from counting each copy as `ack` specifies. Lost
+    /// copies are ignored.
     pub(super) fn status(
         &self,
         size: QuorumSize,
@@ -224,14 +224,14 @@ impl ReplicasState {
         quorum.status(awaited.into_iter())
     }
 
-    /// Number of durable copies.
+    /// Returns the number of durable copies.
     pub(super) fn durable(&self) -> usize {
         let durable = |replica: &&Replica| replica.phase == Phase::Durable;
         self.copies.iter().filter(durable).count()
     }
 }
 
-/// Task that writes one replica.
+/// The task that writes one replica of an upload.
 pub(super) struct ReplicaWriter {
     pub(super) gateway: Arc<GatewayState>,
     pub(super) replicas: Arc<Replicas>,
@@ -239,15 +239,15 @@ pub(super) struct ReplicaWriter {
     pub(super) digest: Digest,
     pub(super) node: NodeId,
     pub(super) epoch: Epoch,
-    /// Bounded by the tee, which checks `queued` before it sends.
+    /// Messages from the tee, which bounds this queue by checking `queued` before it sends.
     pub(super) queue: mpsc::UnboundedReceiver<Item>,
     pub(super) replay: ReplayBuffer,
 }
 
-/// Buffers that were sent to the node, to send them again to another.
+/// The buffers already sent to a node, retained so that they can be resent to another node.
 #[derive(Default)]
 pub(super) struct ReplayBuffer {
-    /// All of them, or none once they are more than [`REPLAY_BYTES`].
+    /// All sent buffers, or none once their total size exceeds [`REPLAY_BYTES`].
     buffers: Vec<CheckedFrame>,
     bytes: usize,
     committed: bool,
@@ -268,9 +268,9 @@ impl ReplayBuffer {
     }
 }
 
-/// Reason why an attempt on one node ended without a durable copy.
+/// The reason why an attempt on one node ended without a durable copy.
 enum Stop {
-    /// The tee is gone: the upload was dropped.
+    /// The upload was dropped, which closed the tee's queue.
     Aborted,
     Failed(Error),
 }
@@ -282,7 +282,7 @@ impl From<Error> for Stop {
 }
 
 impl ReplicaWriter {
-    /// Writes the copy until it is durable, given up or aborted.
+    /// Writes the copy until it is durable, lost or aborted.
     pub(super) async fn run(mut self) {
         let mut retry = EpochRetry::default();
         loop {
@@ -351,7 +351,7 @@ impl ReplicaWriter {
             .await
     }
 
-    /// Sends a buffer from the queue.
+    /// Sends a buffer from the queue to the node, and deducts it from the queued bytes.
     async fn write(&self, upload: &mut dyn Upload, buffer: CheckedFrame) -> Result<(), Error> {
         let len = buffer.plain().len();
         let written = self.send(upload, buffer).await;

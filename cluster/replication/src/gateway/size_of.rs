@@ -1,12 +1,12 @@
-//! `size_of` over the cluster: finds the size of a blob of which only the hash is known.
+//! Cluster-wide `size_of`, which finds the size of a blob from its hash.
 //!
-//! Owners follow from the hash alone, so the same nodes are asked as for a read: first this
-//! one, which costs nothing, then all owners at once, then everybody else that may hold the
-//! blob. The first that has it wins. That a blob is absent is said by the rule of reads
-//! ([`absence`]): while nodes that may hold it do not answer, it is an error.
+//! The owners depend only on the hash, so the same nodes are queried as for a read: first this
+//! node, then all owners concurrently, then all other possible holders. The first node that has the
+//! blob wins. Absence is decided as for reads ([`absence`]), so the lookup fails while possible
+//! holders are unresponsive.
 //!
-//! The tempting alternative, to read from owners by the hash at once, would spare a round
-//! trip, and need a second kind of stream whose size comes with its first buffer.
+//! The tempting alternative is to read the blob directly by its hash. That would save a round trip,
+//! but would need a second kind of stream, whose size arrives with its first buffer.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) async fn size_of(
     gateway: &Arc<GatewayState>,
     blob: BlobHash,
 ) -> Result<Option<u64>, Error> {
-    // The size matters to nobody that is asked where a blob belongs.
+    // Placement does not depend on the size.
     let digest = blob.with_size(0);
     let mut view = gateway.ready_view().await;
     let mut retry = EpochRetry::default();
@@ -60,7 +60,7 @@ pub(super) async fn size_of(
     }
 }
 
-/// Asks other nodes at once, until one has the blob.
+/// Queries the given peers concurrently, and returns the size from the first that has the blob.
 async fn ask(
     gateway: &Arc<GatewayState>,
     view: &View,

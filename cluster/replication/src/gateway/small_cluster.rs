@@ -1,14 +1,14 @@
-//! Extra copies for uploads during which a small cluster grows.
+//! Adds copies to uploads during which a small cluster grows.
 //!
-//! A cluster of fewer nodes than W answers with the copies that it can make, and
-//! a node that is alone asks nobody. If others become owners before the answer,
-//! that is fewer copies than the cluster promises by then. So an upload that
-//! began in a small cluster is checked when it is done, and is done once more
-//! under the newer epoch: from the copy that was made, and only where one is
-//! lacking. Each round takes a newer epoch, of which there are few.
+//! A cluster of fewer than W nodes acknowledges an upload with as many copies as it can make, and a
+//! single node contacts no peer. If other nodes become owners before the acknowledgement, that is
+//! fewer copies than the cluster then guarantees. So an upload that started in a small cluster is
+//! checked when it finishes, and is repeated under the newer epoch: it is read from the existing
+//! copy, and only sent to owners that are missing it. Each repetition needs a newer epoch, so there
+//! are few.
 //!
-//! The tempting place, the quorum of the upload itself, cannot grow with the
-//! cluster: the bytes are gone by then.
+//! The tempting alternative is to enlarge the quorum of the running upload. That is impossible,
+//! because its bytes are no longer buffered.
 
 use std::sync::Arc;
 
@@ -57,13 +57,13 @@ pub(super) async fn put_batch(
     }
 }
 
-/// `true` while blobs get fewer copies than configured, so that a node that joins
-/// asks for more.
+/// Returns `true` while blobs get fewer copies than configured, so that a joining node would raise
+/// the required number.
 fn is_small_cluster(view: &View) -> bool {
     view.is_alone() || view.write_quorum() < view.state().settings.write_quorum as usize
 }
 
-/// `true` if a newer epoch has begun, as far as the owners of these blobs know.
+/// Returns `true` if this node or the owners of `digests` know an epoch newer than that of `begun`.
 async fn has_grown(
     gateway: &Arc<GatewayState>,
     begun: &View,
@@ -72,14 +72,14 @@ async fn has_grown(
 ) -> Result<bool, Error> {
     let is_newer = || gateway.view().epoch() > begun.epoch();
     if !is_newer() && !begun.is_alone() {
-        // They may have heard of it before this node did: then they reject a
-        // question under the older one, and the newer is waited for.
+        // The owners may have learned of the new epoch first. They then reject a query under the
+        // old epoch, and `find_missing` waits for the new one.
         find_missing(gateway, digests, begun.lease().min(lease)).await?;
     }
     Ok(is_newer())
 }
 
-/// An upload that began in a small cluster.
+/// An upload that started in a cluster with fewer nodes than the write quorum.
 struct SmallClusterUpload {
     gateway: Arc<GatewayState>,
     begun: Arc<View>,

@@ -1,10 +1,10 @@
 //! Spare owners: those that a lookup does not need if the others respond and agree.
 //!
-//! A lookup first asks only the nearest owners that can decide it. It asks the spares too if one of
-//! those fails, if their responses decide nothing, or after [`SPARE_DELAY`].
+//! A lookup first queries only the nearest owners that can decide it. It also queries the spares if
+//! one of those fails, if their responses are inconclusive, or after [`SPARE_DELAY`].
 //!
-//! The copy on a spare needs its lease renewed all the same, or it would be evicted while the blob
-//! is in use. Nobody waits for that, so the renewals of many lookups share one call.
+//! The lease on a spare's copy must still be renewed, or the copy would be evicted while the blob
+//! is in use. No caller waits for that, so the renewals of many lookups are batched into one call.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,32 +17,36 @@ use tokio::time::{Instant, sleep};
 use weir_core::{Digest, Error, NodeId, blob::Lease, task::spawn};
 use weir_state::placement::{NODE_LIMIT, view::View};
 
-/// Wait for the first owners before the spares are asked too.
+/// How long a lookup waits for the first owners before it also queries the spares.
 pub(crate) const SPARE_DELAY: Duration = Duration::from_millis(10);
-/// Longest wait of a renewal for others to the same node.
+/// Maximum time that a lease renewal waits to be batched with others for the same node.
 const RENEWAL_DELAY: Duration = Duration::from_millis(20);
-/// Queued renewals that are sent without further waiting.
+/// Number of queued lease renewals at which they are sent immediately.
 const RENEWAL_DIGESTS: usize = 2_048;
-/// Response time that is recorded for a failed call.
+/// The response time that is recorded for a failed call.
 const FAILED: Duration = Duration::from_secs(1);
-/// A slower response moves a peer's estimate by the difference divided by this.
+/// A response that is slower than a peer's estimate raises it by the difference divided by this
+/// number.
 const RISE_DIVISOR: u32 = 8;
 
-/// Response times of peers, and the renewals that wait for them.
+/// The estimated response times of peers, and the lease renewals queued for them.
 #[derive(Default)]
 pub(crate) struct Spares {
-    /// Estimates fall at once and rise slowly, so that they reflect distance rather than load.
-    /// Both are blocking mutexes: held for map operations only.
+    /// Each peer's estimated response time. Estimates fall immediately and rise slowly, so that
+    /// they reflect distance rather than load. This and `renewals` are blocking mutexes, held only
+    /// for map operations.
     response_times: Mutex<HashMap<NodeId, Duration>>,
     renewals: Mutex<BTreeMap<(NodeId, Lease), Vec<Digest>>>,
 }
 
 impl Spares {
-    /// Splits nodes into those to ask first and the spares. `is_needed` sees each node once,
-    /// nearest first, and returns `false` if those that it accepted before make this one redundant.
+    /// Splits nodes into those to query first and the spares. `is_needed` is called once for each
+    /// node, nearest first, and returns `false` if the nodes that it has already accepted make this
+    /// one redundant.
     ///
-    /// Concurrent lookups choose the same peers, so that their calls coalesce. This node comes
-    /// last among the first, so that requests to peers are under way while it searches.
+    /// Concurrent lookups choose the same peers, so that their calls are coalesced. This node comes
+    /// last in the first group, so that the requests to peers are already in flight during the
+    /// local search.
     pub(crate) fn split(
         &self,
         view: &View,
@@ -58,7 +62,8 @@ impl Spares {
         let own_zone = view.zone_number(me);
         nodes.sort_by_key(|node| {
             let is_other_zone = view.zone_number(*node) != own_zone;
-            // Among equals, each gateway prefers another peer, and itself above all.
+            // Break ties so that each gateway prefers itself, and then a different peer than the
+            // other gateways do.
             let turn = node.0.wrapping_sub(me.0);
             (time(node).as_millis(), is_other_zone, turn)
         });
@@ -75,7 +80,7 @@ impl Spares {
             }
         }
         if is_slow {
-            // They would be asked after the delay anyway.
+            // The spares would be queried after the delay anyway.
             first.append(&mut spares);
         }
         first.reverse();
@@ -107,15 +112,17 @@ impl Spares {
     fn update(&self, node: NodeId, change: impl FnOnce(Duration) -> Duration) {
         let mut times = self.response_times.lock();
         if times.len() >= NODE_LIMIT && !times.contains_key(&node) {
-            // Forgets nodes that left; the others are measured again.
+            // Clear the map, so that departed nodes do not accumulate. The others are measured
+            // again.
             times.clear();
         }
         let time = times.entry(node).or_default();
         *time = change(*time);
     }
 
-    /// Renews leases on a spare within [`RENEWAL_DELAY`], by the `send` of this call or of another
-    /// for the same node and lease. The response also shows whether a slow spare has recovered.
+    /// Renews leases on a spare within [`RENEWAL_DELAY`]. Renewals for the same node and lease are
+    /// batched, and sent with the `send` of one of their callers. The response also shows whether a
+    /// slow spare has recovered.
     pub(crate) fn renew_later<F>(
         self: &Arc<Self>,
         node: NodeId,

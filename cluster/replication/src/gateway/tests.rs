@@ -1,4 +1,4 @@
-//! Replication between nodes in one process, over peers with faults.
+//! Tests of replication between nodes in one process, with fault injection.
 
 mod batches;
 mod frames;
@@ -15,7 +15,7 @@ use weir_core::testing::{conformance, sample};
 
 use super::*;
 
-/// Upholds the rules of every store, on one node and on several.
+/// The gateway passes the conformance suite for blob stores, on one node and on several.
 #[tokio::test]
 async fn keeps_what_every_store_keeps() {
     for zones in [&["a"][..], &["a", "b", "c"], &["a", "a", "b", "b", "c"]] {
@@ -23,7 +23,7 @@ async fn keeps_what_every_store_keeps() {
     }
 }
 
-/// The same through a gateway that owns nothing.
+/// The conformance suite also passes through a gateway that owns no blobs.
 #[tokio::test]
 async fn a_gateway_need_not_be_an_owner() {
     let network = Network::with(&["a", "b", "c", "d"], 3, 3, 2);

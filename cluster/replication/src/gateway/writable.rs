@@ -1,11 +1,12 @@
-//! Probe of the write quorum: would an upload be accepted now?
+//! Probes the write quorum, to find out whether an upload would currently be accepted.
 //!
-//! An upload is begun on each owner of a blob that does not exist, and dropped, which leaves
-//! nothing behind. That tests what a real upload meets: the network, a fenced or stalled
-//! volume, and free space. Reports of volumes would miss a full one that has had no upload lately.
+//! An upload of a nonexistent blob is started on each owner and then dropped, which leaves nothing
+//! behind. That tests what a real upload depends on: the network, the volume not being fenced or
+//! stalled, and free space. Volume status reports would miss a full volume that has had no recent
+//! upload.
 //!
-//! Then a blob of eight random bytes is really stored: a disk that has just begun to hang shows
-//! only in a write. That blob is evicted like any other.
+//! Then a blob of eight random bytes is actually stored, because only a write reveals a disk that
+//! has just started to hang. That blob is evicted like any other.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,10 +25,10 @@ use super::{
 };
 use crate::peer::deadline::with_deadline;
 
-/// Head start of the owners. In a healthy cluster no fallback replica is asked.
+/// Delay before fallback replicas are probed, so that a healthy cluster only probes the owners.
 const FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
-/// Wait for one node: long enough for a busy one, well below the timeouts of clients.
+/// Deadline for one node. It is long enough for a busy node, and well below client timeouts.
 const DEADLINE: Duration = Duration::from_secs(8);
 
 pub(super) async fn check_writable(

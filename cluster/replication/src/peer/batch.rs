@@ -1,4 +1,5 @@
-//! Batches of small blobs on the server side: verification and response messages.
+//! Server-side handling of batches of small blobs: verifies received ones, and builds read
+//! responses.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,15 +12,15 @@ use weir_proto::cluster::{GetBatchResponse, get_batch_response::Item};
 
 use super::codec::{error::item_code, frame::frames_message};
 
-/// Bytes of blobs in one message of the answer to a batch read.
+/// Maximum number of blob bytes in one message of the response to a batch read.
 const RESPONSE_BYTES: usize = 4 << 20;
-/// Batches above this are hashed on a thread for blocking work: some hundred
-/// microseconds of hashing would delay everything else on this one.
+/// Batches larger than this are hashed on a blocking thread. Hashing them takes several hundred
+/// microseconds, which would delay the other tasks on an async thread.
 const HASH_INLINE_BYTES: u64 = 256 << 10;
-/// The same for batches that have to be decompressed first.
+/// Compressed batches larger than this are decompressed and hashed on a blocking thread.
 const DECOMPRESS_INLINE_BYTES: u64 = 64 << 10;
 
-/// Checks the hashes of a batch that was received.
+/// Verifies the hashes of a received batch, and returns a result for each blob.
 pub(super) async fn verify(
     digests: Vec<Digest>,
     data: Vec<Bytes>,
@@ -29,8 +30,8 @@ pub(super) async fn verify(
     run(bytes <= HASH_INLINE_BYTES, hash).await
 }
 
-/// Decompresses a batch that was received as frames, and checks its hashes. The caller has
-/// bounded the sizes in the digests.
+/// Decompresses a batch that was received as frames, and verifies its hashes. The caller must have
+/// checked the sizes in the digests against a limit.
 pub(super) async fn verify_frames(
     digests: Vec<Digest>,
     blobs: Vec<Vec<Frame>>,
@@ -52,7 +53,7 @@ async fn run<T: Send + 'static>(
     done.map_err(|error| Error::Internal(format!("hashing: {error}")))
 }
 
-/// The entry of a plain blob in the response to a batch read.
+/// Builds the batch read response item for an uncompressed blob.
 pub(super) fn plain_item(data: Bytes) -> Item {
     Item {
         data,
@@ -60,7 +61,7 @@ pub(super) fn plain_item(data: Bytes) -> Item {
     }
 }
 
-/// The entry of a blob as it is stored.
+/// Builds the batch read response item for a blob in its stored frames.
 pub(super) fn frames_item(frames: Vec<Frame>) -> Item {
     Item {
         frames: Some(frames_message(frames)),

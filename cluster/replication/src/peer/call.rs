@@ -1,8 +1,7 @@
-//! gRPC calls to a peer, with retry on a broken connection, and the forms of their
-//! answers.
+//! Makes gRPC calls to a peer, retries them on a broken connection, and decodes their responses.
 //!
-//! Invariants: every call names the cluster and the node it means; a peer's own errors
-//! come back as they were, and whatever else goes wrong is [`Error::Unreachable`].
+//! Invariants: every call names its cluster and recipient. Errors that the peer itself reports are
+//! returned unchanged, and every other failure is [`Error::Unreachable`].
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
@@ -34,18 +33,18 @@ use super::{
     results::{CallKey, Query, Reply},
 };
 
-/// Kind of traffic of a call, which decides its connection.
+/// The kind of traffic in a call, which determines the connection that it uses.
 #[derive(Clone, Copy)]
 pub(super) enum Traffic {
     Questions,
-    /// Blobs of less than [`GROUP_BYTES`] for each call.
+    /// Calls that carry less than [`GROUP_BYTES`] of blobs.
     Small,
-    /// Larger transfers, and all of repair's.
+    /// Larger transfers, and all transfers for repair.
     Bulk,
 }
 
 impl Traffic {
-    /// The traffic of a call that carries so many bytes of blobs, in either direction.
+    /// Returns the kind of traffic for a call that carries `bytes` of blobs in either direction.
     pub(super) fn of_blobs(bytes: u64) -> Self {
         match bytes < GROUP_BYTES {
             true => Self::Small,
@@ -54,12 +53,12 @@ impl Traffic {
     }
 }
 
-/// Writes of small blobs, apart by keyspace: a store charges a batch to one instance.
-/// A blob with frames is sent as those.
+/// Coalesces writes of small blobs. Keyspaces are separated, because a store charges each batch to
+/// one instance. A blob that has compressed frames is sent as frames.
 type Writes =
     Coalescer<(NodeId, Epoch, Keyspace, Lease), (Verified, Vec<Frame>), Result<(), Error>>;
 
-/// Client of all other nodes, at the addresses that the node table gives.
+/// The gRPC client for all other nodes, which it reaches at the addresses in the node table.
 #[derive(Clone)]
 pub struct GrpcPeers {
     me: NodeId,
@@ -68,15 +67,15 @@ pub struct GrpcPeers {
     removal_notice: RemovalNotice,
     // A blocking mutex: held for map operations only, never across an await.
     links: Arc<Mutex<HashMap<NodeId, Arc<Link>>>>,
-    /// Questions for presence; the answer is `true` for a missing blob.
+    /// Coalesces presence lookups. The response for a digest is `true` if the blob is missing.
     pub(super) lookups: Arc<Coalescer<(NodeId, Epoch, Lease), Digest, bool>>,
     pub(super) writes: Arc<Writes>,
-    /// Lookups and proposals of action results.
+    /// Coalesces lookups and proposals of action results.
     pub(super) results: Arc<Coalescer<CallKey, Query, Reply>>,
 }
 
 impl GrpcPeers {
-    /// Peers of node `me` in the cluster whose agreed state this is.
+    /// Creates the client for node `me`. It takes the peers' addresses from the cluster `state`.
     #[must_use]
     pub fn new(me: NodeId, state: watch::Receiver<Arc<ClusterState>>, dial: Dial) -> Self {
         Self {
@@ -91,7 +90,7 @@ impl GrpcPeers {
         }
     }
 
-    /// Reports to `removal` when a peer says that this node was removed.
+    /// Notifies `removal_notice` whenever a peer reports that this node was removed.
     #[must_use]
     pub fn listening(self, removal_notice: RemovalNotice) -> Self {
         Self {
@@ -100,8 +99,8 @@ impl GrpcPeers {
         }
     }
 
-    /// The link to a member at its present address. Links to nodes that left
-    /// the table are dropped.
+    /// Returns the link to a member at its current address, and drops links to nodes that have left
+    /// the node table.
     fn link(&self, node: NodeId) -> Result<Arc<Link>, Error> {
         let state = self.state.borrow();
         let mut links = self.links.lock();
@@ -121,7 +120,7 @@ impl GrpcPeers {
         Ok(link)
     }
 
-    /// Calls a peer for an answer that it gives from memory.
+    /// Makes a lookup call, which the peer serves from memory, within the lookup deadline.
     pub(super) async fn question<M: Clone, T, F>(
         &self,
         to: NodeId,
@@ -135,10 +134,10 @@ impl GrpcPeers {
         with_deadline(LOOKUP_DEADLINE, to, asked).await
     }
 
-    /// Makes one call and returns when its answer begins; the caller sets the deadline.
-    /// Every call may be made twice: over a connection that breaks under it and was there
-    /// before, it is made again over another. A peer that lost power, or a network that
-    /// forgot about us, is else found out at the cost of whoever calls next.
+    /// Makes one call, and returns when its response starts. The caller sets the deadline. If an
+    /// existing connection breaks during the call, the call is repeated on another, so every call
+    /// must be safe to repeat. Otherwise the next caller would get an error whenever a peer had
+    /// lost power or the network had dropped the connection.
     pub(super) async fn call<M: Clone, T, F>(
         &self,
         to: NodeId,
@@ -181,7 +180,8 @@ impl GrpcPeers {
         }
     }
 
-    /// Reads one blob as a stream. The deadline is for its beginning, and for each buffer.
+    /// Reads one blob as a stream. `deadline` applies to the start of the response, and again to
+    /// each buffer.
     pub(super) async fn stream(
         &self,
         to: NodeId,
@@ -210,8 +210,8 @@ impl GrpcPeers {
         Ok(buffers.boxed())
     }
 
-    /// Reads whole blobs, with one answer for each, or the error of the whole call.
-    /// `request` has the options; its digests are filled in here.
+    /// Reads whole blobs and returns a result for each, unless the whole call fails. `request`
+    /// provides the options, and its digests are filled in here.
     pub(super) async fn batch<T>(
         &self,
         to: NodeId,
@@ -257,7 +257,7 @@ impl GrpcPeers {
         }
     }
 
-    /// As [`Self::batch`], for blobs as they are stored.
+    /// Like [`Self::batch`], but returns each blob as its stored frames.
     pub(super) async fn frames_batch(
         &self,
         to: NodeId,
@@ -272,7 +272,7 @@ impl GrpcPeers {
         let blob_of = |item: Item| match item.frames {
             Some(frames) => frames_of(frames),
             None if item.data.is_empty() => Vec::new(),
-            // From a node of an earlier version.
+            // A node of an earlier version returns plain data instead of frames.
             None => vec![Frame::Plain(item.data)],
         };
         self.batch(to, deadline, digests, request, blob_of).await

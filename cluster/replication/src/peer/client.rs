@@ -270,7 +270,7 @@ impl Peers for GrpcPeers {
     }
 }
 
-/// A request for the stored frames of a whole blob, which does not count as a use.
+/// Builds a request for the stored frames of a whole blob, which does not count as a use of it.
 fn frames_request(digest: Digest) -> GetRequest {
     GetRequest {
         digest: pack(&[digest]).into(),

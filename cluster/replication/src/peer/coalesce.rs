@@ -1,12 +1,12 @@
-//! Request coalescing: small calls to one peer that begin at the same time go as one.
+//! Request coalescing: concurrent small calls to one peer are sent as a single call.
 //!
-//! A call between nodes costs far more than a small blob or a digest in it. The first call opens
-//! a group, which is sent when the tasks that are ready to run have had their turn. That is at
-//! once on a quiet node. While several callers wait for responses from the same peer, the group
-//! stays open until they have them, it is full, or [`GATHER_TIMEOUT`] has passed. Without that limit,
+//! A call between nodes costs far more than the small blob or digest in it. The first call opens a
+//! group, which is sent once the currently runnable tasks have run. On a quiet node that is
+//! immediate. While several callers are waiting for responses from the same peer, the group stays
+//! open until those arrive, it is full, or [`GATHER_TIMEOUT`] has passed. Without that timeout,
 //! most calls to a distant zone would take an extra round trip.
 //!
-//! A group fails as a whole, and is cancelled when none of its callers waits any more.
+//! A group fails as a whole, and is cancelled once none of its callers is waiting.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,25 +18,27 @@ use weir_core::{Error, task::spawn};
 
 use super::trace_context;
 
-/// Most bytes of a group. From here on the bytes cost more than the call.
+/// Maximum number of bytes in a group. Above this size, the bytes cost more than the call itself.
 pub(super) const GROUP_BYTES: u64 = 128 << 10;
-/// Callers in flight from which the next group waits for more.
+/// Number of callers in flight at which the next group waits for more calls before it is sent.
 const BUSY_CALLERS: usize = 2;
-/// Longest such wait. The timer's resolution may add another millisecond.
+/// Maximum time that a group waits for more calls. The timer's resolution may add another
+/// millisecond.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// One answer for each item of a call, in order.
+/// One response for each item of a call, in order.
 type Responses<A> = Result<Vec<A>, Error>;
 
-/// Groups of calls with items `I` and answers `A`. Calls with equal keys may go as one.
+/// Merges calls with items of type `I` and responses of type `A` into groups. Only calls with equal
+/// keys are merged.
 pub(super) struct Coalescer<K, I, A> {
     // A blocking mutex: held to add to a group and to take it.
     lanes: Mutex<BTreeMap<K, Lane<I, A>>>,
 }
 
-/// The groups of one key. It exists while there are any.
+/// The groups for one key. A lane only exists while it has groups that are waiting or in flight.
 struct Lane<I, A> {
-    /// Groups that are not sent yet, by number. Only the last takes more calls.
+    /// The unsent groups, by number. Only the last one accepts more calls.
     waiting: BTreeMap<u64, Group<I, A>>,
     opened: u64,
     callers_in_flight: usize,
@@ -45,7 +47,7 @@ struct Lane<I, A> {
 struct Group<I, A> {
     items: Vec<I>,
     bytes: u64,
-    /// Each caller, with the number of its items.
+    /// Each caller's number of items, and the channel for its responses.
     callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
     /// Dropped to end the wait for more calls.
     gathering: Option<oneshot::Sender<()>>,
@@ -64,8 +66,9 @@ where
     I: Send + 'static,
     A: Send + 'static,
 {
-    /// Answers items of so many `bytes`, by the `send` of this call or of another with its key.
-    /// `send` has to give as many answers as it gets items.
+    /// Sends `items`, whose total size is `bytes`, and returns their responses. They are sent with
+    /// the `send` of this call or of another with the same key. `send` must return one response per
+    /// item.
     pub(super) async fn call<F>(
         self: &Arc<Self>,
         key: K,
@@ -76,7 +79,8 @@ where
     where
         F: Future<Output = Responses<A>> + Send,
     {
-        // A call can continue one trace only.
+        // Large calls are sent alone. So are traced calls, because a call can only continue one
+        // trace.
         if bytes > GROUP_BYTES / 2 || trace_context::is_exported(&Span::current()) {
             return send(items).await;
         }
@@ -100,8 +104,8 @@ where
         answered.await.unwrap_or_else(lost)
     }
 
-    /// Adds a call to a group. If it opens one, returns its number, and a channel that closes when
-    /// the group should be sent.
+    /// Adds a call to the open group, or opens a new one. For a new group, returns its number and a
+    /// channel that closes when it should be sent.
     fn join(
         &self,
         key: K,
@@ -147,7 +151,7 @@ where
     }
 }
 
-/// The callers of a group that was sent. Dropped when it has ended.
+/// A guard that counts the callers of a sent group as in flight until it is dropped.
 struct InFlight<'a, K: Ord, I, A> {
     coalescer: &'a Coalescer<K, I, A>,
     key: K,
@@ -172,7 +176,7 @@ impl<K: Ord, I, A> Drop for InFlight<'_, K, I, A> {
     }
 }
 
-/// Gives each caller its part of the answers to a group.
+/// Awaits a group's call, and gives each caller its share of the responses.
 async fn hand_out<A>(
     call: impl Future<Output = Responses<A>>,
     mut callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
@@ -184,7 +188,7 @@ async fn hand_out<A>(
         responses = call => responses.map(Vec::into_iter),
     };
     for (count, caller) in callers {
-        // Some may have gone.
+        // Some callers may have been cancelled.
         let _ = caller.send(match &mut responses {
             Ok(responses) => Ok(responses.take(count).collect()),
             Err(error) => Err(error.clone()),
@@ -203,7 +207,7 @@ mod tests {
 
     type Echo = Arc<Coalescer<char, u8, (u8, usize)>>;
 
-    /// Answers each item with itself and the number of items that went with it.
+    /// Makes a call whose response to each item is the item itself and the size of its group.
     async fn echo(calls: &Echo, key: char, items: &[u8], bytes: u64) -> Responses<(u8, usize)> {
         let send = |items: Vec<u8>| async move {
             match items.contains(&0) {
@@ -242,7 +246,8 @@ mod tests {
         }
     }
 
-    /// Sends a group of so many callers, whose response does not come until the handle is aborted.
+    /// Sends a group with `callers` callers, which stays in flight until the returned handle is
+    /// aborted.
     async fn occupy(calls: &Echo, callers: usize) -> tokio::task::JoinHandle<()> {
         let calls = Arc::clone(calls);
         let occupying = spawn(async move {

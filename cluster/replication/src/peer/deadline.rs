@@ -1,25 +1,26 @@
-//! Deadlines of calls between nodes, each stated in this place alone.
+//! The deadlines of all calls between nodes.
 //!
-//! [`super::Peers`] keep them: whoever calls a peer gets an answer or an error in time.
-//! Callers may give up earlier, never later: a read asks another node, and a status goes
-//! on without one. Replication sets [`STEP_DEADLINE`] for the own disk too, which may hang.
+//! Implementations of [`super::Peers`] enforce them, so every call to a peer returns a response or
+//! an error in time. Callers may give up earlier, but never later: a read tries another node, and a
+//! status query omits the node. Replication also applies [`STEP_DEADLINE`] to the local disk, which
+//! may hang.
 
 use std::{future::Future, time::Duration};
 
 use tokio::time::timeout;
 use weir_core::{Error, NodeId};
 
-/// Deadline of an answer from memory: a starved but living node was seen to need
-/// some seconds, and clients notice more as a hang.
+/// Deadline of a call that is served from memory. A live but CPU-starved node has been seen to need
+/// several seconds, and clients would perceive a longer wait as a hang.
 pub(crate) const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);
-/// Deadline of each step that needs a disk: to begin, to take or give a buffer, to
-/// commit. A busy node has its callers wait, and clients usually grant twice as
-/// much. Other calls find out whether a silent node lives.
+/// Deadline of each step that needs a disk: starting a transfer, sending or receiving a buffer, and
+/// committing. A busy node makes its callers wait, and client timeouts are usually twice as long.
+/// Separate probes detect whether an unresponsive node is dead.
 pub(crate) const STEP_DEADLINE: Duration = Duration::from_secs(30);
-/// Deadline of each step of repair: it has other sources, and comes back.
+/// Deadline of each step of repair, which can use other sources or retry later.
 pub(crate) const REPAIR_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Runs a call to a node; silence past the deadline is [`Error::Unreachable`].
+/// Runs a call to `node`, and fails with [`Error::Unreachable`] if it exceeds `deadline`.
 pub(crate) async fn with_deadline<T>(
     deadline: Duration,
     node: NodeId,

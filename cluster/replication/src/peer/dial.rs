@@ -24,36 +24,38 @@ pub use self::renewal::{BodyObserver, RenewableChannel, Renewal};
 #[allow(deprecated, reason = "they are only exported")]
 pub use self::deprecated::{by, endpoint};
 
-/// Interval of HTTP/2 keepalive pings on idle connections, and the time for their
-/// answer: a peer that vanished without a word is noticed within ten seconds.
+/// Interval between HTTP/2 keepalive pings on idle connections, and the timeout for their
+/// responses. A peer that disappears silently is detected within ten seconds.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// Deadline for opening a connection, also where a channel replaces one that was closed. That
-/// attempt may go to an address that nobody has any more, since the node came back with another:
-/// without a deadline, calls would wait for minutes. The name lookup is not part of it.
+/// Deadline for opening a connection, excluding the name lookup. It also applies when a channel
+/// reconnects. That attempt may go to an address that is no longer in use because the node has
+/// moved, and without a deadline calls would wait for minutes.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// A connection.
+/// A gRPC channel to another node.
 pub type Channel = RenewableChannel;
 
-/// Function that opens a connection to an address (`host:port`), or says why it
-/// cannot. It returns within seconds: callers set no deadline.
+/// A function that opens a connection to an address (`host:port`), or returns an error message. It
+/// must return within seconds, because callers set no deadline.
 pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Channel, String>> + Send + Sync>;
 
-/// Function that returns the current TLS configuration, and the name that servers must have.
+/// A function that returns the current TLS configuration, and the name that server certificates
+/// must have.
 pub type TlsSource = Arc<dyn Fn() -> (Arc<ClientConfig>, ServerName<'static>) + Send + Sync>;
 
-/// Settings of the connections that a node opens. The default is plain text with fixed windows.
+/// Settings of the connections that a node opens. The default is plain text with fixed HTTP/2
+/// flow-control windows.
 #[derive(Clone, Default)]
 pub struct Dialer {
     pub tls: Option<TlsSource>,
-    /// Applies a change of `tls` to the open channels.
+    /// Handle that applies a change of `tls` to the channels that are already open.
     pub renewal: Renewal,
-    /// Memory for wide windows, for reads from distant nodes.
+    /// Memory budget for larger flow-control windows, which speed up reads from distant nodes.
     pub budget: Option<WindowBudget>,
 }
 
-/// Opens connections without TLS.
+/// Returns a `Dial` function that opens connections without TLS.
 #[must_use]
 pub fn plain() -> Dial {
     Dialer::default().into_dial()
@@ -76,7 +78,7 @@ impl Dialer {
         })
     }
 
-    /// Opens a channel to one address of a name.
+    /// Opens a channel to `address`, one of the addresses that `name` resolves to.
     async fn open(self, name: String, address: SocketAddr) -> Result<Channel, String> {
         // Requests carry the name, for proxies that route by it.
         let scheme = if self.tls.is_some() { "https" } else { "http" };
@@ -107,7 +109,7 @@ impl Dialer {
     }
 }
 
-/// Limits an attempt to connect to [`CONNECT_DEADLINE`].
+/// Fails a connection attempt that exceeds [`CONNECT_DEADLINE`].
 #[doc(hidden)]
 pub async fn within_deadline<T>(
     attempt: impl Future<Output = Result<T, String>>,
@@ -149,14 +151,14 @@ mod tests {
         assert_eq!(response.code(), Code::Unimplemented);
     }
 
-    /// A pod that comes back has another address, and the old one answers nothing, not even a
-    /// rejection.
+    /// A restarted pod gets a new address, and connection attempts to the old one are silently
+    /// dropped.
     #[tokio::test]
     async fn a_call_does_not_wait_for_an_address_that_nobody_has_any_more() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let listener = listener.into_std().unwrap();
-        // With its own threads, so that its connections end with it.
+        // The server gets its own runtime, so that dropping it closes its connections.
         let server = Builder::new_multi_thread().enable_all().build().unwrap();
         server.spawn(async {
             serve_routes(TcpListener::from_std(listener).unwrap(), Routes::default()).await;
@@ -166,7 +168,7 @@ mod tests {
         assert_eq!(response.code(), Code::Unimplemented);
         server.shutdown_background();
 
-        // The system drops whoever asks a full queue for a connection.
+        // The kernel silently drops connection attempts while the accept queue is full.
         let silent = TcpSocket::new_v4().unwrap();
         silent.set_reuseaddr(true).unwrap();
         while silent.bind(address).is_err() {

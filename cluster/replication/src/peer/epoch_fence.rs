@@ -1,34 +1,34 @@
-//! Epoch fence: a node rejects calls that count on an epoch which is over.
+//! The epoch fence, with which a node rejects calls that rely on an outdated epoch.
 //!
-//! A quorum of W copies protects a blob only if they are found again. A new epoch names
-//! other owners for some blobs. They fetch what they lack from all other nodes (the
-//! handoff), and once each has marked its own the older epochs end, and nobody looks for
-//! a blob where only those had put it. A gateway that has not heard of the new epoch
-//! would go on counting its quorum among the former owners, or partly there, and what it
-//! acknowledges then would be lost. Two rules keep it from that:
+//! A quorum of W copies only protects a blob if those copies can be found again. A new epoch
+//! assigns some blobs to new owners, which fetch them from the other nodes (the handoff). Once
+//! every owner has finished, the older epochs end, and readers no longer look where only those
+//! epochs placed a blob. A gateway that has not seen the new epoch would still count its quorum
+//! partly or wholly among the former owners, and the blobs that it acknowledged would be lost. Two
+//! rules prevent that:
 //!
-//! 1. A node says what it holds only from the asker's epoch on.
-//! 2. From then on it vouches for no copy under an older epoch, unless it still owns
-//!    the blob.
+//! 1. A node only lists its blobs once it has reached the caller's epoch.
+//! 2. From then on it confirms no copy under an older epoch, unless it still owns the blob.
 //!
-//! So each copy that counts is either on an owner of the newest placement, or was there
-//! before its node answered in the handoff, which therefore has seen it. A quorum never
-//! rests on a placement that nobody reads any more.
+//! So every copy that counts is either on an owner in the newest placement, or existed before its
+//! node listed its blobs for the handoff. A quorum never depends on a placement that is no longer
+//! read.
 //!
-//! The second rule is checked once the copy is there. The tempting check beforehand
-//! would miss an epoch that begins while the disk is written, and then the summary that
-//! this node gives at that epoch lacks a blob which was acknowledged. Whoever is refused
-//! ([`Error::StaleEpoch`]) takes the newer view, and asks the nodes that it names.
+//! The second rule is checked after the copy has been stored. The tempting alternative, checking
+//! beforehand, would miss an epoch that starts during the disk write. The node's summary for that
+//! epoch would then omit an acknowledged blob. A caller that is rejected ([`Error::StaleEpoch`])
+//! switches to the newer view, and retries on the nodes in that view.
 //!
-//! A write under an epoch that this node has not seen yet is served after a short wait:
-//! its sender knows the newer placement, and no handoff of that epoch has an answer from
-//! here.
+//! A write under an epoch that this node has not seen yet is served after a short wait. That is
+//! safe because its sender knows the newer placement, and this node has not yet listed its blobs
+//! for that epoch's handoff.
 //!
-//! A read gets a copy under any epoch, since a copy is good wherever it is found. But a miss under
-//! an older epoch proves nothing: the blob may have moved to nodes that the reader does not know.
+//! A read may return a copy under any epoch, since a copy is valid wherever it is found. But a miss
+//! under an older epoch proves nothing: the blob may have moved to nodes that the reader does not
+//! know.
 //!
-//! There is no other fence: peers (`server`), the node's own gateway (`replication`) and
-//! the tests' double of the network all use a store through this one.
+//! This is the only fence. The peer service (`server`), the node's own gateway (`replication`) and
+//! the test double of the network all access a store through it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,16 +48,16 @@ use weir_state::{
     placement::view::{self, View},
 };
 
-/// Wait for this node's view if a request comes under a newer epoch.
+/// Maximum time to wait for this node's view to reach the newer epoch of a request.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The store of a node, as it is used under an epoch.
+/// A node's store, wrapped in the epoch checks for the requests of one epoch.
 pub(crate) struct EpochFenced<S: ?Sized> {
     fence: Fence,
     pub(crate) store: Arc<S>,
 }
 
-/// The epoch of a request, and the view of the node that it is made to.
+/// The epoch of a request, and the view of the node that serves it.
 #[derive(Clone)]
 struct Fence {
     node: NodeId,
@@ -66,7 +66,7 @@ struct Fence {
 }
 
 impl Fence {
-    /// Rejects an epoch that is older than the node's.
+    /// Rejects the request if its epoch is older than the node's.
     fn check_epoch(&self) -> Result<(), Error> {
         let (theirs, ours) = (self.epoch, self.view.borrow().epoch());
         match theirs < ours {
@@ -75,7 +75,8 @@ impl Fence {
         }
     }
 
-    /// Rejects a miss under an older epoch. Nodes before version 1.2 read without an epoch.
+    /// Rejects a miss under an older epoch. Reads from releases before 1.2 carry no epoch, and are
+    /// exempt.
     fn check_miss(&self) -> Result<(), Error> {
         match self.epoch {
             Epoch(0) => Ok(()),
@@ -95,8 +96,8 @@ impl Fence {
         reads.into_iter().map(|it| self.check_read(it)).collect()
     }
 
-    /// Refuses to vouch for copies of an older epoch where the node does not own all of
-    /// the blobs any more.
+    /// Rejects the confirmation of copies under an older epoch, unless the node still owns all of
+    /// the blobs.
     fn check_copies(&self, digests: &[Digest]) -> Result<(), Error> {
         let view = self.view.borrow();
         let (theirs, ours) = (self.epoch, view.epoch());
@@ -107,15 +108,14 @@ impl Fence {
         Ok(())
     }
 
-    /// Waits until the node is at the epoch of the request; `false` if it is not in
-    /// time.
+    /// Waits until the node has reached the request's epoch. Returns `false` on timeout.
     async fn is_reached(&self) -> bool {
         let mut views = self.view.clone();
         view::at_least(&mut views, self.epoch, VIEW_TIMEOUT).await
     }
 
-    /// Rejects an older epoch. A newer one is served also if the node does not see it in
-    /// time: the sender knows better.
+    /// Rejects an older epoch, and waits briefly for a newer one. The request is served even if
+    /// that wait times out, because the sender has the newer placement.
     async fn admit(&self) -> Result<(), Error> {
         self.check_epoch()?;
         if !self.is_reached().await {
@@ -124,7 +124,8 @@ impl Fence {
         Ok(())
     }
 
-    /// Refuses to say what the node holds before it is at the epoch of the request.
+    /// Waits until the node has reached the request's epoch, and fails on timeout. The node must
+    /// not list its blobs before then.
     async fn reach(&self) -> Result<(), Error> {
         if self.is_reached().await {
             return Ok(());
@@ -137,7 +138,7 @@ impl Fence {
 }
 
 impl<S: ?Sized> EpochFenced<S> {
-    /// The store of `node`, whose view this is, for requests of an epoch.
+    /// Wraps the store of `node` for requests under `epoch`. `view` is that node's view.
     pub(crate) fn new(
         node: NodeId,
         store: &Arc<S>,
@@ -236,17 +237,17 @@ impl Upload for FencedUpload {
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
-        // Spares the disk a copy that would not count.
+        // Check before committing too, to avoid writing a copy that would not count.
         self.fence.check_copies(&[self.digest])?;
         self.inner.commit().await?;
         self.fence.check_copies(&[self.digest])
     }
 }
 
-/// Inventory of a node, as the repair of others reads it.
+/// Fenced access to a node's inventory, mainly for repair on other nodes.
 impl<S: Inventory + ?Sized> EpochFenced<S> {
-    /// As [`Inventory::idle`]. The epochs are compared after that: a copy that a newer
-    /// one had handed on meanwhile would be missed.
+    /// Like [`Inventory::idle`]. The epoch is checked afterwards, because a copy that a newer epoch
+    /// moved away in the meantime would be reported missing.
     pub(crate) async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {
         self.fence.reach().await?;
         let idle = self.store.idle(digests).await?;
@@ -254,8 +255,7 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         Ok(idle)
     }
 
-    /// As [`Inventory::newest_result`]. The epochs are compared after that, as for
-    /// [`Self::idle`].
+    /// Like [`Inventory::newest_result`]. As in [`Self::idle`], the epoch is checked afterwards.
     pub(crate) async fn newest_result(
         &self,
         space: Keyspace,
@@ -267,8 +267,8 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         Ok(newest)
     }
 
-    /// As [`Peers::propose_result`](super::Peers::propose_result). If the record cannot be stored,
-    /// the write that follows reports why.
+    /// Implements [`Peers::propose_result`](super::Peers::propose_result). An error while storing
+    /// the record is ignored, because the write that follows reports it.
     pub(crate) async fn propose_result(
         &self,
         action: ActionKey,
@@ -285,7 +285,8 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         })
     }
 
-    /// Summaries of all slots; `None` if nothing has changed since the version `known`.
+    /// Returns the summaries of all slots, or `None` if nothing has changed since the version
+    /// `known`.
     pub(crate) async fn summaries(
         &self,
         known: Option<Version>,
@@ -295,14 +296,14 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
         Ok((!is_known).then(|| self.store.summaries()))
     }
 
-    /// Lists the blobs of parts of slots that differ from the asker's.
+    /// Lists the blobs in those parts of the slots whose summaries differ from the caller's.
     pub(crate) async fn list(&self, slots: &[SlotQuery]) -> Result<Listing, Error> {
         self.fence.reach().await?;
         let numbers: Vec<_> = slots.iter().map(|asked| asked.slot).collect();
         Ok(listing::answer(slots, self.store.list(&numbers).await?))
     }
 
-    /// Gives a verdict on each blob that another node offers to this one, an owner.
+    /// Returns a verdict on each blob that another node offers to this node as an owner.
     pub(crate) async fn check_offer(&self, offered: &[Held]) -> Result<Vec<OfferVerdict>, Error> {
         self.fence.reach().await?;
         self.fence.check_epoch()?;
@@ -316,7 +317,7 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
     }
 }
 
-/// `true` if `proposal` is a record of the action with a later version than `newest`.
+/// Returns `true` if `proposal` is a record of the action with a later version than `newest`.
 pub(super) fn replaces(
     proposal: &Verified,
     space: Keyspace,

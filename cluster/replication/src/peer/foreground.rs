@@ -5,8 +5,8 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// Number of client requests served on this node, also for gateways elsewhere.
-/// Repair slows down while it grows. Clones share the count.
+/// Counts the client requests served on this node, including those that arrive through other
+/// gateways. Repair slows down while the count is increasing. Clones share the count.
 #[derive(Clone, Default, Debug)]
 pub struct Foreground(Arc<AtomicU64>);
 

@@ -1,12 +1,12 @@
-//! Sender and recipient of a request, as gRPC metadata that every node checks.
+//! The sender and recipient of a request, carried as gRPC metadata that every node checks.
 //!
-//! Addresses are reused: a node may answer where another node, or a node of
-//! another cluster, was yesterday. Every call therefore names the cluster and
-//! the node it means, and a node that is not meant rejects it.
+//! Addresses are reused, so the node at an address may be a different one, or belong to a different
+//! cluster, than before. Every call therefore names its cluster and recipient, and any other node
+//! rejects it.
 //!
-//! Every call also names its sender. One that was removed from the cluster is
-//! rejected with that reason, which it gets through [`RemovalNotice`]. A sender that is not
-//! known is let through: a node that joins is known to some nodes before others.
+//! Every call also names its sender. A sender that was removed from the cluster is rejected with
+//! that reason, and learns of it through [`RemovalNotice`]. An unknown sender is accepted, because
+//! some nodes learn of a joining node before others.
 
 use std::{collections::BTreeSet, str::FromStr};
 
@@ -16,19 +16,20 @@ use weir_core::{ClusterId, NodeId};
 
 use super::trace_context;
 
-/// Cluster id, 32 hexadecimal digits.
+/// Metadata key for the cluster id, as 32 hexadecimal digits.
 pub const CLUSTER_KEY: &str = "weir-cluster";
-/// Id of the node that is meant, decimal.
+/// Metadata key for the recipient's node id, in decimal.
 pub const NODE_KEY: &str = "weir-node";
-/// Id of the node that sends, decimal.
+/// Metadata key for the sender's node id, in decimal.
 pub const FROM_KEY: &str = "weir-from";
-/// Marks a rejection because the sender was removed from the cluster.
+/// Metadata key that marks a rejection because the sender was removed from the cluster.
 pub const REMOVED_KEY: &str = "weir-removed";
-/// Marks a rejection because the sender's cluster was recovered; it has the id of the new one.
+/// Metadata key that marks a rejection because the sender's cluster was recovered. Its value is the
+/// new cluster id.
 const SUCCESSOR_KEY: &str = "weir-recovered-as";
 
-/// Adds the cluster, the recipient and the sender to a request, and the trace that it is
-/// a part of.
+/// Adds the cluster, the recipient, the sender and the current trace context to a request's
+/// metadata.
 pub fn stamp<T>(request: &mut Request<T>, cluster: ClusterId, from: NodeId, to: NodeId) {
     let metadata = request.metadata_mut();
     let named = [
@@ -37,7 +38,7 @@ pub fn stamp<T>(request: &mut Request<T>, cluster: ClusterId, from: NodeId, to: 
         (FROM_KEY, from.0.to_string()),
     ];
     for (key, value) in named {
-        // Digits alone: none can fail to be a header.
+        // The values only contain digits, so they are always valid header values.
         if let Ok(value) = value.parse() {
             metadata.insert(key, value);
         }
@@ -76,7 +77,7 @@ pub fn check_sender(metadata: &MetadataMap, removed: &BTreeSet<NodeId>) -> Resul
     Err(status)
 }
 
-/// The rejection for a member of a cluster that has been recovered as `successor`.
+/// Builds the rejection for a member of a cluster that has been recovered as `successor`.
 #[must_use]
 pub fn recovered_as(successor: ClusterId) -> Status {
     let what = format!("the cluster was recovered as cluster {successor}");
@@ -87,20 +88,21 @@ pub fn recovered_as(successor: ClusterId) -> Status {
     status
 }
 
-/// The cluster that a rejection of [`recovered_as`] names.
+/// Returns the new cluster id from a rejection built by [`recovered_as`], or `None` for any other
+/// status.
 #[must_use]
 pub fn successor(status: &Status) -> Option<ClusterId> {
     value(status.metadata(), SUCCESSOR_KEY)
 }
 
-/// The node that a request names as its sender.
+/// Returns the node that a request names as its sender.
 #[must_use]
 pub fn sender(metadata: &MetadataMap) -> Option<NodeId> {
     value(metadata, FROM_KEY).map(NodeId)
 }
 
-/// `true` if a call was rejected since it was for another node or cluster: the
-/// connection leads to the wrong node, and the address has to be looked up again.
+/// Returns `true` if a call was rejected because it was addressed to another node or cluster. The
+/// connection then leads to the wrong node, and the address must be resolved again.
 #[must_use]
 pub fn is_misdirected(status: &Status) -> bool {
     // A peer's own errors carry details, and none of them has this code.
@@ -109,9 +111,9 @@ pub fn is_misdirected(status: &Status) -> bool {
         && !status.metadata().contains_key(REMOVED_KEY)
 }
 
-/// Notice that this node was removed from the cluster, or that its cluster was recovered without
-/// it, as its peers report it. Clones share it. A removal is hearsay: whoever waits for it asks
-/// again before it acts.
+/// Signals that peers have reported this node's removal from the cluster, or the recovery of its
+/// cluster without it. Clones share the signal. A reported removal is unverified, so the waiting
+/// task must confirm it before acting.
 #[derive(Clone, Debug, Default)]
 pub struct RemovalNotice {
     heard: watch::Sender<bool>,
@@ -119,7 +121,7 @@ pub struct RemovalNotice {
 }
 
 impl RemovalNotice {
-    /// Takes note if a call was rejected because this node was removed.
+    /// Inspects the status of a failed call, and records a removal or recovery that it reports.
     pub fn listen(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED_KEY) {
             self.heard
@@ -135,28 +137,29 @@ impl RemovalNotice {
         self.successor.send_replace(Some(cluster));
     }
 
-    /// Waits until a peer has said that it recovered this node's cluster; returns the new one.
+    /// Waits until a peer reports that this node's cluster was recovered, and returns the new
+    /// cluster id.
     pub async fn successor(&self) -> ClusterId {
         let mut successor = self.successor.subscribe();
         loop {
             if let Some(cluster) = *successor.borrow_and_update() {
                 return cluster;
             }
-            // The sender is this value.
+            // This cannot fail, because `self` holds the sender.
             let _ = successor.changed().await;
         }
     }
 
-    /// Waits until a peer has reported the removal since the last call.
+    /// Waits until a peer reports this node's removal, and then resets the signal.
     pub async fn heard(&self) {
         let mut heard = self.heard.subscribe();
-        // The sender is this value.
+        // This cannot fail, because `self` holds the sender.
         let _ = heard.wait_for(|heard| *heard).await;
         self.heard.send_replace(false);
     }
 }
 
-/// Parsed value of a header; none if it is absent or unreadable.
+/// Parses the value of a metadata key. Returns `None` if it is absent or malformed.
 #[doc(hidden)]
 pub fn value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T> {
     metadata.get(key)?.to_str().ok()?.parse().ok()

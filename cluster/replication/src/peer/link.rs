@@ -1,8 +1,8 @@
 //! Connection pool of one peer, with backoff while the peer is unreachable.
 //!
-//! Connections are opened when first needed, and again after one broke. Calls to a
-//! peer that could not be reached fail fast for a short, growing time, so that a
-//! node that is down costs its callers nothing.
+//! Connections are opened on first use, and reopened after they break. After a failed attempt,
+//! calls to the peer fail immediately for a short, increasing period, so that a node that is down
+//! does not delay its callers.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -16,19 +16,20 @@ use weir_core::{Error, NodeId, entropy};
 
 use super::dial::{Channel, Dial};
 
-/// Connections to each peer for bulk transfers: one does not fill a long link.
+/// Number of connections to each peer for bulk transfers. A single one cannot saturate a
+/// high-latency link.
 const CONNECTIONS: usize = 2;
-/// Index of one more connection, for questions, which must not queue behind any blob.
+/// Index of the connection for lookups, which must not queue behind any blob.
 const LOOKUP_CONNECTION: usize = CONNECTIONS;
 /// Index of the connection for small blobs, which must not queue behind bulk transfers.
 const SMALL_BLOBS: usize = LOOKUP_CONNECTION + 1;
 
-/// Backoff after a failed connection, at first and at most: until it is over, calls
-/// fail at once. The most bounds how long a peer that is back goes unnoticed.
+/// Initial backoff after a failed connection attempt, during which calls fail immediately. It grows
+/// up to `MAX_BACKOFF`, which bounds how long a recovered peer goes unnoticed.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The connections to one peer.
+/// The pool of connections to one peer.
 pub struct Link {
     node: NodeId,
     address: String,
@@ -39,19 +40,19 @@ pub struct Link {
     refusal: Mutex<ConnectBackoff>,
 }
 
-/// A connection out of the pool.
+/// A connection from a peer's pool.
 #[derive(Clone)]
 pub struct Connection {
     pub channel: Channel,
     place: usize,
-    /// Number among the connections that this pool has opened.
+    /// Sequence number among the connections that this pool has opened.
     number: usize,
-    /// `true` if the call that got it gets no other: it was opened for that call,
-    /// or replaced one that broke under it.
+    /// `true` if the call that uses this connection must not be retried on another, because the
+    /// connection was opened for that call or replaced one that broke during it.
     is_last: bool,
 }
 
-/// Failed attempts to connect, and when the next one is allowed.
+/// The number of failed connection attempts, and the time at which the next one is allowed.
 #[derive(Default)]
 struct ConnectBackoff {
     times: u32,
@@ -75,13 +76,13 @@ impl Link {
         &self.address
     }
 
-    /// Returns a connection for bulk transfers, in turn.
+    /// Returns one of the connections for bulk transfers, in round-robin order.
     pub async fn connection(&self, dial: &Dial) -> Result<Connection, Error> {
         let place = self.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
         self.connection_at(place, dial).await
     }
 
-    /// Returns the connection that never carries blobs.
+    /// Returns the connection for lookups, which never carries blobs.
     pub(crate) async fn for_lookups(&self, dial: &Dial) -> Result<Connection, Error> {
         self.connection_at(LOOKUP_CONNECTION, dial).await
     }
@@ -91,9 +92,9 @@ impl Link {
         self.connection_at(SMALL_BLOBS, dial).await
     }
 
-    /// Replaces a connection that broke under a call and may have been dead for
-    /// long. None if it was opened for that call, or had replaced another: then the
-    /// peer is at fault.
+    /// Replaces a connection that broke during a call, and may have been dead for some time.
+    /// Returns `None` if it was opened for that call or was already a replacement, which means that
+    /// the peer is at fault.
     pub(crate) async fn another(
         &self,
         dial: &Dial,
@@ -112,7 +113,7 @@ impl Link {
 
     async fn connection_at(&self, place: usize, dial: &Dial) -> Result<Connection, Error> {
         self.fail_fast()?;
-        // Whoever else needs this connection waits for the same attempt.
+        // Other calls that need this connection wait for the same attempt.
         let mut connection = self.connections[place].lock().await;
         if let Some(connection) = &*connection {
             return Ok(connection.clone());
@@ -140,7 +141,7 @@ impl Link {
         Err(self.unreachable(cause))
     }
 
-    /// Forgets a connection that broke, if nobody has yet.
+    /// Removes a broken connection from the pool, unless it has already been replaced.
     pub async fn forget(&self, broken: &Connection) {
         let mut connection = self.connections[broken.place].lock().await;
         if connection
@@ -151,8 +152,8 @@ impl Link {
         }
     }
 
-    /// Forgets a connection that leads to another node than was meant: the next
-    /// call looks the name up again, after the pause that a dead peer gets.
+    /// Removes a connection that leads to the wrong node. The next call resolves the name again,
+    /// after the same backoff as for a dead peer.
     pub async fn misdirected(&self, connection: &Connection, cause: &str) {
         self.forget(connection).await;
         self.refused(&format!("{}: {cause}", self.address));
@@ -170,7 +171,7 @@ impl Link {
         let mut refusal = self.refusal.lock();
         let growth = 1 << refusal.times.min(8);
         let most = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
-        // Jitter, so that the nodes of a cluster do not all return at once.
+        // Add jitter, so that the nodes of a cluster do not all reconnect at the same moment.
         let backoff = most.mul_f64(entropy::rng().random_range(0.5..1.0));
         refusal.times = refusal.times.saturating_add(1);
         refusal.until = Some(Instant::now() + backoff);

@@ -1,11 +1,10 @@
-//! Calls between nodes: the seam between replication and the network.
+//! Calls between nodes: the interface between replication and the network.
 //!
-//! The store of a peer is a [`BlobStore`] like the own one; beside it stands what only
-//! repair and operators ask. A node rejects a write under an epoch older than its own
-//! ([`Error::StaleEpoch`]), so that no write slips behind a finished handoff
-//! (`epoch_fence`).
+//! A peer's store is a [`BlobStore`] like the local one, with additional calls for repair and
+//! operators. A node rejects a write under an epoch older than its own ([`Error::StaleEpoch`]), so
+//! that a finished handoff cannot miss it (`epoch_fence`).
 //!
-//! Every call is bounded in time by the implementation (`deadline`): silence becomes
+//! Implementations enforce a deadline on every call (`deadline`), and report a timeout as
 //! [`Error::Unreachable`].
 
 mod batch;
@@ -67,11 +66,11 @@ pub use weir_net::http2;
 /// Client interface to the other nodes of the cluster.
 #[async_trait]
 pub trait Peers: Send + Sync + 'static {
-    /// The store of a node, for requests under this epoch. Each of its verbs is one call.
+    /// Returns the store of `node`, for requests under `epoch`. Each of its operations is one call.
     fn store(&self, node: NodeId, epoch: Epoch) -> Arc<dyn BlobStore>;
 
-    /// As [`BlobStore::put_batch`] on the store of a node, with each blob also as frames, which
-    /// the network carries instead. Needs cluster version 7.
+    /// Like [`BlobStore::put_batch`] on a node's store, but each blob comes with compressed frames,
+    /// which are sent instead of its bytes. Requires cluster version 7.
     async fn put_compressed(
         &self,
         to: NodeId,
@@ -82,9 +81,9 @@ pub trait Peers: Send + Sync + 'static {
         self.store(to, epoch).put_batch(blobs).await
     }
 
-    /// As [`weir_core::blob::Inventory::idle`], in one message. Answered only by a
-    /// node that is at this epoch: no copy has moved for another one there.
-    /// On the wire it is `MissingReplica`.
+    /// Calls [`weir_core::blob::Inventory::idle`] on a node, in one message. The node only responds
+    /// if it is at exactly `epoch`, so that no other epoch can have moved its copies. The RPC is
+    /// called `Lacking`.
     async fn idle(
         &self,
         to: NodeId,
@@ -92,8 +91,8 @@ pub trait Peers: Send + Sync + 'static {
         digests: &[Digest],
     ) -> Result<Vec<Option<u32>>, Error>;
 
-    /// As [`weir_core::blob::Inventory::newest_result`]. Answered only by a node that is at this
-    /// epoch: under a newer one, others may have a newer record.
+    /// Calls [`weir_core::blob::Inventory::newest_result`] on a node. The node only responds if it
+    /// is at exactly `epoch`, because under a newer one other nodes may have a newer record.
     async fn newest_result(
         &self,
         to: NodeId,
@@ -102,8 +101,8 @@ pub trait Peers: Send + Sync + 'static {
         action: ActionKey,
     ) -> Result<Option<Verified>, Error>;
 
-    /// As [`Self::newest_result`], but the node may first store `record`, if that has a later version
-    /// than all that it holds. It then returns `record`, which is durable.
+    /// Like [`Self::newest_result`], but the node may first store `record`, if that is newer than
+    /// all versions it holds. In that case `record` is durable, and is returned.
     async fn propose_result(
         &self,
         to: NodeId,
@@ -115,7 +114,7 @@ pub trait Peers: Send + Sync + 'static {
         self.newest_result(to, epoch, space, action).await
     }
 
-    /// As [`action_records::find`](weir_state::action_records::find).
+    /// Calls [`action_records::find`](weir_state::action_records::find) on a node.
     async fn find_results(
         &self,
         to: NodeId,
@@ -123,17 +122,17 @@ pub trait Peers: Send + Sync + 'static {
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error>;
 
-    /// Events of an action's result on a node ([`weir_state::action_records::ResultEvents`]).
+    /// Fetches the events that a node has recorded for an action's result
+    /// ([`weir_state::action_records::ResultEvents`]).
     async fn result_events(&self, to: NodeId, action: ActionKey)
     -> Result<Vec<ResultEvent>, Error>;
 
-    /// Fetches a node's report on itself.
+    /// Fetches a node's status report.
     async fn report(&self, to: NodeId) -> Result<Report, Error>;
 
-    /// Fetches the summaries of some slots of a node, the others given as empty;
-    /// `None` if nothing has changed since the version `known`. Answered only from
-    /// `epoch` on: after it, no write under an older epoch reaches that node
-    /// (`epoch_fence`).
+    /// Fetches a node's summaries of `slots`; all other slots are returned as empty. Returns `None`
+    /// if nothing has changed since the version `known`. The node only responds once it has reached
+    /// `epoch`, after which it rejects writes under older epochs (`epoch_fence`).
     async fn summaries(
         &self,
         to: NodeId,
@@ -142,12 +141,12 @@ pub trait Peers: Send + Sync + 'static {
         known: Option<Version>,
     ) -> Result<Option<Summaries>, Error>;
 
-    /// Lists the blobs of some slots of a node, except for the parts of which the
-    /// asker holds the same. As [`Self::summaries`], answered only from `epoch` on.
+    /// Lists a node's blobs in some slots, omitting the parts in which the caller holds the same
+    /// blobs. As with [`Self::summaries`], the node only responds once it has reached `epoch`.
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error>;
 
-    /// Offers an owner blobs that this node holds; one verdict for each.
-    /// The owner fetches those that it wants.
+    /// Offers blobs that this node holds to an owner, and returns its verdict on each. The owner
+    /// later fetches the blobs that it wants.
     async fn offer(
         &self,
         to: NodeId,
@@ -155,24 +154,25 @@ pub trait Peers: Send + Sync + 'static {
         blobs: &[Held],
     ) -> Result<Vec<OfferVerdict>, Error>;
 
-    /// As [`weir_core::blob::Inventory::read`]. Frames travel as they are stored, and are
-    /// decompressed here: a damaged one is [`Error::Corrupt`].
+    /// Calls [`weir_core::blob::Inventory::read`] on a node. Frames are sent as stored and
+    /// decompressed locally, and a damaged one is reported as [`Error::Corrupt`].
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error>;
 
-    /// As [`weir_core::blob::Inventory::read_batch`], in one message: one answer for each
-    /// digest, or the error of the whole call. Frames travel as for [`Self::read`].
+    /// Calls [`weir_core::blob::Inventory::read_batch`] on a node, in one message. Returns a result
+    /// for each digest, unless the whole call fails. Frames are handled as in [`Self::read`].
     async fn read_batch(
         &self,
         to: NodeId,
         digests: &[Digest],
     ) -> Result<Vec<Result<Bytes, Error>>, Error>;
 
-    /// As [`Self::read`], but compressed frames stay compressed, and are not checked.
+    /// Like [`Self::read`], but returns the stored frames without decompressing or verifying them.
     async fn read_frames(&self, to: NodeId, digest: Digest) -> Result<FrameStream, Error> {
         self.read(to, digest).await.map(plain_frames)
     }
 
-    /// The same for [`Self::read_batch`].
+    /// Like [`Self::read_batch`], but returns the stored frames without decompressing or verifying
+    /// them.
     async fn read_frames_batch(
         &self,
         to: NodeId,
@@ -181,7 +181,8 @@ pub trait Peers: Send + Sync + 'static {
         self.read_batch(to, digests).await.map(plain_frames_batch)
     }
 
-    /// Has a node verify its stored copy of a blob. A damaged one is [`Error::Corrupt`].
+    /// Makes a node verify its stored copy of a blob. A damaged copy is reported as
+    /// [`Error::Corrupt`].
     #[doc(hidden)]
     async fn verify(&self, to: NodeId, digest: Digest) -> Result<(), Error> {
         verify_stream(digest, self.read(to, digest).await?).await

@@ -1,4 +1,4 @@
-//! Blob store of a peer over gRPC.
+//! A peer's blob store, accessed over gRPC.
 
 use std::future::ready;
 
@@ -31,11 +31,11 @@ use super::{
     dial::Channel,
 };
 
-/// Messages of an upload that wait to be written to the socket.
+/// Maximum number of upload messages that are queued for the socket.
 const MESSAGES_AHEAD: usize = 4;
 
-/// The store of a node under an epoch. Each verb is one call, which small ones share
-/// ([`super::coalesce`]).
+/// A peer's store, for requests under one epoch. Each operation is one call, and small concurrent
+/// operations share a call ([`super::coalesce`]).
 #[derive(Clone)]
 pub(super) struct RemoteStore {
     pub(super) peers: GrpcPeers,
@@ -83,7 +83,7 @@ impl BlobStore for RemoteStore {
             .peers
             .stream(self.node, STEP_DEADLINE, traffic, message);
         let frames = opened.await?;
-        // All of them are plain.
+        // The request did not enable `frames`, so every frame is uncompressed.
         Ok(frames.map_ok(|frame| frame_fields(frame).0).boxed())
     }
 
@@ -174,7 +174,8 @@ impl RemoteStore {
         }
     }
 
-    /// Stores blobs. Those that have frames are sent as these.
+    /// Stores blobs, sharing the call with concurrent small writes. A blob that has compressed
+    /// frames is sent as frames.
     pub(super) async fn put_coalesced(
         &self,
         blobs: Vec<(Verified, Vec<Frame>)>,
@@ -200,7 +201,7 @@ impl RemoteStore {
             .unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    /// One call of FindMissing; `true` for each blob that is missing.
+    /// Makes one `FindMissing` call, and returns `true` for each blob that is missing.
     async fn look_up(self, digests: Vec<Digest>, lease: Lease) -> Result<Vec<bool>, Error> {
         let message = FindMissingRequest {
             digests: pack(&digests).into(),
@@ -230,7 +231,7 @@ impl RemoteStore {
         Ok(responses)
     }
 
-    /// One call of PutBatch.
+    /// Makes one `PutBatch` call, and returns a result for each blob.
     async fn write(
         self,
         blobs: Vec<(Verified, Vec<Frame>)>,
@@ -273,7 +274,8 @@ impl RemoteStore {
     }
 }
 
-/// Dropping it ends the stream without `commit`, and the peer forgets it.
+/// A streamed upload to a peer. Dropping it ends the stream without a commit, and the peer discards
+/// the data.
 struct RemoteUpload {
     node: NodeId,
     messages: mpsc::Sender<PutRequest>,
@@ -281,7 +283,7 @@ struct RemoteUpload {
 }
 
 impl RemoteUpload {
-    /// Hands a message to the socket, unless the peer has ended the upload.
+    /// Queues a message for the socket. Fails if the peer has ended the upload.
     async fn send(&mut self, message: PutRequest) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -295,7 +297,7 @@ impl RemoteUpload {
                 return Ok(());
             }
         }
-        // The stream is closed: the peer says why.
+        // The stream is closed, and the peer's response contains the reason.
         next_of(self.node, &mut self.answers).await?;
         Err(cut_short(self.node))
     }

@@ -1,8 +1,7 @@
-//! Server side of repair: summaries, lists, offers, and check-ins of nodes that
-//! start.
+//! Server side of repair (summaries, lists and offers), and of the check-ins of starting nodes.
 //!
-//! All that this node says of its blobs, it says through the epoch fence
-//! (`epoch_fence`): nothing slips in behind the answer.
+//! Every response about this node's blobs goes through the epoch fence (`epoch_fence`), so that no
+//! write under an older epoch can be acknowledged after it.
 
 use weir_core::{
     Error,
@@ -25,9 +24,9 @@ use super::{
     server::PeerService,
 };
 
-/// Blobs in one message of a list: 3 MiB.
+/// Maximum number of blobs in one message of a listing, which then takes 3 MiB.
 const PAGE_BLOBS: usize = 64 << 10;
-/// Slots that one request may list.
+/// Maximum number of slots that one request may list.
 const LIST_SLOTS: usize = 1_024;
 
 impl PeerService {
@@ -73,8 +72,8 @@ impl PeerService {
         Ok(lacking_message(&idle))
     }
 
-    /// Gives a verdict on each offered blob, and queues those that are wanted for
-    /// repair. What finds no room in the queue is offered again.
+    /// Returns a verdict on each offered blob, and queues the wanted ones for repair. Blobs that do
+    /// not fit in the queue will be offered again.
     pub(super) async fn handle_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
         let blobs = unpack_held(request.held.as_ref())?;
         let verdicts = self.store(request.epoch).check_offer(&blobs).await?;
@@ -94,7 +93,7 @@ impl PeerService {
     }
 }
 
-/// Splits a listing into messages of bounded size, one at least.
+/// Splits a listing into one or more messages of bounded size.
 pub(super) fn pages_of(listing: &Listing) -> Vec<ListResponse> {
     let (first, rest) = listing.blobs.split_at(listing.blobs.len().min(PAGE_BLOBS));
     let first = ListResponse {

@@ -1,8 +1,9 @@
-//! `NewestResult` on both sides. Concurrent lookups share one call, and so do concurrent proposals.
+//! Client and server side of the `NewestResult` call. Concurrent lookups share one call, and so do
+//! concurrent proposals.
 //!
-//! A response may cover only the first of the actions: because it has reached its size limit,
-//! because a record cannot be read, or because the peer runs an earlier release, which ignores all
-//! but the first. The client asks for each of the others in a call of its own.
+//! A response may cover only the first few actions: because it has reached its size limit, because
+//! a record cannot be read, or because the peer runs an earlier release that ignores all but the
+//! first. The client then requests each remaining action in a separate call.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -24,35 +25,36 @@ use super::{
     epoch_fence::replaces,
 };
 
-/// Most actions in one call.
+/// Maximum number of actions in one call.
 const CALL_ACTIONS: usize = 64;
-/// Bytes of records after which a response takes no more.
+/// Total size of records at which a response is considered full.
 const RESPONSE_BYTES: usize = 128 << 10;
-/// Records that one call reads concurrently. Each has at most 1 MiB.
+/// Maximum number of records that one call reads concurrently. Each has at most 1 MiB.
 const CONCURRENT_READS: usize = 8;
 
-/// The node, its epoch and the keyspace of the records.
+/// The node to call, the epoch of the request, and the keyspace of the records.
 type Target = (NodeId, Epoch, Keyspace);
 
-/// Calls with the same key coalesce. The flag keeps lookups apart from proposals, which wait for a
-/// disk.
+/// Calls with the same key are coalesced. The flag separates lookups from proposals, which wait for
+/// a disk.
 pub(super) type CallKey = (Target, bool);
 
-/// An action whose newest record is wanted, with the record that is proposed to replace it.
+/// An action whose newest record is requested, and optionally a record that is proposed to replace
+/// it.
 pub(super) type Query = (ActionKey, Option<Verified>);
 
 /// The response of a peer for one action.
 #[derive(Clone)]
 pub(super) enum Reply {
-    /// Its newest record; empty if it has none.
+    /// The peer's newest record, which is empty if it has none.
     Newest(Bytes),
     Accepted,
     LeftOut,
 }
 
 impl GrpcPeers {
-    /// As [`Peers::newest_result`](super::Peers::newest_result), or with a record as
-    /// [`Peers::propose_result`](super::Peers::propose_result).
+    /// Implements [`Peers::newest_result`](super::Peers::newest_result), or
+    /// [`Peers::propose_result`](super::Peers::propose_result) if the query includes a record.
     pub(super) async fn newest_record(
         &self,
         target: Target,

@@ -1,13 +1,14 @@
-//! Server side of the protocol between nodes: this node's blobs for its peers.
+//! Server side of the protocol between nodes, which serves this node's blobs to its peers.
 //!
 //! Invariants:
 //!
-//! - a request that names another cluster or node, or comes from a node that
-//!   was removed, is rejected before anything else is read;
-//! - no write slips behind a finished handoff: all go through the epoch fence
-//!   (`epoch_fence`);
-//! - bytes are verified here, whoever sent them, and decompressed only to their declared size;
-//! - messages, batches and uploads under way are bounded.
+//! - A request that names another cluster or node, or comes from a removed node, is rejected before
+//!   anything else is read.
+//! - All writes go through the epoch fence (`epoch_fence`), so that a finished handoff cannot miss
+//!   one.
+//! - Bytes are verified here regardless of their sender, and are only decompressed up to their
+//!   declared size.
+//! - Messages, batches and uploads in progress are bounded.
 
 use std::{ops::Deref, pin::Pin, sync::Arc};
 
@@ -51,32 +52,33 @@ use super::{
     results,
 };
 
-/// Bytes of blobs in one batch that is read or decompressed; senders ask for a quarter of it.
+/// Maximum number of blob bytes in a batch that is read or decompressed. Senders use a quarter of
+/// this.
 const BATCH_BYTES: u64 = 16 << 20;
-/// Digests in such a batch.
+/// Maximum number of digests in a batch that is read or decompressed.
 const BATCH_DIGESTS: usize = 64 << 10;
 
-/// Function that makes the node's status report.
+/// A function that builds the node's status report.
 pub type ReportSource = Arc<dyn Fn() -> Report + Send + Sync>;
 
-/// Function that answers the check-in of a node that has just started; none while
-/// this node is starting itself.
+/// A function that responds to the check-in of a starting node. It returns `None` while this node
+/// is still starting itself.
 pub type CheckInSource = Arc<dyn Fn(NodeId, &Start) -> Option<CheckIn> + Send + Sync>;
 
-/// Function that starts a scrub of all copies.
+/// A function that starts a scrub of all local copies.
 pub type ScrubTrigger = Arc<dyn Fn() + Send + Sync>;
 
-/// Parts that the peer service is built from.
+/// The dependencies from which the peer service is built.
 #[derive(Clone)]
 pub struct PeerParts {
     pub cluster: ClusterId,
     pub me: NodeId,
-    /// This node's own store and not the replicated one: a peer's request never
-    /// goes on to a third node.
+    /// This node's local store. It is not the replicated one, because a peer's request is never
+    /// forwarded to a third node.
     pub local: Arc<dyn Inventory>,
     pub view: watch::Receiver<Arc<View>>,
     pub report: ReportSource,
-    /// Queue to repair, for blobs that other nodes offer to this one.
+    /// Passes the blobs that other nodes offer to this one on to repair.
     pub offered: mpsc::Sender<Digest>,
     pub check_in: CheckInSource,
     pub scrub: ScrubTrigger,
@@ -85,7 +87,7 @@ pub struct PeerParts {
     pub results: ResultEvents,
 }
 
-/// gRPC service for the peers of this node; clones share everything.
+/// The gRPC service that this node offers to its peers. Clones share all state.
 #[derive(Clone)]
 pub struct PeerService {
     parts: PeerParts,
@@ -105,7 +107,8 @@ impl PeerService {
         Self { parts }
     }
 
-    /// The service with its message limits, to be added to a router.
+    /// Wraps the service in a gRPC server with its message size limits, ready to be added to a
+    /// router.
     #[must_use]
     pub fn into_server(self) -> peer_server::PeerServer<Self> {
         peer_server::PeerServer::new(self)
@@ -121,7 +124,7 @@ impl PeerService {
         Ok(request.into_inner())
     }
 
-    /// This node's store for requests of a peer under its epoch.
+    /// Returns this node's store, fenced for a peer's request under `epoch`.
     pub(super) fn store(&self, epoch: u64) -> EpochFenced<dyn Inventory> {
         EpochFenced::new(self.me, &self.local, &self.view, Epoch(epoch))
     }
@@ -222,7 +225,7 @@ fn check_batch_size(digests: &[Digest]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes an upload to its end.
+/// Receives the remaining messages of an upload, and commits it.
 async fn receive(
     digest: Digest,
     mut upload: Box<dyn Upload>,
@@ -333,8 +336,8 @@ impl peer_server::Peer for PeerService {
         let Put::Upload(upload) = put else {
             return Ok(Response::new(first.boxed()));
         };
-        // Driven by whoever drains the answers: when the peer goes away they
-        // are dropped, and the upload with them.
+        // The upload is driven by the response stream. If the peer disconnects, that stream is
+        // dropped, and the upload with it.
         let last = stream::once(receive(digest, upload, messages));
         Ok(Response::new(first.chain(last).boxed()))
     }
@@ -438,7 +441,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<CheckInRequest>,
     ) -> Result<Response<CheckInResponse>, Status> {
-        // One that was removed may ask: the answer is that it was.
+        // A removed node may check in, so that it learns of its removal.
         identity::check(request.metadata(), self.cluster, self.me)?;
         let response = self.answer_check_in(request.into_inner());
         let starting = || Status::aborted("this node has just started");

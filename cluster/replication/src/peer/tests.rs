@@ -1,4 +1,4 @@
-//! The protocol between nodes, over real connections on loopback.
+//! Tests of the protocol between nodes, over real loopback connections.
 
 mod frames;
 mod small_calls;
@@ -45,11 +45,11 @@ struct Node {
     replicated: Replicated,
     peers: GrpcPeers,
     server: AbortHandle,
-    /// Counts the calls that it has served.
+    /// Counts the calls that the node has served.
     served: Foreground,
 }
 
-/// Nodes 1 to 3 in zones of their own.
+/// Starts nodes 1 to 3, each in its own zone.
 async fn start() -> (BTreeMap<u64, Node>, watch::Sender<Arc<ClusterState>>) {
     let mut state = ClusterState {
         cluster: Some(CLUSTER),
@@ -149,7 +149,7 @@ async fn a_node_that_is_not_meant_refuses() {
     let (nodes, states) = start().await;
     let peers = &nodes[&1].peers;
     let mut wrong = ClusterState::clone(&states.borrow());
-    // At node 2's address is now node 3.
+    // Node 3 now listens at node 2's address.
     let moved = wrong.members[&NodeId(3)].peer_address.clone();
     wrong.members.get_mut(&NodeId(2)).unwrap().peer_address = moved;
     states.send_replace(Arc::new(wrong.clone()));
@@ -169,8 +169,8 @@ async fn a_peer_that_is_gone_fails_fast_and_is_done_without() {
     let peers = &nodes[&1].peers;
     peers.report(NodeId(2)).await.unwrap();
     nodes[&2].server.abort();
-    // Connections that were accepted outlive the listener: gone is a node at
-    // whose address nobody listens.
+    // Accepted connections outlive their listener, so simulate a stopped node with an address that
+    // has no listener.
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut moved = ClusterState::clone(&states.borrow());
     let member = moved.members.get_mut(&NodeId(2)).unwrap();
@@ -184,7 +184,7 @@ async fn a_peer_that_is_gone_fails_fast_and_is_done_without() {
     let bytes = sample(3, 3 << 20);
     let digest = put_bytes(&nodes[&1].replicated, bytes).await.unwrap();
     assert!(nodes[&3].store.digests().contains(&digest));
-    // At another address it is asked at once: no backoff is carried over.
+    // The backoff does not carry over to a new address, so the node is called immediately.
     let elsewhere = moved.members[&NodeId(3)].peer_address.clone();
     moved.members.get_mut(&NodeId(2)).unwrap().peer_address = elsewhere;
     states.send_replace(Arc::new(moved));
@@ -201,7 +201,7 @@ async fn bytes_that_do_not_match_are_refused_by_the_owner() {
     upload.write(sample(5, 3 << 20)).await.unwrap();
     let error = upload.commit().await.unwrap_err();
     assert!(matches!(error, Error::Mismatch { .. }), "{error}");
-    // More than was announced ends the upload.
+    // Sending more bytes than the digest announced fails the upload.
     let mut upload = begin(peers, 2, digest).await;
     let rejected = async {
         loop {
@@ -216,8 +216,8 @@ async fn bytes_that_do_not_match_are_refused_by_the_owner() {
     assert!(nodes[&2].store.digests().is_empty());
 }
 
-/// A client that stops reading, or an upload that waits for its turn, holds the
-/// bytes of its own call, and not those of all calls on the same connection.
+/// A client that stops reading, or an upload that waits for a permit, only blocks its own call and
+/// not the others on the same connection.
 #[tokio::test]
 async fn calls_that_stand_still_stop_no_others() {
     let (nodes, _states) = start().await;
@@ -313,7 +313,7 @@ mod slow {
         leaving.write(blob.bytes().clone()).await.unwrap();
         let mut staying = begin(peers, 3, digest).await;
         staying.write(blob.bytes().clone()).await.unwrap();
-        // A new epoch in which node 2 owns nothing.
+        // Start a new epoch in which node 2 owns nothing.
         let mut newer = ClusterState::clone(&states.borrow());
         let mut plan = newer.epochs[0].clone();
         plan.epoch = Epoch(2);
@@ -338,10 +338,10 @@ mod slow {
         for error in errors {
             assert!(matches!(error, Some(Error::StaleEpoch { .. })), "{error:?}");
         }
-        // An epoch that a node has not seen yet is served, after a while.
+        // A request under an epoch that the node has not seen yet is served after a short wait.
         let stored = peers.store(NodeId(3), Epoch(3)).put_batch(blobs).await;
         assert!(stored[0].is_ok());
-        // What is lacking is told at one epoch alone.
+        // Missing blobs are only reported at the node's current epoch.
         let asked = [digest, Digest::of(b"absent"), Digest::EMPTY];
         for epoch in [1, 3] {
             let told = peers.idle(NodeId(3), Epoch(epoch), &asked).await;

@@ -1,30 +1,30 @@
 //! Trace context of calls between nodes: the `traceparent` header of W3C Trace Context.
 //!
-//! Spans are those of `tracing`. Only what exports them gives them the ids that other
-//! processes can refer to, so a process that exports them says how to find these, with
-//! [`set_source`]. There is one source for the process, as there is one subscriber of
-//! `tracing`; without it, calls carry no context, and cost no more than a look at it.
+//! Spans come from `tracing`, and only get ids that other processes can refer to when they are
+//! exported. A process that exports spans therefore registers a function that finds those ids, with
+//! [`set_source`]. Like the `tracing` subscriber, the source is global. Without one, calls carry no
+//! context, and the only cost is checking for it.
 
 use std::sync::OnceLock;
 
 use tonic::metadata::MetadataMap;
 use tracing::Span;
 
-/// Metadata key of the context.
+/// Metadata key of the trace context.
 pub const KEY: &str = "traceparent";
 
-/// Function that returns the context of a span, as the header has it; none if the span
+/// A function that returns a span's context as a `traceparent` header value, or `None` if the span
 /// is not exported.
 pub type ContextSource = fn(&Span) -> Option<String>;
 
 static SOURCE: OnceLock<ContextSource> = OnceLock::new();
 
-/// Sets the source of contexts, once for the process.
+/// Sets the process-wide source of trace contexts. Only the first call has an effect.
 pub fn set_source(source: ContextSource) {
     let _ = SOURCE.set(source);
 }
 
-/// `true` if a span is exported.
+/// Returns `true` if the span is exported.
 #[doc(hidden)]
 pub fn is_exported(span: &Span) -> bool {
     context_of(span).is_some()

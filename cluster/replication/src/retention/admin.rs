@@ -27,13 +27,15 @@ use super::{
     survey::Survey,
 };
 
-/// Refs in one report: with the longest keys 2 MiB.
+/// Maximum number of refs in one damage report. With the longest keys, that is 2 MiB.
 const REPORT_BATCH_SIZE: usize = 128;
 
-/// Blobs in one lookup, which then takes less than 1 MiB between nodes.
+/// Number of blobs in one lookup that marks them as used. The resulting message between nodes is
+/// under 1 MiB.
 const TOUCH_BATCH_SIZE: usize = 20_000;
 
-/// Records damaged refs in the cluster state, as far as they are new and it has a place for them.
+/// Records damaged refs in the cluster state. Refs that are already recorded are skipped, as are
+/// new ones once the list is full.
 pub async fn report_damage(
     consensus: &dyn Consensus,
     damaged: Vec<(RefKey, Damage)>,
@@ -72,8 +74,8 @@ impl RetentionAdmin {
         Self { blobs, state }
     }
 
-    /// Marks the closure of a ref for a retention pass. Returns one of its blobs that no node
-    /// holds, if there is any. An archived ref is neither marked nor checked.
+    /// Marks the closure of a ref for a retention pass. Returns a blob of the closure that no node
+    /// holds, if there is one. An archived ref is neither marked nor checked.
     ///
     /// Fails if a blob was not found and a node did not respond.
     pub async fn keep(&self, found: &Ref, pass: u32) -> Result<Option<Digest>, Error> {
@@ -87,7 +89,7 @@ impl RetentionAdmin {
         self.mark(&closure, pass).await
     }
 
-    /// As [`Self::keep`], for any blobs.
+    /// Like [`Self::keep`], but for an arbitrary list of blobs.
     pub async fn mark(&self, blobs: &[Digest], pass: u32) -> Result<Option<Digest>, Error> {
         let marked = self.blobs.mark(blobs, pass).await?;
         let failure = marked.unreached.into_values().next();
@@ -97,7 +99,7 @@ impl RetentionAdmin {
         }
     }
 
-    /// Counts as a use of all blobs of a ref, and grants them no lease.
+    /// Records a use of all blobs of a ref, without granting them a lease.
     pub async fn touch(&self, found: &Ref) -> Result<(), Error> {
         for batch in self.closure(found).await?.chunks(TOUCH_BATCH_SIZE) {
             self.blobs.find_missing(batch, Lease::of(0)).await?;
@@ -105,22 +107,23 @@ impl RetentionAdmin {
         Ok(())
     }
 
-    /// See [`ClusterBlobs::peek`].
+    /// Opens a blob without counting that as a use. See [`ClusterBlobs::peek`].
     pub async fn peek(&self, blob: Digest) -> Result<BlobStream, Error> {
         self.blobs.peek(blob).await
     }
 
-    /// See [`ClusterBlobs::peek_batch`].
+    /// Reads several blobs without counting that as a use. See [`ClusterBlobs::peek_batch`].
     pub async fn read_batch(&self, blobs: &[Digest]) -> HashMap<Digest, bytes::Bytes> {
         self.blobs.peek_batch(blobs).await
     }
 
-    /// See [`ClusterBlobs::presence`].
+    /// Determines which of the blobs are held, and which are lost. See [`ClusterBlobs::presence`].
     pub async fn presence(&self, blobs: BTreeSet<Digest>) -> Presence {
         self.blobs.presence(blobs).await
     }
 
-    /// See [`ClusterBlobs::stored_as`].
+    /// Returns the chunk lists of the blobs that are stored as chunks. See
+    /// [`ClusterBlobs::stored_as`].
     pub async fn stored_as(
         &self,
         blobs: &[Digest],
@@ -128,7 +131,8 @@ impl RetentionAdmin {
         self.blobs.stored_as(blobs).await
     }
 
-    /// The blobs that a ref needs. [`Error::NotFound`] if its manifest is certainly absent.
+    /// Returns the blobs that a ref needs. Fails with [`Error::NotFound`] if its manifest is
+    /// certainly absent.
     pub async fn closure(&self, found: &Ref) -> Result<Vec<Digest>, Error> {
         let mut read = HashMap::new();
         if let Some(manifest) = found.value.manifest {
@@ -138,8 +142,8 @@ impl RetentionAdmin {
         Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
-    /// Reads the closures of refs together, with the parts that each blob is in. A ref whose
-    /// manifest cannot be read now has none.
+    /// Reads the closures of several refs in one batch, with the artifact parts that each blob
+    /// belongs to. Yields `None` for a ref whose manifest cannot be read now.
     pub async fn closures(
         &self,
         refs: &[(RefKey, Ref)],
@@ -149,8 +153,8 @@ impl RetentionAdmin {
         (refs.iter()).map(move |(_, found)| closure(found, &read, found.parts()).ok())
     }
 
-    /// Counts what these rules would keep of all refs at `now`, a Unix second. After each page,
-    /// calls `progress` with the number of refs so far, and awaits the result.
+    /// Surveys all refs to count what `rules` would retain at the Unix time `now`. After each page,
+    /// awaits `progress` with the number of refs so far.
     pub async fn survey<F: Future<Output = ()>>(
         &self,
         consensus: &dyn Consensus,
@@ -175,9 +179,9 @@ impl RetentionAdmin {
         }
     }
 
-    /// Opens a blob as a stream, unless it is purged.
+    /// Opens a blob as a stream. A purged blob is reported as not found.
     pub async fn read(&self, blob: Digest) -> Result<BlobStream, Error> {
-        // A node that lags behind may still have it.
+        // A lagging node may still have a copy of a purged blob.
         if self.state.borrow().blob_purges.contains(&blob.hash) {
             return Err(Error::NotFound(blob));
         }
@@ -198,23 +202,25 @@ impl RetentionAdmin {
         containing(&*self.blobs, &state, refs, hashes).await
     }
 
-    /// See [`ClusterBlobs::locate`].
+    /// Returns the status of a blob's copies on each node. See [`ClusterBlobs::locate`].
     pub async fn locate(&self, blob: Digest) -> Vec<CopyStatus> {
         self.blobs.locate(blob).await
     }
 
-    /// See [`ClusterBlobs::check_copies`].
+    /// Returns the status of a stored blob's copies, and verifies them if `read` is set. See
+    /// [`ClusterBlobs::check_copies`].
     #[doc(hidden)]
     pub async fn check_copies(&self, stored: Digest, read: bool) -> Vec<CopyStatus> {
         self.blobs.check_copies(stored, read).await
     }
 
-    /// Looks for each chunk of a blob. None if the blob is not stored as chunks.
+    /// Checks the presence of each chunk of a blob. Returns `None` if the blob is not stored as
+    /// chunks.
     pub async fn chunk_status(&self, blob: Digest) -> Result<Option<ChunkStatus>, Error> {
         chunk_status(&*self.blobs, blob).await
     }
 
-    /// Evaluates the rules for a page of refs, as [`Consensus::applied_refs`] returns it.
+    /// Evaluates the rules for a page of refs from [`Consensus::applied_refs`].
     pub async fn evaluate(
         &self,
         consensus: &dyn Consensus,

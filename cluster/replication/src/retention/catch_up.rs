@@ -1,7 +1,9 @@
-//! Catching up with marks: a node marks its own copies of what rules and pins keep.
+//! Recovers missed retention marks: a node marks its own copies of the blobs that rules and pins
+//! retain.
 //!
-//! Marks travel as calls, which a node misses while it is down or cut off. Refs travel through Raft,
-//! which misses nothing. So each node can derive the marks that it should have from its own refs.
+//! Marks are sent as calls, which a node misses while it is down or partitioned. Refs are
+//! replicated through Raft, which loses nothing. So each node can derive the marks that it should
+//! have from its own refs.
 
 use std::sync::Arc;
 
@@ -19,16 +21,17 @@ use super::{
     source::RulesSource,
 };
 
-/// The refs whose marks a node may have missed. `None` stands for all.
+/// Selects the refs whose marks a node may have missed. A bound of `None` selects all refs of that
+/// kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Missed {
-    /// Refs that a rule keeps, and that were pushed after this revision.
+    /// Selects the refs that a rule retains and that were pushed after this revision.
     pub pushes_after: Option<u64>,
-    /// Refs that have gained a pin after this revision.
+    /// Selects the refs that were pinned after this revision.
     pub pins_after: Option<u64>,
 }
 
-/// Marks a node's own copies of what rules and pins keep.
+/// Marks a node's own copies of the blobs that rules and pins retain.
 pub struct MarkCatchUp {
     blobs: Arc<dyn ClusterBlobs>,
     local: Arc<dyn BlobStore>,
@@ -38,7 +41,7 @@ pub struct MarkCatchUp {
 }
 
 impl MarkCatchUp {
-    /// `local` is the store of the node that the parts belong to.
+    /// Creates the catch-up for the node that `parts` belongs to. `local` is that node's store.
     #[must_use]
     pub fn new(parts: &RetentionParts, local: Arc<dyn BlobStore>) -> Self {
         let (clock, peers) = (Arc::clone(&parts.clock), Arc::clone(&parts.peers));
@@ -51,8 +54,8 @@ impl MarkCatchUp {
         }
     }
 
-    /// Marks this node's copies for the applied refs. Fails if a closure that may exist cannot be
-    /// read: then any blob may belong to it.
+    /// Marks this node's copies for the applied refs that `missed` selects. Fails if a closure that
+    /// may exist cannot be read, because any blob could belong to it.
     pub async fn run(&self, missed: Missed) -> Result<(), Error> {
         let rules = self.rules.rules();
         let is_missed = |(key, found): &(RefKey, Ref)| {
@@ -112,8 +115,8 @@ impl MarkCatchUp {
         self.local.find_missing(&marks, lease).await.map(drop)
     }
 
-    /// The parts of those blobs that are stored as chunks. Unless they are required, blobs that
-    /// have no write quorum of copies count as evicted.
+    /// Returns the parts of those `blobs` that are stored as chunks. Unless `is_required` is set, a
+    /// blob without a write quorum of copies counts as evicted.
     async fn chunks_of(&self, blobs: &[Digest], is_required: bool) -> Result<Vec<Digest>, Error> {
         let mut large = blobs.to_vec();
         large.retain(|blob| blob.size > SMALL_BLOB_BYTES);

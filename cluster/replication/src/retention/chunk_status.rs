@@ -1,4 +1,4 @@
-//! The chunks of one blob, for an operator who asks where it is.
+//! Reports the presence of one blob's chunks to an operator.
 
 use std::collections::BTreeSet;
 
@@ -6,17 +6,18 @@ use weir_core::{Digest, Error, blob::ClusterBlobs};
 
 use super::PAGE_REFS;
 
-/// The state of a blob that is stored as chunks. A chunk that repeats counts each time.
+/// Chunk counts of a blob that is stored as chunks. A repeated chunk is counted each time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ChunkStatus {
     pub chunks: u64,
-    /// Chunks that no node has.
+    /// Number of chunks that no node has.
     pub missing: u64,
-    /// Chunks that were not found, but may be on a node that did not respond.
+    /// Number of chunks that were not found, but may be on a node that did not respond.
     pub unknown: u64,
 }
 
-/// Looks for each chunk of a blob, without using it. None if the blob is not stored as chunks.
+/// Checks the presence of each chunk of a blob, without counting that as a use. Returns `None` if
+/// the blob is not stored as chunks.
 pub(super) async fn chunk_status(
     blobs: &dyn ClusterBlobs,
     blob: Digest,

@@ -61,7 +61,7 @@ impl Rule {
     }
 
     fn retains_as_many_as(&self, old: &Self) -> bool {
-        // These two conditions decide which artifacts compete for the places.
+        // These two conditions determine which artifacts count towards `keep_last`.
         let has_same_candidates =
             self.uri == old.uri && (self.failed == Some(true)) == (old.failed == Some(true));
         old.keep_last == 0

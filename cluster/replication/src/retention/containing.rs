@@ -1,4 +1,5 @@
-//! Search of refs for those that contain certain blobs. Nothing indexes that: each manifest is read.
+//! Finds the refs that contain certain blobs. There is no index for this, so every manifest is
+//! read.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,10 +9,11 @@ use weir_core::{
 };
 use weir_state::{ClusterState, ContentHash, Ref, refs::closure};
 
-/// Bytes of manifests that are held at once, unless a single one is larger.
+/// Maximum total size of the manifests held in memory together, unless a single one is larger.
 const BATCH_BYTES: u64 = 16 << 20;
 
-/// See [`RetentionAdmin::containing`](super::RetentionAdmin::containing).
+/// Determines for each ref whether it needs a blob with one of `hashes`. See
+/// [`RetentionAdmin::containing`](super::RetentionAdmin::containing).
 pub(super) async fn containing(
     blobs: &dyn ClusterBlobs,
     state: &ClusterState,

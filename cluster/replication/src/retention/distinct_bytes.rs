@@ -1,7 +1,8 @@
-//! Total size of a set of blobs that are named repeatedly, in bounded memory. Pure.
+//! Pure estimation of the total size of the distinct blobs in a stream, in bounded memory.
 //!
-//! Threshold sampling: a blob is in the sample with a probability proportional to its size, as
-//! decided by its hash, and stands for the threshold or its own size, whichever is larger.
+//! It uses threshold sampling. A blob's hash decides whether it is in the sample, with a
+//! probability proportional to its size. A sampled blob is counted as the threshold or its own
+//! size, whichever is larger.
 
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -9,8 +10,8 @@ use weir_core::Digest;
 
 use super::survey::key_of;
 
-/// Blobs up to which the total is exact. Beyond it, the standard error is under 3 %. They take
-/// 70 KB.
+/// Maximum number of blobs in the sample, which takes 70 KB. Up to this number the total is exact,
+/// and beyond it the standard error is under 3%.
 const SAMPLED: usize = 3_500;
 
 /// Estimates how many bytes a set of blobs has, counting each blob once.
@@ -35,15 +36,16 @@ impl DistinctBytes {
         }
     }
 
-    /// Sorts blobs for [`Self::add_sorted`]: those that stay in a sample longest come first.
+    /// Sorts blobs for [`Self::add_sorted`], starting with those that are sampled at the highest
+    /// thresholds.
     pub fn sort(blobs: &mut [Digest]) {
         blobs.sort_by_cached_key(|blob| {
             Reverse((u128::from(blob.size) << 64) / u128::from(key_of(blob).max(1)))
         });
     }
 
-    /// Adds sorted blobs. It stops at the first that is not sampled, so that adding one closure to
-    /// thousands of totals does not cost thousands of times its length.
+    /// Adds blobs that were ordered by `sort`. It stops at the first one that is not sampled, so
+    /// that adding one closure to thousands of totals does not scan it thousands of times.
     pub fn add_sorted(&mut self, blobs: &[Digest]) {
         for blob in blobs {
             if !is_sampled(key_of(blob), blob.size, self.threshold) {
@@ -60,7 +62,7 @@ impl DistinctBytes {
     }
 }
 
-/// `true` if the blob with this [key](key_of) and size is in a sample with this threshold.
+/// Returns `true` if a blob with this [key](key_of) and size is sampled at `threshold`.
 #[must_use]
 pub fn is_sampled(key: u64, size: u64, threshold: u64) -> bool {
     (u128::from(key) * u128::from(threshold)) >> 64 < u128::from(size)

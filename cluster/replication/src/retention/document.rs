@@ -1,4 +1,4 @@
-//! The document of the retention rules, as operators write it (TOML).
+//! Parses the TOML document in which operators write the retention rules.
 
 use serde::Deserialize;
 use weir_core::types::{
@@ -12,10 +12,10 @@ use weir_state::refs::{artifact_name::normal_element, manifest::ArtifactParts};
 
 use super::rules::{Keep, MAX_RULES, NO_RULE, PINS, Rule, Rules};
 
-/// Longest name of a rule.
+/// Maximum length of a rule's name, in bytes.
 const NAME_BYTES: usize = 64;
 
-/// A document that cannot be read.
+/// An error in a retention rules document.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DocumentError {
     #[error("{0}")]
@@ -26,7 +26,7 @@ pub enum DocumentError {
     TooMany(usize),
 }
 
-/// What is noticed in a valid document.
+/// Warnings about a valid rules document, and the version-dependent features that it uses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Remarks {
     pub(super) warnings: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) struct Remarks {
     pub(super) has_release_keys: bool,
 }
 
-/// The keys and types of the document, for files that contain it as a section.
+/// The schema of the rules document, for files that embed it as a section.
 #[doc(hidden)]
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -97,21 +97,21 @@ pub(super) fn parse(text: &str) -> Result<Rules, DocumentError> {
     Ok(rules)
 }
 
-/// A warning for a duration such as `6m`, which people write for months where the time is how long
-/// something is kept.
+/// Returns a warning for a duration such as `6m`. It means minutes, but people often intend months
+/// when they write a retention period.
 #[must_use]
 pub fn minutes_warning(text: &str) -> Option<String> {
     let text = text.trim();
     let before = text.strip_suffix('m')?.trim_end();
     let number = &before[before.trim_end_matches(|c: char| c.is_ascii_digit()).len()..];
-    // After hours, as in 1h30m, nobody means months.
+    // After hours, as in 1h30m, the `m` is not ambiguous.
     let is_ambiguous = !number.is_empty() && !before.contains('h');
     is_ambiguous.then(|| {
         format!("{number}m means {number} minutes; write {number}mo for months, or {number}min")
     })
 }
 
-/// `true` for the ways to write that something has no end.
+/// Returns `true` if `text` is the word "forever", ignoring case and surrounding whitespace.
 #[must_use]
 pub fn is_forever(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("forever")
@@ -162,7 +162,7 @@ impl RuleEntry {
         }
     }
 
-    /// Describes the conditions that no ref of BuildStream or Bazel meets.
+    /// Returns a warning for each condition of the rule that no BuildStream or Bazel ref can meet.
     fn empty_selections(&self) -> impl Iterator<Item = String> {
         let project = self
             .project

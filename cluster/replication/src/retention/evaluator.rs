@@ -1,6 +1,6 @@
-//! Evaluates refs by the retention rules, page by page.
+//! Evaluates the retention rules for refs, one page at a time.
 //!
-//! Refs come in the order of their keys, so those of one element follow each other.
+//! Refs arrive in key order, so the refs of one element are adjacent.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -12,22 +12,22 @@ use super::{
     rules::{Kept, Rules, Subject},
 };
 
-/// See the [module](self).
+/// Evaluates the retention rules for consecutive pages of refs. See the [module](self).
 pub(super) struct RuleEvaluator {
     rules: Arc<Rules>,
     newest: Newest,
 }
 
-/// The newest pushes of the element that is evaluated.
+/// A cache of the newest pushes of the element that is being evaluated.
 #[derive(Default)]
 struct Newest {
     element: Option<(RefKind, String, String)>,
-    /// For each rule, the newest first.
+    /// The newest pushes that count for each rule, newest first.
     pushes: Vec<Vec<Push>>,
 }
 
-/// The push of an artifact; a later one is greater. Revisions alone do not tell: a restore gives
-/// each ref a new one, in the order of their keys.
+/// One push of an artifact, ordered by time. Revisions alone cannot order pushes, because a restore
+/// gives each ref a new revision in key order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Push {
     at: u64,
@@ -47,8 +47,8 @@ impl RuleEvaluator {
         &self.rules
     }
 
-    /// The verdict on each ref of a page, at a Unix second. `idle` has the seconds since the
-    /// last use of targets and manifests.
+    /// Returns the retention verdict for each ref in `page` at the Unix time `now`. `idle` holds
+    /// the seconds since each target and manifest was last used.
     pub(super) async fn evaluate(
         &mut self,
         consensus: &dyn Consensus,
@@ -96,8 +96,8 @@ impl Push {
 }
 
 impl Newest {
-    /// The newest pushes of the element to which the first of these refs belongs:
-    /// for each rule as many as it keeps, the newest first. Those around the refs are read.
+    /// Returns the newest pushes of the element that the first of `refs` belongs to: up to
+    /// `keep_last` for each rule, newest first. The element's refs outside this page are read too.
     async fn of(
         &mut self,
         consensus: &dyn Consensus,
@@ -152,8 +152,8 @@ impl Newest {
     }
 }
 
-/// Common prefix of the refs to all artifacts of an element: kind, instance, and the URI but for
-/// its last part.
+/// Returns the prefix shared by the refs of all artifacts of one element: the kind, the instance,
+/// and the URI without its last segment.
 fn element_of(key: &RefKey) -> (RefKind, &str, &str) {
     let path = key.uri.rsplit_once('/').map_or(&*key.uri, |(path, _)| path);
     (key.kind, &key.instance, path)

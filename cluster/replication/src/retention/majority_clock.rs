@@ -1,13 +1,13 @@
-//! Time of retention: a Unix second that the clocks of a majority of voters have reached.
+//! The clock for retention: a Unix time that the clocks of a majority of voters have reached.
 //!
-//! An end by time cannot be taken back: refs are removed, and their blobs evicted. The tempting
-//! alternative, the leader's own clock, would end every timed pin and rule as soon as one machine
-//! has the wrong year. A clock that is behind only delays the end.
+//! Expiry cannot be undone, because refs are removed and their blobs evicted. The tempting
+//! alternative, the leader's own clock, would expire every timed pin and rule as soon as one
+//! machine is set to the wrong year. A clock that is behind only delays expiry.
 //!
-//! Cluster time ([`weir_state::consensus::Consensus::now`]) is weaker, and
-//! cannot replace this. It must never fail or wait, so it is the median of the clocks that the
-//! leader has heard so far: with five voters, two of them down and two ahead, it is ahead. This
-//! clock needs current responses from a majority, takes the earliest, and fails without them.
+//! Cluster time ([`weir_state::consensus::Consensus::now`]) is not strict enough for this. It must
+//! never fail or wait, so it is the median of the clocks that the leader has seen so far. With five
+//! voters, two of them down and two ahead, it is ahead. This clock needs fresh responses from a
+//! majority, uses the earliest, and fails without them.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ use weir_core::{Error, NodeId, clock::WallClock};
 
 use crate::peer::Peers;
 
-/// Seconds that the own clock may be ahead without a warning: far more than between machines that
-/// run NTP.
+/// Number of seconds by which the local clock may be ahead before a warning is logged. That is far
+/// more than the skew between machines that run NTP.
 const TOLERATED_SECONDS: u64 = 300;
 
 /// This node's clock, checked against those of the other voters.
@@ -32,14 +32,14 @@ impl MajorityClock {
         Self { me, own, peers }
     }
 
-    /// This node's clock alone. Only for scheduling.
+    /// Returns the local clock's unchecked time. Use it only for scheduling.
     pub(super) fn own(&self) -> u64 {
         (self.own)()
     }
 
-    /// The earliest clock of the first majority that responds.
+    /// Returns the earliest time among the first majority of voters that respond.
     ///
-    /// Fails with the error of a voter if no majority responds.
+    /// Fails with a voter's error if no majority responds.
     pub(super) async fn now(&self, voters: &[NodeId]) -> Result<u64, Error> {
         let (own, peers) = (self.own(), &self.peers);
         let others = voters.iter().filter(|voter| **voter != self.me);

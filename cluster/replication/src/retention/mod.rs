@@ -1,43 +1,46 @@
-//! Retention: which refs are kept and which go, the garbage collection of a cluster.
+//! Retention, the cluster's garbage collection: decides which refs are retained and which are
+//! removed.
 //!
-//! A cache evicts, and every push adds refs. Rules and pins say which of them have to stay.
-//! One node, the leader, goes through all refs again and again:
+//! A cache evicts blobs, and every push adds refs. Rules and pins specify which refs must be
+//! retained. The leader repeatedly scans all refs:
 //!
 //! ```text
-//!   each hour: a page of refs ──► target and manifest gone? time over? ──► RemoveRefs
-//!   each day, and when rules change, the same is a retention pass:
-//!                   kept by a rule or a pin? ──► closure ──► marked on all nodes that hold it
-//!                   the last page ──► EndPass ──► what only earlier passes marked may go
-//!   any node: a fetch found a ref incomplete ──► the absent blob gone? ──► RemoveRefs
+//!   each hour: a page of refs ──► target or manifest lost? expired? ──► RemoveRefs
+//!   each day, and when rules change, the sweep is also a retention pass:
+//!                   retained by a rule or a pin? ──► closure ──► marked on all nodes that hold it
+//!                   the last page ──► EndPass ──► blobs with only older marks may be evicted
+//!   any node: a fetch found a ref incomplete ──► is the missing blob lost? ──► RemoveRefs
 //! ```
 //!
-//! Blobs are reached only through [`ClusterBlobs`], so retention does not know where or in what
+//! Blobs are only accessed through [`ClusterBlobs`], so retention does not know where or in what
 //! form they are stored.
 //!
-//! Guaranteed:
+//! Guarantees:
 //!
-//! - a blob of a ref that a rule or a pin keeps is not evicted. A mark needs no renewal: it
-//!   holds until a later pass has ended that did not renew it. A node that a pass has not
-//!   reached keeps what it kept before, and derives the new marks itself ([`MarkCatchUp`]);
-//! - a pinned or archived ref is never removed for a missing blob: it is reported as damaged;
-//! - of an archived ref only the manifest and a small target are marked;
-//! - a push or fetch marks the closure of its ref itself ([`RulesSource::lease`]);
-//! - a ref is removed only when every node that may hold one of its blobs has
-//!   reported it missing, or when it has expired. If the result is indeterminate, the ref stays
-//!   until the next sweep;
-//! - no time is over before a majority of voters says so, whatever the leader's clock shows;
-//! - one that was pushed again meanwhile stays: removals go by revision;
-//! - nothing here uses or leases a blob, or what nobody wants would be kept for ever;
-//! - sweeps rest nine tenths of the time, and check [`PAGE_REFS`] refs a second at
-//!   most: a million takes some ten minutes.
+//! - A blob of a ref that a rule or pin retains is not evicted. A mark needs no renewal: it lasts
+//!   until a later pass ends without renewing it. A node that a pass did not reach keeps its old
+//!   marks, and derives the new ones itself ([`MarkCatchUp`]).
+//! - A pinned or archived ref is never removed because of a missing blob. It is reported as damaged
+//!   instead.
+//! - For an archived ref, only the manifest and a small target are marked.
+//! - A push or fetch marks the closure of its own ref ([`RulesSource::lease`]).
+//! - A ref is only removed when it has expired, or when every node that may hold one of its blobs
+//!   has reported that blob missing. If the result is indeterminate, the ref stays until the next
+//!   sweep.
+//! - Nothing expires until a majority of the voters' clocks agree, regardless of the leader's
+//!   clock.
+//! - A ref that was pushed again in the meantime stays, because removals name a revision.
+//! - Retention never uses or leases a blob, or unwanted blobs would never be evicted.
+//! - Sweeps pause for nine tenths of the time, and check at most [`PAGE_REFS`] refs per second. A
+//!   million refs take about ten minutes.
 //!
-//! An hourly sweep checks two blobs of each ref. The tempting alternative, its whole
-//! closure, would read every manifest in the cluster. The manifest is used when its
-//! ref is and at no other time, so it is evicted with what no other ref needs; what
-//! else is gone before it, a fetch finds, or the next pass.
+//! The hourly sweep checks two blobs of each ref. The tempting alternative, checking its whole
+//! closure, would read every manifest in the cluster. A manifest is used exactly when its ref is,
+//! so it is evicted together with the blobs that no other ref needs. Any blob that disappears
+//! earlier is detected by a fetch or by the next pass.
 //!
-//! Not guaranteed: that a ref stays whose blob is uploaded again, without a push, in
-//! the moment in which it is removed.
+//! Not guaranteed: a ref may still be removed if its missing blob is uploaded again, without a
+//! push, at the moment of the removal.
 
 mod admin;
 mod catch_up;
@@ -84,19 +87,19 @@ pub use self::{RetentionAdmin as Keeper, RetentionTask as Retention};
 #[doc(hidden)]
 pub use weir_core::{blob::CopyStatus as Holding, clock::WallClock as Clock};
 
-/// Interval between sweeps. An old ref costs little, and is a miss before it is
+/// Interval between sweeps. A stale ref costs little, and is already served as a miss before it is
 /// removed.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Seconds between retention passes while the rules stay as they are.
+/// Seconds between retention passes while the rules do not change.
 pub const PASS_SECONDS: u64 = 86_400;
 
-/// Refs checked together: with the longest keys 32 MiB, and a message of 160 KB to
-/// a node that owns all of their blobs.
+/// Number of refs checked in one page. With the longest keys they take 32 MiB, and a node that owns
+/// all their blobs receives a message of 160 KB.
 pub const PAGE_REFS: usize = 2_000;
 
-/// Suspected refs that may wait. One that finds no room is reported again by the
-/// next fetch.
+/// Maximum number of suspect refs in the queue. One that does not fit is reported again by the next
+/// fetch.
 const SUSPECTS_WAITING: usize = 1_024;
 
 /// A ref that may have lost a blob.
@@ -104,24 +107,25 @@ const SUSPECTS_WAITING: usize = 1_024;
 pub struct Suspect {
     pub key: RefKey,
     pub revision: u64,
-    /// Blobs that it cannot be without, and that may be gone.
+    /// Blobs that the ref needs, and that may be missing.
     pub blobs: Vec<Digest>,
 }
 
-/// Parts that retention is built from.
+/// The dependencies from which retention is built.
 pub struct RetentionParts {
     pub me: NodeId,
-    /// The handle that clients use too, above all layers.
+    /// The cluster's blobs, through the same top-level handle that clients use.
     pub blobs: Arc<dyn ClusterBlobs>,
-    /// Only for the clocks of the other voters.
+    /// Used only to read the clocks of the other voters.
     pub peers: Arc<dyn Peers>,
     pub consensus: Arc<dyn Consensus>,
     pub clock: WallClock,
-    /// See [`INTERVAL`].
+    /// Interval between sweeps, normally [`INTERVAL`].
     pub interval: Duration,
 }
 
-/// The background task of retention on one node. Stops when dropped; nothing has to be finished.
+/// The background retention task of one node. Dropping it aborts the task, which is safe at any
+/// point.
 pub struct RetentionTask {
     suspects: mpsc::Sender<Suspect>,
     removed: Arc<AtomicU64>,
@@ -129,8 +133,8 @@ pub struct RetentionTask {
 }
 
 impl RetentionTask {
-    /// Starts the task, which waits for the first sweep. To be called within a
-    /// Tokio runtime.
+    /// Starts the task, which first waits until a sweep is due. Must be called within a Tokio
+    /// runtime.
     #[must_use]
     pub fn start(parts: RetentionParts) -> Self {
         let (suspects, suspected) = mpsc::channel(SUSPECTS_WAITING);
@@ -143,13 +147,13 @@ impl RetentionTask {
         }
     }
 
-    /// Queue on which fetches report refs that they found incomplete.
+    /// Returns the queue on which fetches report refs that they found incomplete.
     #[must_use]
     pub fn suspects(&self) -> mpsc::Sender<Suspect> {
         self.suspects.clone()
     }
 
-    /// Number of refs that this node removed since the start.
+    /// Returns the number of refs that this node has removed since it started.
     #[must_use]
     pub fn removed_refs(&self) -> u64 {
         self.removed.load(Ordering::Relaxed)
@@ -162,7 +166,7 @@ impl RetentionTask {
     }
 }
 
-/// Sweeps through all refs once, without rests: for tests of what comes of many days.
+/// Sweeps all refs once without pausing, for tests that simulate many days.
 #[cfg(any(test, feature = "testing"))]
 pub async fn sweep_now(parts: RetentionParts) {
     let (_suspects, suspected) = mpsc::channel(1);

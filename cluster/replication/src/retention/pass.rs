@@ -1,8 +1,7 @@
-//! A retention pass: evaluates all refs, and has the closures of those that are kept marked by
-//! every node that holds them.
+//! A retention pass, which evaluates all refs and marks the closures of the retained ones on every
+//! node that holds them.
 //!
-//! Refs come page by page, in the order of their keys, so those of one element follow each
-//! other.
+//! Refs arrive page by page in key order, so the refs of one element are adjacent.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -30,40 +29,42 @@ use super::{
     survey::{Counting, Survey},
 };
 
-/// Bytes of manifests taken together, but for one that is larger: some 10,000 blobs, which hold
-/// a thread for a few milliseconds. With 8 MiB single pushes waited for 200 ms.
+/// Maximum total size of the manifests processed in one batch, unless a single one is larger. That
+/// is about 10,000 blobs, which occupy a thread for a few milliseconds. With 8 MiB, some pushes
+/// were delayed by 200 ms.
 const MANIFEST_BYTES: u64 = 512 << 10;
 
-/// Bytes of large blobs whose chunk lists are read together, but for one that is larger: some
-/// 65,000 chunks, which take 3 MB.
+/// Maximum total size of the large blobs whose chunk lists are read in one batch, unless a single
+/// one is larger. That is about 65,000 chunks, whose lists take 3 MB.
 const LISTED_BYTES: u64 = 16 << 30;
 
-/// Blobs remembered as marked, so that those which the refs of one element share are marked once.
-/// They take 8 MB: 32 bytes each, and a table of 4.5 MB, which would double above 114,688 entries.
+/// Capacity of the cache of marked blobs, which avoids marking the blobs shared by an element's
+/// refs repeatedly. It takes 8 MB: 32 bytes per blob, and a table of 4.5 MB that would double above
+/// 114,688 entries.
 const MARKED_CACHE_BLOBS: NonZeroUsize = NonZeroUsize::new(110_000).unwrap();
 
-/// A retention pass under way. With no number it marks nothing: it finds out what rules would
-/// keep, and counts chunks, too.
+/// A retention pass in progress. A pass without a number is a dry run: it marks nothing, but
+/// determines what the rules would retain, and also counts chunks.
 pub(super) struct Pass {
     pub(super) number: Option<u32>,
-    /// The agreed state at its beginning. A change after which refs are no longer archived
-    /// outdates the pass.
+    /// The cluster state when the pass started. A change that ends the archiving of refs makes the
+    /// pass outdated.
     begun: Arc<ClusterState>,
     evaluator: RuleEvaluator,
-    /// Members at the beginning that have answered every question so far.
+    /// The initial members that have responded to every request of this pass so far.
     reached: BTreeSet<NodeId>,
     pub(super) survey: Survey,
     marked: LruCache<[u8; 16], ()>,
 }
 
-/// Changes that a pass asks for on the refs of a page.
+/// The changes that a pass requires for one page of refs.
 #[derive(Default, Debug)]
 pub(super) struct Outcome {
-    /// Refs to remove: their time is over.
+    /// Expired refs that should be removed, with their revisions.
     pub(super) over: Vec<(RefKey, u64)>,
-    /// Refs that go without these parts of their artifact from now on.
+    /// Refs from which artifact parts should be trimmed, grouped by the bits of those parts.
     pub(super) trimmed: BTreeMap<u8, Vec<(RefKey, u64)>>,
-    /// Refs that lack a blob, as far as the answers tell.
+    /// Refs that appear to be missing a blob, with their revisions and that blob.
     pub(super) incomplete: Vec<(RefKey, u64, Digest)>,
 }
 
@@ -84,12 +85,12 @@ impl Pass {
         }
     }
 
-    /// `true` if the rules have changed since it began.
+    /// Returns `true` if the rules have changed since the pass started.
     pub(super) fn is_outdated(&self, state: &ClusterState) -> bool {
         state.retention.changed != self.begun.retention.changed
     }
 
-    /// The command that ends it.
+    /// Builds the command that ends this pass.
     pub(super) fn end(&self, now: u64) -> Command {
         Command::EndPass {
             pass: self.number.unwrap_or(0),
@@ -103,11 +104,11 @@ impl Pass {
         self.survey.usage(self.evaluator.rules(), now)
     }
 
-    /// Evaluates a page of refs, and has the blobs of those that are kept marked. `presence`
-    /// covers their targets and manifests.
+    /// Evaluates a page of refs, and marks the blobs of the retained ones. `presence` must cover
+    /// their targets and manifests.
     ///
-    /// Fails if the closure of a ref that is kept cannot be read now and may be somewhere: then
-    /// the pass must not end.
+    /// Fails if the closure of a retained ref may exist but cannot be read now. The pass must then
+    /// not be completed.
     pub(super) async fn take(
         &mut self,
         blobs: &dyn ClusterBlobs,
@@ -127,7 +128,7 @@ impl Pass {
             if !found.value.index_only {
                 evaluated.push((key, found, kept));
             } else if kept.by.is_empty() && self.evaluator.rules().is_for(key, age) {
-                // Its blobs are elsewhere: nothing but its age ends it.
+                // An index-only ref's blobs are stored elsewhere, so only its age can remove it.
                 outcome.over.push((key.clone(), found.revision));
             }
         }
@@ -145,7 +146,7 @@ impl Pass {
     /// Counts the chunks of the large blobs of the last batch.
     async fn count_chunks(&mut self, blobs: &dyn ClusterBlobs) -> Result<(), Error> {
         let large = self.survey.take_large();
-        // A pass that marks records logical bytes only.
+        // A pass that marks blobs only records logical bytes.
         if self.number.is_some() {
             return Ok(());
         }
@@ -161,7 +162,7 @@ impl Pass {
         Ok(())
     }
 
-    /// Reads the closures of refs, counts them, and has those that are kept marked.
+    /// Reads the closures of `refs`, adds them to the survey, and marks those of the retained refs.
     async fn take_closures(
         &mut self,
         blobs: &dyn ClusterBlobs,
@@ -190,7 +191,7 @@ impl Pass {
                     continue;
                 }
                 Err(error) if is_kept => return Err(error),
-                // It lives by last use, and is counted another time.
+                // The ref is not retained, so skip it. A later pass counts it.
                 Err(_) => continue,
             };
             if !trimmed.is_empty() {
@@ -237,8 +238,9 @@ impl Pass {
     }
 }
 
-/// Reads the manifests of refs, each of which comes with `true` if it is kept. Fails if that of a
-/// kept ref cannot be read now and may be somewhere, since its closure would stay unmarked.
+/// Reads the manifests of `refs`, each of which is paired with `true` if it is retained. Fails if a
+/// retained ref's manifest may exist but cannot be read now, since its closure would remain
+/// unmarked.
 pub(super) async fn read_manifests<'a>(
     blobs: &dyn ClusterBlobs,
     state: &ClusterState,
@@ -251,8 +253,9 @@ pub(super) async fn read_manifests<'a>(
             continue;
         };
         manifests.insert(manifest);
-        // A rule also matches refs that were evicted before it, so fewer copies than a write quorum
-        // count as none. A pin was complete, so only a loss that all nodes confirm does.
+        // A rule also matches refs that were evicted before it existed, so fewer copies than a
+        // write quorum count as none. A pinned ref was complete, so all nodes must confirm its
+        // loss.
         let was_complete = found.has_pins() && state.damage_of(key, found).is_none();
         let may_be_hidden = (was_complete || presence.may_hide_blobs)
             && !presence.lost.contains(&manifest)
@@ -269,14 +272,14 @@ pub(super) async fn read_manifests<'a>(
     Ok(read)
 }
 
-/// The error for a blob that may be on a node that does not respond.
+/// Builds the error for a blob that may be on an unresponsive node.
 pub(super) fn out_of_reach(blob: Digest) -> Error {
     Error::Internal(format!(
         "blob {blob} may be on a node that does not respond"
     ))
 }
 
-/// The blobs of a kept ref's closure that the nodes must not evict.
+/// Returns the blobs in a retained ref's closure that the nodes must not evict.
 pub(super) fn protected(
     state: &ClusterState,
     key: &RefKey,
@@ -284,7 +287,7 @@ pub(super) fn protected(
     mut closure: Vec<Digest>,
 ) -> Vec<Digest> {
     if state.relies_on_archive(key, found) {
-        // Purges and garbage collection read the manifest, and listings the target.
+        // Purges and garbage collection read the manifest, and listings read the target.
         let is_small_target =
             |blob: &Digest| *blob == found.value.digest && blob.size <= SMALL_BLOB_BYTES;
         closure.retain(|blob| Some(*blob) == found.value.manifest || is_small_target(blob));
@@ -292,12 +295,12 @@ pub(super) fn protected(
     closure
 }
 
-/// The blobs that every sweep checks: the targets and manifests of refs.
+/// Returns the blobs that every sweep checks: the targets and manifests of the refs.
 pub(super) fn anchors_of(page: &[(RefKey, Ref)]) -> BTreeSet<Digest> {
     page.iter().flat_map(|(_, of)| of.value.anchors()).collect()
 }
 
-/// A short key for the cache of marked blobs.
+/// Returns a short key for a blob in the cache of marked blobs.
 fn cache_key(blob: &Digest) -> [u8; 16] {
     let mut name = [0; 16];
     name.copy_from_slice(&blob.hash[..16]);
@@ -308,13 +311,14 @@ fn cache_key(blob: &Digest) -> [u8; 16] {
     name
 }
 
-/// Number of refs whose manifests may be in memory together, at least one.
+/// Returns how many of the leading `refs` fit in one batch of manifests, which is at least one.
 pub fn closure_batch_len<'a>(refs: impl Iterator<Item = &'a Ref>) -> usize {
     let sizes = refs.map(|found| found.value.manifest.map_or(0, |manifest| manifest.size));
     batch_len(sizes, MANIFEST_BYTES)
 }
 
-/// The blobs that a ref needs for these parts of its artifact.
+/// Returns the blobs that a ref needs for the given parts of its artifact, using the manifests in
+/// `read`.
 pub(super) fn closure(
     found: &Ref,
     read: &HashMap<Digest, Bytes>,

@@ -1,7 +1,9 @@
-//! Retention rules: which refs the cluster keeps, and which parts of them. Pure.
+//! Pure evaluation of the retention rules, which decide which refs the cluster retains, and which
+//! parts of them.
 //!
-//! A ref is kept while any rule keeps it, or a pin. So no order of rules matters, and one more
-//! rule never lets anything go. What none keeps lives for as long as it is used.
+//! A ref is retained while any rule or pin retains it. The order of the rules therefore does not
+//! matter, and adding a rule never releases anything. Other refs are evicted once they are no
+//! longer used.
 
 use weir_core::types::glob::Glob;
 use weir_state::{
@@ -12,51 +14,53 @@ use weir_state::{
 
 use super::document::{DocumentError, Remarks};
 
-/// Most rules: a set of them is a number of 64 bits, with two more members.
+/// Maximum number of rules. A rule set is a 64-bit mask, in which two bits are reserved for pins
+/// and for "no rule".
 pub const MAX_RULES: usize = 62;
 
-/// Name of the row of what lives by last use alone, where usage is counted by rule.
+/// Name of the row in usage reports for the refs that no rule or pin retains.
 pub const NO_RULE: &str = "no rule";
 
-/// Name under which pins appear among the rules that keep a ref.
+/// The name under which pins are listed among the rules that retain a ref.
 pub const PINS: &str = "pins";
 
 /// The retention rules of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rules {
     pub(super) rules: Vec<Rule>,
-    /// `true` if the document could not be read here: then everything is kept.
+    /// `true` if this node could not parse the rules, in which case every ref is retained.
     keeps_all: bool,
     pub(super) remarks: Remarks,
 }
 
-/// A rule. What it leaves open fits all refs.
+/// One retention rule. A condition that is not set matches all refs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Rule {
     pub(super) name: String,
-    /// This instance and those below it.
+    /// Matches this instance and the instances below it.
     pub(super) instance: Option<String>,
     pub(super) project: Option<Glob>,
-    /// In the form that refs have.
+    /// Matches the element name, normalized to the form used in refs.
     pub(super) element: Option<Glob>,
     pub(super) uri: Option<Glob>,
-    /// Seconds since the push.
+    /// Matches refs that were pushed at least this many seconds ago.
     pub(super) older_than: u64,
-    /// None for nothing but [`Self::keep_last`].
+    /// How long matching refs are retained, or `None` if only [`Self::keep_last`] applies.
     pub(super) keep: Option<Keep>,
-    /// So many newest artifacts of each element are kept, however old.
+    /// Number of each element's newest artifacts that are retained regardless of their age.
     pub(super) keep_last: u32,
-    /// Parts that are kept for less long: for so many seconds since the push.
+    /// Artifact parts with a shorter retention period, in seconds since the push.
     pub(super) shorter: Vec<(ArtifactParts, u64)>,
-    /// `true` if the refs that it keeps are written to the archive.
+    /// `true` if the refs that this rule retains are written to the archive.
     pub(super) archive: bool,
-    /// `true` for only failed builds, and `false` for everything else.
+    /// `Some(true)` matches only failed builds, and `Some(false)` matches all other refs.
     pub(super) failed: Option<bool>,
-    /// `true` if no push may change the good artifacts and other refs that it matches.
+    /// `true` if pushes may not replace the successful artifacts and other refs that this rule
+    /// matches.
     pub(super) immutable: bool,
 }
 
-/// Time for which a rule keeps a ref.
+/// How long a rule retains a ref. Durations are in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Keep {
     Forever,
@@ -64,31 +68,31 @@ pub(super) enum Keep {
     SinceUse(u64),
 }
 
-/// A ref, and what rules ask about it.
+/// A ref, with the additional facts that are needed to evaluate the rules for it.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
     pub key: &'a RefKey,
     pub found: &'a Ref,
-    /// Seconds since its last use; 0 if that is not known.
+    /// Seconds since the ref was last used, or 0 if that is unknown.
     pub idle: u64,
-    /// For each rule, the number of its artifacts of the same element that were pushed later.
-    /// May be empty if no rule keeps the newest.
+    /// For each rule, the number of matching artifacts of the same element that were pushed later.
+    /// May be empty if no rule has `keep_last`.
     pub newer: &'a [u32],
 }
 
-/// A set of rules, to which pins may belong as well.
+/// A set of rules, which may also include pins as a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RuleSet(u64);
 
-/// The verdict on a ref.
+/// The result of evaluating the retention rules for a ref.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Kept {
-    /// Those that keep it.
+    /// The rules and pins that retain the ref.
     pub by: RuleSet,
-    /// Parts of the artifact that are kept; none if nobody keeps it.
+    /// The parts of the artifact that are retained. Empty if nothing retains the ref.
     pub parts: ArtifactParts,
-    /// Unix second until which they keep it, if it is not used again; `u64::MAX` for ever, or
-    /// until newer artifacts take its place.
+    /// The Unix time until which the ref is retained if it is not used again. `u64::MAX` means
+    /// forever, or until newer artifacts displace it.
     pub until: u64,
 }
 
@@ -102,7 +106,7 @@ impl Kept {
 
 impl RuleSet {
     const PINS: Self = Self(1 << MAX_RULES);
-    /// No rule and no pin: for counting.
+    /// A pseudo-member for usage counts, which stands for refs that no rule or pin retains.
     pub(super) const NONE: Self = Self(1 << Self::NONE_INDEX);
     pub(super) const NONE_INDEX: usize = MAX_RULES + 1;
 
@@ -120,7 +124,7 @@ impl RuleSet {
         self.0 == 0
     }
 
-    /// `true` if it has a rule, and not only pins.
+    /// Returns `true` if the set contains a rule, and not only pins.
     #[must_use]
     pub fn has_rule(self) -> bool {
         self.iter().any(|index| index < MAX_RULES)
@@ -130,7 +134,7 @@ impl RuleSet {
         self.0 |= other.0;
     }
 
-    /// Indices of the members, as [`Rules::name`] takes them.
+    /// Iterates over the indices of the members, which [`Rules::name`] converts to names.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         (0..64).filter(move |index| self.has(*index))
     }
@@ -144,12 +148,12 @@ impl Rules {
         }
     }
 
-    /// Reads a document of rules. An empty one has none.
+    /// Parses a rules document. An empty document has no rules.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         super::document::parse(text)
     }
 
-    /// Rules for a document that this version does not understand.
+    /// Returns rules that retain everything, for a document that this version cannot parse.
     pub(super) fn keeping_all() -> Self {
         Self {
             keeps_all: true,
@@ -157,48 +161,48 @@ impl Rules {
         }
     }
 
-    /// What the document says that its author probably did not mean.
+    /// Returns warnings about parts of the document that are probably mistakes.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.remarks.warnings
     }
 
-    /// The first value of the document that needs
+    /// Returns the first value in the document that requires
     /// [`ClusterVersion::RULE_SYNTAX`](weir_state::ClusterVersion::RULE_SYNTAX), if any.
     #[must_use]
     pub fn new_syntax(&self) -> Option<&str> {
         self.remarks.new_syntax.as_deref()
     }
 
-    /// `true` if the document has the key `archive`, which needs
+    /// Returns `true` if the document uses the key `archive`, which requires
     /// [`ClusterVersion::OUTSIDE_SOURCES`](weir_state::ClusterVersion::OUTSIDE_SOURCES).
     #[must_use]
     pub fn has_archive_key(&self) -> bool {
         self.remarks.has_archive_key
     }
 
-    /// `true` if the document has the key `failed` or `immutable`, which need
+    /// Returns `true` if the document uses the key `failed` or `immutable`, which require
     /// [`ClusterVersion::RELEASES`](weir_state::ClusterVersion::RELEASES).
     #[must_use]
     pub fn has_release_keys(&self) -> bool {
         self.remarks.has_release_keys
     }
 
-    /// `true` if one of these rules archives what it keeps.
+    /// Returns `true` if any rule in `by` archives the refs that it retains.
     #[must_use]
     pub fn archives(&self, by: RuleSet) -> bool {
         let mut rules = by.iter().filter_map(|index| self.rules.get(index));
         rules.any(|rule| rule.archive)
     }
 
-    /// `true` if a rule that archives matches this key, whatever the age of the ref.
+    /// Returns `true` if an archiving rule matches this key, regardless of the ref's age.
     #[must_use]
     pub fn may_archive(&self, key: &RefKey) -> bool {
         let mut rules = self.rules.iter().filter(|rule| rule.archive);
         rules.any(|rule| rule.fits(key, ArtifactName::of(key), u64::MAX))
     }
 
-    /// The name of a member of a [`RuleSet`].
+    /// Returns the name of the [`RuleSet`] member with this index.
     #[must_use]
     pub fn name(&self, index: usize) -> &str {
         match self.rules.get(index) {
@@ -208,7 +212,8 @@ impl Rules {
         }
     }
 
-    /// What protects a good artifact under this key from pushes, whatever its age.
+    /// Returns the strongest protection against pushes that the rules give a successful artifact
+    /// under this key, regardless of its age.
     #[doc(hidden)]
     #[must_use]
     pub fn protection(&self, key: &RefKey) -> Option<Protection> {
@@ -226,7 +231,8 @@ impl Rules {
             .or(self.keeps_all.then_some(Protection::Retained))
     }
 
-    /// `true` if a ref with these flags is kept when it has just been pushed.
+    /// Returns `true` if a ref with this key and these flags is retained immediately after it is
+    /// pushed.
     #[must_use]
     pub fn keep_new_with(&self, key: &RefKey, flags: RefFlags) -> bool {
         let name = ArtifactName::of(key);
@@ -237,13 +243,14 @@ impl Rules {
                 .any(|rule| rule.accepts(flags) && rule.fits(key, name, 0))
     }
 
-    /// The same for a ref that is no failed build.
+    /// Returns `true` if a ref with this key is retained immediately after it is pushed, assuming
+    /// that it is not a failed build.
     #[must_use]
     pub fn keep_new(&self, key: &RefKey) -> bool {
         self.keep_new_with(key, RefFlags::empty())
     }
 
-    /// Most newest artifacts of an element that a rule keeps.
+    /// Returns the largest `keep_last` of any rule, or 0 if there is none.
     #[must_use]
     pub fn most_last(&self) -> u32 {
         let last = self.rules.iter().map(|rule| rule.keep_last);
@@ -256,7 +263,8 @@ impl Rules {
         self.evaluate(subject, now)
     }
 
-    /// Returns the rules that keep a ref at `now`, a Unix second, and the parts that they keep.
+    /// Returns the rules that retain a ref at the Unix time `now`, the parts that they retain, and
+    /// until when.
     #[must_use]
     pub fn evaluate(&self, subject: &Subject<'_>, now: u64) -> Kept {
         let mut kept = Kept {
@@ -281,7 +289,7 @@ impl Rules {
         kept
     }
 
-    /// `true` if some rule is for refs with this key that were pushed so many seconds ago.
+    /// Returns `true` if some rule matches a ref with this key that was pushed `age` seconds ago.
     #[must_use]
     pub fn is_for(&self, key: &RefKey, age: u64) -> bool {
         let name = ArtifactName::of(key);
@@ -291,11 +299,11 @@ impl Rules {
 }
 
 impl Rule {
-    /// `true` if a ref competes with the others of its element for [`Self::keep_last`].
+    /// Returns `true` if the ref counts towards [`Self::keep_last`] for its element.
     pub(super) fn counts(&self, key: &RefKey, found: &Ref) -> bool {
         self.keep_last > 0
             && self.accepts(found.flags)
-            // Failures would otherwise push the last good artifact out.
+            // Failed builds would otherwise displace the last successful artifact.
             && (!found.is_failure() || self.failed == Some(true))
             && self.uri.as_ref().is_none_or(|uri| uri.fits(&key.uri))
     }
@@ -319,7 +327,8 @@ impl Rule {
             && fits(&self.element, name.map(|name| name.element))
     }
 
-    /// Seconds for which it keeps the ref still; none if it does not.
+    /// Returns the number of seconds for which this rule still retains the ref, or `None` if it
+    /// does not.
     fn time_left(&self, subject: &Subject<'_>, age: u64, newer: u32) -> Option<u64> {
         if newer < self.keep_last && self.counts(subject.key, subject.found) {
             return Some(u64::MAX);

@@ -24,7 +24,7 @@ fn pushed(days_ago: u64) -> Ref {
     Ref::new(value, 1)
 }
 
-/// Names of the rules that keep an artifact, and the parts that go.
+/// Returns the names of the rules that retain an artifact, and the parts that are not retained.
 fn evaluate(
     rules: &Rules,
     name: &str,
@@ -247,7 +247,7 @@ fn rule() -> impl Strategy<Value = Rule> {
 }
 
 proptest! {
-    /// One more rule lets nothing go.
+    /// Adding a rule never reduces what is retained.
     #[test]
     fn rules_only_add_up(
         rules in prop::collection::vec(rule(), 0..5),
@@ -262,7 +262,7 @@ proptest! {
         let all = Rules::new(rules.into_iter().chain([more.clone()]).collect()).evaluate(&subject, NOW);
         prop_assert!(all.parts.contains(fewer.parts));
         prop_assert_eq!(all.parts.is_empty(), all.by.is_empty() );
-        // A use or fewer newer pushes never end what is kept.
+        // A more recent use, or fewer newer pushes, never ends retention.
         let better = Subject { idle: idle / 2, newer: &[newer / 2; MAX_RULES], ..subject };
         let better = Rules::new(vec![more]).evaluate(&better, NOW);
         prop_assert!(!better.by.is_empty() || fewer.by == all.by);

@@ -1,4 +1,4 @@
-//! The retention rules that this node has applied last, and the leases that they grant.
+//! Provides the retention rules that this node applied last, and the leases that they grant.
 
 use std::sync::Arc;
 
@@ -9,12 +9,14 @@ use weir_state::{ClusterState, Document, Ref, RefFlags, RefKey};
 
 use super::rules::Rules;
 
-/// Reads the rules of the agreed state, again when they change. Clones share them.
+/// Parses the retention rules in the cluster state, and caches them until they change. Clones share
+/// the cache.
 #[derive(Clone)]
 pub struct RulesSource {
     state: watch::Receiver<Arc<ClusterState>>,
-    /// With their document: after a reload from the leader, a revision may have another text. A blocking mutex: held to read a document, which
-    /// is short.
+    /// The parsed rules and their source document. The whole document is compared, because after a
+    /// reload from the leader the same revision may have a different text. A blocking mutex, held
+    /// only while a short document is parsed.
     read: Arc<Mutex<(Document, Arc<Rules>)>>,
 }
 
@@ -27,7 +29,8 @@ impl RulesSource {
         }
     }
 
-    /// The current rules. If this version cannot read them, they keep everything.
+    /// Returns the current rules. If this version cannot parse them, the returned rules retain
+    /// everything.
     #[must_use]
     pub fn rules(&self) -> Arc<Rules> {
         let state = self.state.borrow();
@@ -43,9 +46,9 @@ impl RulesSource {
         Arc::clone(&read.1)
     }
 
-    /// The lease that a push or a fetch grants the closure of a ref: that of any use and, if a
-    /// rule or a pin keeps the ref and it is not archived, the mark of the next retention pass.
-    /// `found` is the ref that is fetched.
+    /// Returns the lease that a push or fetch grants to a ref's closure. This is the normal lease
+    /// for any use, plus the next retention pass's mark if a rule or pin retains the ref and it is
+    /// not archived. For a fetch, `found` is the stored ref.
     #[must_use]
     pub fn lease(&self, key: &RefKey, found: Option<&Ref>) -> Lease {
         let is_pinned = found.is_some_and(Ref::has_pins);

@@ -1,9 +1,9 @@
-//! Survey: the refs and bytes that each rule, instance and part of artifacts has. Pure.
+//! The survey, a pure count of the refs and bytes for each rule, instance and artifact part.
 //!
-//! Refs share blobs, so bytes can only be added up by digest. Of many blobs a sample is
-//! counted, those whose digests begin with some zeros, and the sum is multiplied: it takes a few
-//! megabytes however much there is. Large blobs are few, and weigh much; they have a sample of
-//! their own.
+//! Refs share blobs, so bytes must be summed by digest. With many blobs, only those whose hash key
+//! starts with a certain number of zero bits are counted, and the sum is scaled up. That takes a
+//! few megabytes regardless of the amount of data. Large blobs are rare but weigh heavily, so they
+//! have a separate sample.
 //!
 //! *Logical* bytes count each blob once. *Deduplicated* bytes count each chunk once, in place of
 //! the blobs that are stored as chunks; chunks have a third sample. Both are uncompressed.
@@ -19,64 +19,65 @@ use weir_state::{
 
 use super::rules::{Kept, RuleSet, Rules};
 
-/// Most blobs in a sample.
+/// Maximum number of blobs in one sample.
 const SAMPLED: usize = 128 << 10;
 
 const DAY: u64 = 86_400;
-/// Days from which the growth is taken.
+/// Number of recent days from which the growth rate is computed.
 const WEEK: u64 = 7;
-/// Longest forecast: ten years.
+/// Maximum range of the forecast, in days (ten years).
 const DAYS: usize = 3_650;
 
-/// Name of the row with the instances that have no row of their own.
+/// Name of the row that combines the instances without a row of their own.
 const OTHERS: &str = "others";
 
-/// See the [module](self).
+/// Accumulates the usage statistics of refs. See the [module](self).
 #[derive(Default)]
 pub struct Survey {
     small: Sample,
     large: Sample,
     chunks: Sample,
-    /// Large blobs since the last [`Self::take_large`].
+    /// The large blobs added since the last [`Self::take_large`].
     new_large: BTreeMap<Digest, Counted>,
     rule_refs: HashMap<usize, u64>,
-    /// Refs of each instance. The place of its name is its number.
+    /// Number of refs in each instance. An instance's position in this map is its bit number.
     instances: IndexMap<String, u64>,
     now: u64,
 }
 
-/// A ref, as the survey counts it.
+/// The properties of a ref that the survey needs in order to count it.
 #[derive(Clone, Copy, Debug)]
 pub struct Counting<'a> {
     pub instance: &'a str,
     pub kept: Kept,
-    /// Unix second.
+    /// The Unix time at which the ref was pushed.
     pub pushed_at: u64,
 }
 
 #[derive(Default)]
 struct Sample {
-    /// Digests that are counted begin with so many zeros.
+    /// Number of leading zero bits that a blob's key needs in order to be sampled.
     zeros: u32,
     blobs: HashMap<u64, Counted>,
 }
 
-/// A blob, and the sets that it is in.
+/// A sampled blob, with the rules, artifact parts and instances that it belongs to.
 #[derive(Clone, Copy)]
 pub(super) struct Counted {
     size: u64,
-    /// `true` if its chunks are counted, too.
+    /// `true` if the blob is stored as chunks, which are counted separately.
     is_chunked: bool,
     rules: RuleSet,
     parts: ArtifactParts,
     instances: u64,
-    /// Unix seconds of the first push of a ref that is kept, and of the last end of one.
+    /// Unix time of the earliest push of a retained ref that needs the blob. `until` is the latest
+    /// expiry of such a ref.
     since: u64,
     until: u64,
 }
 
 impl Survey {
-    /// An empty survey at a Unix second.
+    /// Creates an empty survey as of the Unix time `now`.
     #[must_use]
     pub fn at(now: u64) -> Self {
         Self {
@@ -135,7 +136,7 @@ impl Survey {
         std::mem::take(&mut self.new_large)
     }
 
-    /// Counts the chunks of a blob from [`Self::take_large`].
+    /// Counts the chunks of a blob that [`Self::take_large`] returned.
     pub(super) fn add_chunks(
         &mut self,
         blob: &Digest,
@@ -151,7 +152,8 @@ impl Survey {
         }
     }
 
-    /// The sums of logical bytes, at a Unix second.
+    /// Returns the ref counts and logical bytes by rule, instance and part, stamped with the Unix
+    /// time `at`.
     #[must_use]
     pub fn usage(&self, rules: &Rules, at: u64) -> Usage {
         let row = |name: &str, refs: u64, is_in: &dyn Fn(&Counted) -> bool| UsageRow {
@@ -175,13 +177,13 @@ impl Survey {
         }
     }
 
-    /// The rows of [`Usage::rules`], with deduplicated bytes.
+    /// Returns the same rows as [`Usage::rules`], but with deduplicated bytes.
     #[must_use]
     pub fn deduplicated_rules(&self, rules: &Rules) -> Vec<UsageRow> {
         self.rule_rows(rules, |is_in| sum(self.deduplicated(), is_in))
     }
 
-    /// The totals of all refs.
+    /// Returns the byte totals over all refs.
     #[must_use]
     pub fn census(&self) -> Census {
         Census {
@@ -192,14 +194,15 @@ impl Survey {
         }
     }
 
-    /// Logical bytes of the refs that are kept.
+    /// Returns the logical bytes of the retained refs.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         sum(self.logical(), &Counted::is_kept)
     }
 
-    /// Days after which the deduplicated bytes of the refs that are kept exceed this capacity, if
-    /// as much is pushed as in the last week; none if that is more than ten years.
+    /// Forecasts the number of days until the deduplicated bytes of the retained refs exceed
+    /// `capacity`, if pushes continue at last week's rate. Returns `None` if that is more than ten
+    /// years.
     #[must_use]
     pub fn days_until_full(&self, capacity: u64) -> Option<u32> {
         let mut ends = vec![0_u64; DAYS + 1];
@@ -209,13 +212,14 @@ impl Survey {
                 continue;
             }
             ends[days(blob.until.saturating_sub(self.now))] += weight;
-            // New ones like it come, and each stays as long as this one.
+            // Assume that similar blobs keep arriving, and that each is retained as long as this
+            // one.
             if self.now.saturating_sub(blob.since) < WEEK * DAY {
                 begins[days(blob.until.saturating_sub(blob.since))] += weight / WEEK;
             }
         }
         let mut bytes: u64 = ends.iter().sum();
-        // Bytes that a day brings and that have not gone again by then.
+        // The bytes added per day that have not expired again by the current day of the forecast.
         let mut growth: u64 = begins.iter().sum();
         for day in 0..DAYS {
             if bytes > capacity {
@@ -241,11 +245,12 @@ impl Survey {
         rules: &Rules,
         bytes: impl Fn(&dyn Fn(&Counted) -> bool) -> u64,
     ) -> Vec<UsageRow> {
-        // A rule that keeps nothing has a row too: it may be misspelt.
+        // A rule that retains nothing gets a row too, because it may be misspelt.
         let mut by_rule: BTreeMap<_, _> = (0..rules.rules.len()).map(|rule| (rule, 0)).collect();
         by_rule.extend(self.rule_refs.iter().map(|(rule, refs)| (*rule, *refs)));
         let rows = by_rule.into_iter().map(|(rule, refs)| {
-            // What no rule keeps is what would go.
+            // The "no rule" row only counts blobs that nothing retains, which are the evictable
+            // ones.
             let is_in = |blob: &Counted| match blob.rules == RuleSet::NONE {
                 true => rule == RuleSet::NONE_INDEX,
                 false => rule != RuleSet::NONE_INDEX && blob.rules.has(rule),
@@ -260,7 +265,7 @@ impl Survey {
     }
 }
 
-/// The bytes that the blobs of a set stand for.
+/// Returns the estimated total size of the sampled blobs that satisfy `is_in`.
 fn sum<'a>(
     weighted: impl Iterator<Item = (&'a Counted, u64)>,
     is_in: &dyn Fn(&Counted) -> bool,
@@ -270,7 +275,7 @@ fn sum<'a>(
 }
 
 impl Counted {
-    /// Adds the sets of another ref to the same blob.
+    /// Merges in the rules, parts, instances and times of another ref to the same blob.
     fn merge(&mut self, other: &Self) {
         self.since = self.since.min(other.since);
         self.until = self.until.max(other.until);
@@ -284,14 +289,14 @@ impl Counted {
     }
 }
 
-/// The day, from 0 on, in which so much time ends; at most [`DAYS`].
+/// Returns the zero-based day on which a period of `seconds` ends, capped at [`DAYS`].
 fn days(seconds: u64) -> usize {
     let day = seconds.saturating_sub(1) / DAY;
     usize::try_from(day).map_or(DAYS, |day| day.min(DAYS))
 }
 
 impl Sample {
-    /// The blobs, each with the bytes that it stands for.
+    /// Iterates over the sampled blobs, each with the number of bytes that it represents.
     fn weighted(&self) -> impl Iterator<Item = (&Counted, u64)> {
         let blobs = self.blobs.values();
         blobs.map(|blob| (blob, blob.size << self.zeros))
@@ -311,7 +316,8 @@ impl Sample {
     }
 }
 
-/// Eight bytes of the hash that are not those of its slot, by which a node has many or none.
+/// Returns a blob's sampling key. It uses eight hash bytes that do not determine the slot, because
+/// a node holds either many or none of a slot's blobs.
 #[must_use]
 pub fn key_of(digest: &Digest) -> u64 {
     let mut bytes = [0; 8];

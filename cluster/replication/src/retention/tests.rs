@@ -32,13 +32,13 @@ use crate::{
 
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// Some nodes, of which node 1 leads and runs retention.
+/// A test cluster in which node 1 is the leader and runs retention.
 struct Cluster {
     nodes: TestCluster,
     blobs: Arc<dyn ClusterBlobs>,
     retention: RetentionTask,
     view: watch::Receiver<Arc<View>>,
-    /// Unix second.
+    /// The current Unix time of the test's clock.
     now: Arc<AtomicU64>,
 }
 
@@ -82,7 +82,7 @@ impl Cluster {
         self.view.borrow().clone()
     }
 
-    /// A blob on all of its owners.
+    /// Stores a blob on all of its owners, and returns its digest.
     async fn blob(&self, seed: u64) -> Digest {
         self.store(sample(seed, 100)).await
     }
@@ -96,7 +96,7 @@ impl Cluster {
         digest
     }
 
-    /// Its revision.
+    /// Pushes a ref, and returns its revision.
     async fn push(&self, name: &str, digest: Digest, manifest: Option<Digest>) -> u64 {
         let value = RefValue {
             digest,
@@ -160,7 +160,7 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
     cluster.push("neither", no_target, None).await;
     sleep(SWEEP + REST).await;
     assert_eq!(cluster.refs().await.len(), 6);
-    // All are whole: one message to each owner, and no more.
+    // All refs are complete, so each owner gets exactly one message.
     assert_eq!(cluster.calls(Verb::Lacking), [0, 1, 1]);
     cluster.evict(no_target);
     cluster.evict(no_manifest);
@@ -170,7 +170,7 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
     assert_eq!(cluster.calls(Verb::FindMissing), [0; 3]);
 }
 
-/// Enough for what follows a page.
+/// A wait that is long enough for the pause after a page.
 const REST: Duration = Duration::from_secs(20);
 
 #[tokio::test(start_paused = true)]
@@ -191,7 +191,7 @@ async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
         sleep(SWEEP + REST).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is down");
         cluster.peers.heal();
-        // It has seen an epoch with other owners.
+        // This node has seen an epoch with different owners.
         cluster.peers.set_view(node, ahead.clone());
         sleep(SWEEP + REST).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is ahead");
@@ -227,7 +227,7 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
         ..Faults::default()
     };
     cluster.peers.set(fallback, slow);
-    // Owners have said by now that they lack it, and the fallback replica has not answered.
+    // By now the owners have reported the blob missing, and the fallback replica has not responded.
     sleep(SWEEP + delay / 2).await;
     assert_eq!(cluster.peers.calls(fallback, Verb::Lacking), 1);
     put_bytes(&cluster.stores[&owner], sample(1, 100))
@@ -253,7 +253,7 @@ async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     cluster.push("again", target, None).await;
     let suspects = cluster.retention.suspects();
     let told = [suspect("old", first), suspect("again", again)];
-    // A fetch may be wrong, or the blob be back.
+    // A fetch's report may be wrong, or the blob may have been uploaded again.
     suspects.send(told[0].clone()).await.unwrap();
     sleep(REST).await;
     assert_eq!(cluster.refs().await, ["again", "old"]);
@@ -265,7 +265,7 @@ async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     assert_eq!(cluster.refs().await, ["again"]);
 }
 
-/// Parts of an artifact, each a blob of its own, and the manifest that lists them.
+/// The parts of an artifact, each a separate blob, and the manifest that lists them.
 struct Artifact {
     files: Digest,
     build_tree: Digest,
@@ -296,7 +296,7 @@ impl Cluster {
         assert!(matches!(done, Response::Done { .. }), "{done:?}");
     }
 
-    /// Retention pass that keeps a blob on each of its owners.
+    /// Returns the retention pass that has marked a blob on each of its owners.
     fn passes(&self, blob: Digest) -> Vec<u32> {
         let owners: Vec<_> = self.view().owners(blob).collect();
         let passes = owners.iter().map(|owner| self.stores[owner].pass_of(blob));
@@ -320,7 +320,7 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     cluster
         .settle_rules("[[rule]]\nname = 'main'\nuri = 'main/*'\nkeep = '30d'\nbuild_trees = '7d'")
         .await;
-    // At once, and not at the next sweep.
+    // The pass starts immediately, not at the next sweep.
     sleep(REST).await;
     let retention = cluster.state().retention.clone();
     assert_eq!((retention.pass, retention.covered), (1, retention.changed));
@@ -336,7 +336,7 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     assert_eq!(rows[1].name, "no rule");
     assert_eq!((rows[0].refs, rows[1].refs), (1, 1));
 
-    // A node that does not answer keeps what it kept before.
+    // A node that does not respond keeps its previous marks.
     cluster.now.fetch_add(8 * DAY, Ordering::Relaxed);
     let down_node = cluster.view().owners(kept.files).next().unwrap();
     cluster.peers.set(down_node, down());
@@ -345,13 +345,13 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     assert_eq!(retention.pass, 2);
     let expected = if down_node == NodeId(1) { 2 } else { 1 };
     assert_eq!(retention.reached[&down_node], expected);
-    // The build tree went earlier, from the ref first and then from the marks.
+    // The build tree expired earlier. It was first trimmed from the ref, and then no longer marked.
     let found = cluster.consensus.applied_ref(&key("main/app/1")).unwrap();
     assert_eq!(found.unwrap().without, ArtifactParts::BUILD_TREE);
     assert!(cluster.passes(kept.build_tree).iter().all(|pass| *pass < 2));
     assert!(cluster.passes(kept.files).contains(&2));
 
-    // The rule is over, and no use has been noted.
+    // The rule's period has ended, and the ref has not been used.
     cluster.peers.heal();
     cluster.now.fetch_add(23 * DAY, Ordering::Relaxed);
     cluster.sweep().await;
@@ -378,7 +378,7 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     let owner = view.owners(manifest).next().unwrap();
     let bytes = cluster.stores[&owner].read(manifest).await.unwrap();
     let bytes = collect(bytes).await.unwrap();
-    // A copy that is on its way to its owners.
+    // Place the only copy on a node that has not yet passed it to the owners.
     cluster.evict(manifest);
     let mut fallbacks = view.fallbacks(manifest).into_iter();
     let fallback = fallbacks.find(|id| *id != NodeId(1)).unwrap();
@@ -463,7 +463,7 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
 #[tokio::test(start_paused = true)]
 async fn the_newest_artifacts_are_the_same_after_a_restore() {
     let cluster = Cluster::start(1);
-    // A restore sets refs one by one, in the order of their keys. An artifact has several.
+    // A restore sets refs one by one, in key order. One artifact has several refs.
     for (number, day) in [3, 2, 3, 1].into_iter().enumerate() {
         cluster.now.store(day * DAY, Ordering::Relaxed);
         let blob = cluster.blob(day).await;
@@ -485,7 +485,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
     let mut blobs = Vec::new();
     for number in 0..count {
         let blob = cluster.blob(number as u64).await;
-        // Their names say nothing about their age.
+        // The order of the names is unrelated to the order of the pushes.
         let name = format!("p/a/{:06}", number * 7_919 % count);
         cluster.push(&name, blob, None).await;
         blobs.push(blob);
@@ -504,7 +504,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
 }
 
 impl Cluster {
-    /// Waits for the next sweep and its rests.
+    /// Waits for the next sweep, including its pauses.
     async fn sweep(&self) {
         sleep(SWEEP + REST).await;
     }
@@ -538,7 +538,7 @@ mod long {
             sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(cluster.refs().await, kept.into_iter().collect::<Vec<_>>());
-        // Each page was followed by a rest.
+        // Each page was followed by a pause.
         assert!(begun.elapsed() >= 2 * SWEEP + Duration::from_secs(2));
     }
 }

@@ -1,5 +1,5 @@
-//! Main loop of retention: sweeps through the refs, or looks at those that fetches reported,
-//! then rests.
+//! The main retention loop, which sweeps through the refs or checks those that fetches have
+//! reported, and pauses after each step.
 
 use std::{
     collections::BTreeMap,
@@ -28,15 +28,17 @@ use super::{
     source::RulesSource,
 };
 
-/// Of pages. One that took more than a second has waited for a node that does not respond.
+/// Duty cycle for the pause after each page of refs. The pause is capped, because a page that took
+/// more than a second was waiting for an unresponsive node.
 const PAGES: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(10)).at_least(Duration::from_secs(1));
-/// Wait before a pass is tried again that failed.
+/// Delay before a failed retention pass is retried.
 const RETRY: Duration = Duration::from_secs(60);
-/// Refs in one proposal: with the longest keys 2 MiB, half of what one may carry.
+/// Maximum number of refs in one proposal. With the longest keys that is 2 MiB, half of the
+/// proposal limit.
 const REF_BATCH_SIZE: usize = 128;
 
-// Reasons of removals, for people.
+// The reasons for removing a ref, as shown to operators.
 const OVER: &str = "it expired, as set by the client that pushed it or by a rule for the index";
 const EVICTED: &str =
     "one of its blobs was evicted to free space: no rule kept it, and it was least recently used";
@@ -51,20 +53,21 @@ pub(super) struct Worker {
     rules: RulesSource,
     clock: MajorityClock,
     interval: Duration,
-    /// Refs that fetches reported.
+    /// Queue of the refs that fetches have reported as incomplete.
     suspected: mpsc::Receiver<Suspect>,
-    /// Number of refs removed since the start.
+    /// Number of refs removed since this node started.
     removed: Arc<AtomicU64>,
-    /// The last ref that the current sweep has checked; none between sweeps.
+    /// The last ref that the current sweep has checked, or `None` between sweeps.
     reached: Option<RefKey>,
-    /// The retention pass that the current sweep is, if it is one.
+    /// The retention pass in progress, if the current sweep is one.
     pass: Option<Pass>,
-    /// Last change of the rules for which a pass was begun here.
+    /// The latest change of the rules for which this node has started a pass.
     answered: u64,
     sweep_at: Instant,
 }
 
-/// Waits for a change of the rules after this one for which no pass has ended; returns it.
+/// Waits for a change of the rules that is newer than `last` and that no finished pass covers, and
+/// returns its number.
 async fn rules_changed(mut state: watch::Receiver<Arc<ClusterState>>, last: u64) -> u64 {
     let is_new = |state: &Arc<ClusterState>| {
         let retention = &state.retention;
@@ -73,7 +76,7 @@ async fn rules_changed(mut state: watch::Receiver<Arc<ClusterState>>, last: u64)
     if let Ok(state) = state.wait_for(is_new).await {
         return state.retention.changed;
     }
-    // The node stops.
+    // The node is stopping.
     std::future::pending().await
 }
 
@@ -134,24 +137,26 @@ impl Worker {
         while self.sweep().await.is_ok() && self.reached.is_some() {}
     }
 
-    /// Begins a sweep at the first ref.
+    /// Schedules an immediate sweep that starts at the first ref.
     fn begin(&mut self) {
         self.reached = None;
         self.pass = None;
         self.sweep_at = Instant::now();
     }
 
-    /// Ends a sweep; the next begins after this time.
+    /// Ends the current sweep, and schedules the next one after `wait`.
     fn end(&mut self, wait: Duration) {
         self.begin();
         self.sweep_at += wait;
     }
 
-    /// Goes on with the sweep, if this node leads.
+    /// Processes the next page of the sweep if this node is the leader, and otherwise reschedules
+    /// it.
     async fn sweep(&mut self) -> Result<(), Error> {
         let roles = self.consensus.roles();
         if roles.leader != Some(self.me) {
-            // It may lead before the pass has ended elsewhere.
+            // Check again soon if a pass is due, because this node may become the leader before it
+            // ends.
             let is_pass_due = self
                 .state
                 .borrow()
@@ -164,8 +169,8 @@ impl Worker {
         advanced.inspect_err(|_| self.end(self.interval.min(RETRY)))
     }
 
-    /// Takes the next page. Begins a retention pass that is due before the first page, and ends
-    /// it after the last.
+    /// Processes the next page of refs. If a retention pass is due, starts it before the first page
+    /// and ends it after the last.
     async fn advance(&mut self, voters: &[NodeId]) -> Result<(), Error> {
         let now = self.clock.now(voters).await?;
         if self.reached.is_none() {
@@ -185,7 +190,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Takes a page; `false` if it was the last.
+    /// Processes one page of refs. Returns `false` if it was the last.
     async fn take_page(&mut self, now: u64) -> Result<bool, Error> {
         let page = self
             .consensus
@@ -230,7 +235,7 @@ impl Worker {
         Ok(self.reached.is_some())
     }
 
-    /// Ends a retention pass. From then on what it has not marked may be evicted.
+    /// Ends a retention pass, after which the blobs that it did not mark may be evicted.
     async fn end_pass(&self, pass: &Pass, now: u64) {
         if pass.is_outdated(&self.state.borrow()) {
             return;
@@ -241,10 +246,10 @@ impl Worker {
         }
     }
 
-    /// Deals with those of the refs that have lost a blob for certain.
+    /// Checks suspect refs, and removes or reports those that have certainly lost a blob.
     async fn check(&self, suspects: Vec<Suspect>) -> Result<(), Error> {
         let state = self.state.borrow().clone();
-        // A map: many fetches may have reported the same ref.
+        // Use a map, because many fetches may have reported the same ref.
         let mut refs = BTreeMap::new();
         for Suspect {
             key,
@@ -253,7 +258,8 @@ impl Worker {
         } in suspects
         {
             let found = self.consensus.applied_ref(&key)?;
-            // Whether the bucket has the blob is the archive's to find out.
+            // Archived refs are skipped, because only the archive can tell whether the bucket has
+            // the blob.
             if let Some(found) =
                 found.filter(|it| it.revision == revision && !state.is_archived(it))
             {
@@ -272,11 +278,12 @@ impl Worker {
         self.settle_lost(lost.collect()).await
     }
 
-    /// Reports the pinned ones of refs with a lost blob as damaged, and removes the others.
+    /// Handles refs that have lost a blob: reports the pinned ones as damaged, and removes the
+    /// others.
     async fn settle_lost(&self, refs: Vec<(RefKey, Ref, Digest)>) -> Result<(), Error> {
         let now = match refs.iter().any(|(_, found, _)| found.has_pins()) {
             true => self.clock.now(&self.consensus.roles().voters).await?,
-            // Spares every ref that gains a pin meanwhile.
+            // With time 0, any ref that is pinned in the meantime is exempt from removal.
             false => 0,
         };
         let rules = self.rules.rules();
@@ -294,7 +301,7 @@ impl Worker {
         report_damage(&*self.consensus, damaged).await
     }
 
-    /// Removes refs, unless they are pinned at a Unix second.
+    /// Removes refs, except those that are pinned at the Unix time `now`.
     async fn remove_refs(&self, refs: Vec<(RefKey, u64)>, why: &str, now: u64) {
         for refs in refs.chunks(REF_BATCH_SIZE) {
             let command = self.state.borrow().removal(refs.to_vec(), why, Some(now));
@@ -304,13 +311,14 @@ impl Worker {
                     self.removed.fetch_add(count, Ordering::Relaxed);
                     tracing::info!(count, why, "refs garbage-collected");
                 }
-                // They are found again.
+                // The next sweep finds these refs again.
                 outcome => return tracing::debug!(?outcome, "refs not garbage-collected"),
             }
         }
     }
 
-    /// Has refs go without parts of their artifacts, before the blobs of these may go.
+    /// Removes `parts` from the artifacts of `refs`. This must happen before the blobs of those
+    /// parts may be evicted.
     async fn trim(
         &self,
         refs: Vec<(RefKey, u64)>,

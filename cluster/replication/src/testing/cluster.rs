@@ -1,4 +1,4 @@
-//! The cluster of in-process tests: stores and consensus in memory, below the layers of production.
+//! A cluster for in-process tests, with in-memory stores and consensus below the production layers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,28 +21,29 @@ use crate::{
 
 type Views = BTreeMap<NodeId, watch::Receiver<Arc<View>>>;
 
-/// Nodes 1, 2, …, of which the first leads. Fixtures add what their tests are about.
+/// A test cluster whose nodes are numbered from 1, with node 1 as the leader. Test fixtures add the
+/// parts that they test.
 pub struct TestCluster {
     pub consensus: Arc<MemoryConsensus>,
     pub stores: BTreeMap<NodeId, MemoryStore>,
     pub peers: FaultyPeers,
-    /// A node without one follows the consensus.
+    /// The views of individual nodes. A node without an entry derives its view from the consensus.
     views: Views,
 }
 
-/// The layers of one node, as a real node assembles them.
+/// The layers of one test node, assembled as in a real node.
 #[derive(Clone)]
 pub struct TestNode {
-    /// What clients, retention and operators use.
+    /// The top layer, which clients, retention and operators use.
     pub blobs: Chunked,
-    /// The layer below, for tests of replication itself.
+    /// The replication layer below `blobs`, for tests of replication itself.
     pub replicated: Replicated,
     pub action_cache: ActionCache,
     pub view: watch::Receiver<Arc<View>>,
 }
 
 impl TestCluster {
-    /// Active members, each in a zone of its own.
+    /// Creates a cluster of `nodes` active members, each in its own zone.
     #[must_use]
     pub fn new(nodes: u64, settings: Settings) -> Self {
         let members = (1..=nodes).map(|number| (NodeId(number), member(number)));
@@ -50,7 +51,7 @@ impl TestCluster {
         Self::on(consensus.expect("the settings are valid"), nodes)
     }
 
-    /// Nodes that need not be members.
+    /// Creates `nodes` nodes on an existing consensus. They need not be members.
     #[must_use]
     pub fn on(consensus: MemoryConsensus, nodes: u64) -> Self {
         let first = view::watch(NodeId(1), consensus.state());
@@ -61,7 +62,7 @@ impl TestCluster {
         )
     }
 
-    /// Nodes whose views the test changes itself.
+    /// Creates one node for each entry of `views`, which the test updates itself.
     #[must_use]
     pub fn with_views(
         consensus: MemoryConsensus,
@@ -135,7 +136,7 @@ impl TestCluster {
         }
     }
 
-    /// The nodes that have a copy of a blob.
+    /// Returns the nodes that have a copy of a blob.
     #[must_use]
     pub fn holders(&self, blob: Digest) -> Vec<NodeId> {
         let holding = self

@@ -1,4 +1,4 @@
-//! Test doubles: a cluster in memory ([`TestCluster`]), whose nodes fail as a test scripts it
+//! Test doubles: an in-memory cluster ([`TestCluster`]), and peers with scripted faults
 //! ([`FaultyPeers`]).
 
 mod cluster;
@@ -15,7 +15,7 @@ pub use self::{
 };
 use crate::action_cache::ActionCache;
 
-/// The action cache of a node that is alone.
+/// Creates the action cache of a single-node cluster.
 #[must_use]
 pub fn action_cache(store: &MemoryStore, consensus: &dyn Consensus) -> ActionCache {
     let me = NodeId(1);

@@ -1,4 +1,4 @@
-//! Test double of [`Peers`] in one process, with faults on demand.
+//! An in-process test double of [`Peers`], with fault injection.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,33 +29,32 @@ use crate::peer::{
     deadline::{LOOKUP_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
 };
 
-/// Faults of a node. All of them hold at once.
+/// The faults injected into one node. They all apply simultaneously.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Faults {
-    /// Rejects every call at once.
+    /// The node rejects every call immediately.
     pub down: bool,
-    /// Never answers.
+    /// The node never responds.
     pub silent: bool,
-    /// Answers late.
+    /// Delay added to each response of the node.
     pub delay: Duration,
-    /// Makes callers that bring or want blobs wait so long; reports are answered at
-    /// once.
+    /// Additional delay of every call except status reports, as on a busy node.
     pub busy: Duration,
-    /// Takes or gives each buffer late.
+    /// Delay before the node accepts or returns each buffer of a stream.
     pub buffer_delay: Duration,
-    /// Breaks a stream, in either direction, after that many bytes.
+    /// Number of bytes after which a stream breaks, in either direction.
     pub breaks_after: Option<u64>,
-    /// Ends a read after that many bytes as if that were all.
+    /// Number of bytes after which a read ends early, without an error.
     pub ends_after: Option<u64>,
-    /// Finds its copy damaged when it is read.
+    /// The node reports its copy as damaged whenever it is read.
     pub corrupt: bool,
-    /// Does what is asked and loses the answer.
+    /// The node executes each request, but the response is lost.
     pub loses_answers: bool,
-    /// Reports this Unix second as its time.
+    /// The Unix time that the node reports as its clock.
     pub clock: u64,
 }
 
-/// Calls between nodes, by name, so that tests can count them.
+/// The kinds of calls between nodes, which tests can count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verb {
     FindMissing,
@@ -76,7 +75,7 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// The deadline that a real peer's client keeps.
+    /// Returns the deadline that the real peer client applies to this kind of call.
     fn deadline(self) -> Duration {
         match self {
             Self::FindMissing | Self::Get | Self::GetBatch | Self::Put | Self::PutBatch => {
@@ -94,8 +93,8 @@ impl Verb {
     }
 }
 
-/// Direct access to the stores of other nodes, each behind its epoch fence. Clones share
-/// everything.
+/// Peers that access other nodes' stores directly, each behind its epoch fence. Clones share all
+/// state.
 #[derive(Clone)]
 pub struct FaultyPeers {
     stores: Arc<BTreeMap<NodeId, Arc<dyn Inventory>>>,
@@ -113,7 +112,7 @@ struct State {
 }
 
 impl FaultyPeers {
-    /// Peers without faults, with these stores, all of which see this view.
+    /// Creates fault-free peers with the given stores, all of which use `view`.
     #[must_use]
     pub fn new(stores: &BTreeMap<NodeId, MemoryStore>, view: &watch::Receiver<Arc<View>>) -> Self {
         let shared = |(id, store): (&NodeId, &MemoryStore)| {
@@ -122,7 +121,7 @@ impl FaultyPeers {
         Self::over(stores.iter().map(shared).collect(), view)
     }
 
-    /// As [`Self::new`], with any stores.
+    /// Like [`Self::new`], but accepts any store implementation.
     #[must_use]
     pub fn over(
         stores: BTreeMap<NodeId, Arc<dyn Inventory>>,
@@ -138,27 +137,27 @@ impl FaultyPeers {
         }
     }
 
-    /// Replaces a node's faults; streams under way have them from now on.
+    /// Replaces a node's faults. The change also affects streams in progress.
     pub fn set(&self, node: NodeId, faults: Faults) {
         self.state.lock().faults.insert(node, faults);
     }
 
-    /// Gives a node a view of its own.
+    /// Gives a node its own view.
     pub fn set_view(&self, node: NodeId, view: watch::Receiver<Arc<View>>) {
         self.state.lock().views.insert(node, view);
     }
 
-    /// Sets the channel on which a node's repair learns what others hold for it.
+    /// Sets the channel on which a node's repair receives the blobs that others offer it.
     pub fn set_offers(&self, node: NodeId, offers: mpsc::Sender<Digest>) {
         self.state.lock().offers.insert(node, offers);
     }
 
-    /// Heals every node.
+    /// Clears the faults of every node.
     pub fn heal(&self) {
         self.state.lock().faults.clear();
     }
 
-    /// Number of calls of a verb to a node since the start or the last
+    /// Returns the number of `verb` calls to `node` since creation or the last
     /// [`Self::reset_calls`].
     #[must_use]
     pub fn calls(&self, node: NodeId, verb: Verb) -> u64 {
@@ -170,8 +169,8 @@ impl FaultyPeers {
             .unwrap_or(0)
     }
 
-    /// Bytes of summaries, lists and offers between nodes, as encoded, since the
-    /// start or the last [`Self::reset_calls`].
+    /// Returns the encoded size of all summaries, lists and offers since creation or the last
+    /// [`Self::reset_calls`].
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
         self.state.lock().repair_bytes
@@ -216,7 +215,7 @@ impl FaultyPeers {
         }
     }
 
-    /// Applies the faults to one step of a call, which takes so long besides.
+    /// Applies the node's faults to one step of a call, and additionally sleeps for `wait`.
     async fn suffer(&self, node: NodeId, verb: Verb, wait: Duration) -> Result<(), Error> {
         let step = async {
             tokio::time::sleep(self.faults(node).delay + wait).await;
@@ -249,7 +248,7 @@ fn unreachable_node(node: NodeId, cause: &str) -> Error {
     Error::Unreachable { node, cause }
 }
 
-/// The store of a node under an epoch.
+/// A node's store for requests under one epoch, with that node's faults applied.
 struct FaultyStore {
     peers: FaultyPeers,
     node: NodeId,
@@ -482,7 +481,7 @@ impl Peers for FaultyPeers {
     }
 }
 
-/// Reads with the faults of their node.
+/// Helpers that apply a node's faults to reads.
 impl FaultyPeers {
     fn batch<T>(
         &self,
@@ -570,7 +569,7 @@ impl Upload for FaultyUpload {
     }
 }
 
-/// Bytes of a list of blobs on the network.
+/// Returns the encoded size of a list of blobs.
 fn held_bytes(blobs: &[Held]) -> usize {
     pack_held(blobs).map_or(0, |held| held.blobs.len() + held.passes.len())
 }

@@ -1,4 +1,4 @@
-//! The blob that names the chunks to erase: their hashes of 32 bytes, ascending.
+//! The erasure list: a blob that contains the sorted 32-byte hashes of the chunks to erase.
 //!
 //! It is stored whole, in the shared namespace.
 
@@ -11,19 +11,22 @@ use weir_core::{
 
 use crate::{chunking::lists::compute, gateway::Replicated};
 
-/// Most hashes in a list: 64 MiB, for about 512 GiB of chunks.
+/// Maximum number of hashes in an erasure list. They take 64 MiB, and cover about 512 GiB of
+/// chunks.
 pub const MAX_HASHES: usize = 2 << 20;
 
-/// Lease of a list. It outlasts many renewals, whatever the cluster's `lease` setting is.
+/// Lease of an erasure list. It spans many renewal intervals, regardless of the cluster's `lease`
+/// setting.
 pub const LEASE: Lease = Lease::of(60 * 60);
 
-/// The hashes of a list.
+/// Decodes an erasure list into its hashes.
 #[must_use]
 pub fn decode(list: &[u8]) -> BTreeSet<[u8; 32]> {
     list.as_chunks().0.iter().copied().collect()
 }
 
-/// Stores a list of these hashes and those of an earlier list.
+/// Stores an erasure list that contains `hashes` and the hashes of the `earlier` list, and returns
+/// its digest.
 pub(super) async fn store(
     blobs: &Replicated,
     hashes: &BTreeSet<[u8; 32]>,

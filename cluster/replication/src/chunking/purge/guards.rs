@@ -1,4 +1,4 @@
-//! Checks that uploads and pushes of chunked blobs make against the purges.
+//! Checks uploads and pushes of chunked blobs against the active purges.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,13 +7,14 @@ use weir_core::{Digest, Error, blob::ClusterBlobs, types::error::QuorumError};
 use crate::chunking::Chunked;
 
 impl Chunked {
-    /// Sets the chunks that the stores are erasing, and so discard.
+    /// Sets the hashes of the chunks that the stores are erasing, and therefore discard on upload.
     pub fn set_erased_chunks(&self, hashes: Arc<BTreeSet<[u8; 32]>>) {
         *self.shared.erased.lock() = hashes;
     }
 
-    /// The first of these blobs that is a chunk which is being erased, or else the first purged blob
-    /// that one of them has as a chunk. Either is a miss, although its uploads succeed.
+    /// Returns the first of `blobs` that is a chunk being erased, or else the first purged blob
+    /// that one of them contains as a chunk. In both cases the blob is a miss, although uploading
+    /// it succeeds.
     pub async fn purged_chunk_of(&self, blobs: &[Digest]) -> Result<Option<Digest>, Error> {
         if self.state.borrow().blob_purges.is_empty() {
             return Ok(None);
@@ -32,13 +33,14 @@ impl Chunked {
         self.state.borrow().blob_purges.contains(&blob.hash)
     }
 
-    /// `true` while large uploads must be stored whole.
+    /// Returns `true` while a purge has suspended chunking, so that large uploads must be stored
+    /// whole.
     pub(in crate::chunking) fn is_suspended(&self) -> bool {
         self.state.borrow().blob_purges.suspends_chunking()
     }
 
-    /// The number of the latest purge, or an error that clients retry if a purge may erase the
-    /// chunks of an upload: chunking is suspended, or there was a purge after number `since`.
+    /// Returns the number of the latest purge. Fails with a retryable error if a purge may erase an
+    /// upload's chunks, because chunking is suspended or there was a purge after number `since`.
     ///
     /// A commit calls this before it checks its chunks, and again after it has stored its record.
     /// If both calls succeed, any later search for chunks finds the record.

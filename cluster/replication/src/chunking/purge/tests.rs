@@ -1,5 +1,5 @@
-//! Protects: a purge erases exactly the chunks that no other blob uses, and no upload is
-//! acknowledged with such a chunk.
+//! Tests that a purge erases exactly the chunks that no other blob uses, and that no upload with
+//! such a chunk is acknowledged.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -51,7 +51,7 @@ async fn survey_of(network: &Network, blobs: &[Digest]) -> Result<ChunkSurvey, E
     .await
 }
 
-/// The letters whose chunks are erased.
+/// Returns the letters whose chunks the survey would erase.
 fn letters(survey: &ChunkSurvey, function: DigestFunction) -> String {
     let is_erased = |it: &char| survey.erased.contains(&function.hash(&[*it as u8]));
     ('a'..='z').filter(is_erased).collect()
@@ -145,7 +145,8 @@ async fn a_list_includes_the_earlier_one() {
     assert_eq!(erasure_list::decode(&bytes), [[1; 32], [2; 32]].into());
 }
 
-/// A gateway that chunks all it can, and a function that applies a command to its state.
+/// Returns a gateway that chunks every eligible blob, and a function that applies a command to its
+/// state.
 fn gateway(network: &Network) -> (Chunked, impl Fn(Command)) {
     let (sender, receiver) = watch::channel(Arc::new(ClusterState {
         cluster: Some(ClusterId(1)),

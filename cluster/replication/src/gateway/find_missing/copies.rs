@@ -1,7 +1,7 @@
-//! Presence of blobs for readers: one copy is enough.
+//! Presence checks for readers, which only need one copy of each blob.
 //!
-//! Owners are asked as for FindMissingBlobs, so all their leases are renewed. But a
-//! node that is dead or silent is not waited for once every blob has been seen.
+//! The owners are queried as for `FindMissingBlobs`, so all their leases are renewed. But once
+//! every blob has been seen, the search does not wait for dead or unresponsive nodes.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use weir_core::{
 
 use super::{GatewayState, Goal, MESSAGE_DIGESTS, Search, find_slice};
 
-/// The result if nobody could be asked. Reads may still work: unlike leases, they need
-/// neither a current epoch nor a writable disk.
+/// Returns the result for a failed search, in which every blob is unseen. Reads may still work:
+/// unlike lease renewals, they need neither a current epoch nor a writable disk.
 fn unknown(digests: &[Digest]) -> Copies {
     Copies::lacking((0..).take(digests.len()).collect())
 }
@@ -41,9 +41,10 @@ pub(in crate::gateway) async fn find_copies(
 }
 
 impl Search<'_> {
-    /// `true` if only dead nodes are left to respond, or if every blob has been seen and
-    /// the other nodes have had their time. Later any owner's response will do, since the blob can still
-    /// be looked for by a read; but not silence, or a busy cluster would read whole closures.
+    /// Returns `true` if the search can stop: only dead nodes are pending, or every blob has been
+    /// seen and the hedge delay has passed. After the straggler timeout, a response from any owner
+    /// is enough, since a read can still look for the blob. At least one response is required, or a
+    /// busy cluster would read whole closures.
     pub(super) fn has_enough_for_a_read(&self, hedged: bool, is_late: bool) -> bool {
         let mut open = self.messages.iter().filter(|message| message.open);
         open.all(|message| message.to_dead)

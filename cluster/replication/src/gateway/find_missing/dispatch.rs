@@ -1,4 +1,5 @@
-//! When the messages of a search are sent: at once, on demand, or later as lease renewals.
+//! Decides when the messages of a search are sent: immediately, on demand, or later as lease
+//! renewals.
 
 use std::{mem, sync::Arc};
 
@@ -10,13 +11,13 @@ use super::Search;
 impl Search<'_> {
     /// Sends the messages that could decide every digest, and defers the others.
     pub(super) fn send_first(&mut self) {
-        // Retention marks go to every owner at once.
+        // Retention marks, and searches that involve a dead node, go to every owner immediately.
         if self.lease.pass > 0 || self.messages.iter().any(|message| message.to_dead) {
             (0..self.messages.len()).for_each(|number| self.send(number));
             return;
         }
         let (view, messages) = (self.view, &self.messages);
-        // The first messages are in the order of their nodes.
+        // The initial messages are sorted by node id.
         let number_of = |node| messages.partition_point(|message| message.node < node);
         let mut best_case: Vec<_> = self.tallies.iter().map(|tally| tally.quorum).collect();
         let nodes = messages.iter().map(|message| message.node).collect();
@@ -41,7 +42,7 @@ impl Search<'_> {
         }
     }
 
-    /// Makes later searches avoid the peers that have not responded yet.
+    /// Records the peers that have not responded yet as slow, so that later searches avoid them.
     pub(super) fn note_late_nodes(&self) {
         for (number, message) in self.messages.iter().enumerate() {
             if message.open && message.node != self.gateway.me && !self.deferred.contains(&number) {

@@ -58,7 +58,7 @@ async fn what_owners_cannot_take_goes_to_fallbacks_in_one_message_each() {
         network.held_by(digest, 3).await;
     }
     for id in [4, 5] {
-        // Its own, and once for each owner that was down.
+        // A node gets its own batch, and one more for each owner that was down.
         assert!(network.peers.calls(node(id), Verb::PutBatch) <= 5);
     }
     let read = network.gateway(4).get_batch(&digests(&batch)).await;
@@ -135,7 +135,7 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
     for (answer, digest) in read[..60].iter().zip(&wanted) {
         assert_eq!(Digest::of(answer.as_ref().unwrap()), *digest);
     }
-    // Not every owner could be asked: absence is not proven.
+    // Not every owner could be queried, so absence is not proven.
     assert!(
         matches!(read[60], Err(Error::NoQuorum(_))),
         "{:?}",
@@ -152,7 +152,7 @@ async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
             ..Faults::default()
         };
         busy.iter().for_each(|id| network.fault(node(*id), faults));
-        // More than may be under way to one node.
+        // Send more bytes than may be in flight to one node.
         let batch = blobs(0, 1, 1 << 20);
         let burst = (0..100).map(|_| network.gateway(1).put_batch(batch.clone()));
         let since = tokio::time::Instant::now();

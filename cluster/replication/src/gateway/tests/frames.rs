@@ -1,4 +1,4 @@
-//! Reads of stored frames follow the rules of plain reads.
+//! Tests that reads of stored frames follow the same rules as plain reads.
 
 use futures::TryStreamExt;
 use weir_core::{
@@ -13,7 +13,7 @@ use crate::testing::Faults;
 
 const LEN: usize = 3 * FRAME_BYTES + 5_000;
 
-/// A compressed blob on nodes 2 and 3. Node 1 reads from 2 first.
+/// Stores a compressed blob on nodes 2 and 3. Node 1 reads from node 2 first.
 async fn remote_blob() -> (Network, Digest, Vec<Frame>) {
     let (network, bytes) = (Network::new(&["a", "a", "b"]), compressible(1, LEN));
     put_compressed(&network.stores[&node(3)], &bytes).await;

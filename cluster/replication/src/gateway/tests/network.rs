@@ -1,4 +1,4 @@
-//! Test network: gateways and stores of some nodes in one process.
+//! A test network with the gateways and stores of several nodes in one process.
 
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
@@ -34,12 +34,12 @@ impl Deref for Network {
 }
 
 impl Network {
-    /// One node for each zone given, R = 3, W = 2.
+    /// Creates one node for each entry of `zones`, with three replicas and a write quorum of two.
     pub(crate) fn new(zones: &[&str]) -> Self {
         Self::with(zones, zones.len(), 3, 2)
     }
 
-    /// Nodes of which only the first `placed` take part in the first epoch.
+    /// Creates a network in which only the first `placed` nodes are owners in the first epoch.
     pub(crate) fn with(zones: &[&str], placed: usize, replicas: u32, write_quorum: u32) -> Self {
         let mut state = ClusterState::clone(&state_of(zones, replicas, write_quorum));
         state.epochs[0]
@@ -77,14 +77,14 @@ impl Network {
         self.peers.set(node, faults);
     }
 
-    /// Shows the agreed state to one node.
+    /// Updates one node's view to the given cluster state.
     pub(crate) fn show(&self, id: u64, state: &Arc<ClusterState>) {
         self.views[&node(id)].send_modify(|view| {
             *view = Arc::new(View::from_state(node(id), state, Some(view)));
         });
     }
 
-    /// Waits until so many nodes hold a blob.
+    /// Waits until at least `count` nodes hold a blob.
     pub(crate) async fn held_by(&self, digest: Digest, count: usize) {
         while self.holders(digest).len() < count {
             tokio::task::yield_now().await;
@@ -92,7 +92,7 @@ impl Network {
         }
     }
 
-    /// Owners of a blob other than the gateway, node 1.
+    /// Returns the owners of a blob other than node 1, which is the gateway.
     pub(crate) fn other_owners(&self, digest: Digest) -> Vec<NodeId> {
         let view = self.view();
         view.owners(digest)

@@ -11,7 +11,7 @@ use weir_state::testing::states::{epoch_of, node};
 use super::network::Network;
 use crate::testing::{Faults, Verb};
 
-/// Blob number `i` is on the owners whose bit is set in `i % 8`.
+/// Stores `count` blobs, placing blob `i` on the owners whose bit is set in `i % 8`.
 async fn scatter(network: &Network, count: u64) -> Vec<Digest> {
     let mut digests = Vec::new();
     for seed in 0..count {
@@ -70,7 +70,7 @@ async fn an_owner_that_is_away_stalls_no_answer_for_long() {
         );
         let gateway = network.gateway(1);
         let mut missing = Vec::new();
-        // It may only be busy, until it does not even say how it is.
+        // The node is assumed to be busy until it also fails a probe.
         let began = Instant::now();
         for (after, limit) in [(0, 2_000), (6, 1_000)] {
             tokio::time::sleep_until(began + Duration::from_secs(after)).await;
@@ -79,7 +79,7 @@ async fn an_owner_that_is_away_stalls_no_answer_for_long() {
             let took = since.elapsed().as_millis();
             assert!(took <= limit, "{took} ms");
         }
-        // Only what both others have is confirmed by two.
+        // Only blobs that both other nodes hold are confirmed by a quorum.
         for (index, digest) in (0..).zip(&digests) {
             let held = network.holders(*digest);
             let confirmed = held.contains(&node(1)) && held.contains(&node(3));
@@ -171,8 +171,8 @@ async fn an_old_epoch_is_asked_again_under_the_new_one() {
     assert_eq!(missing.unwrap(), expected(16));
 }
 
-/// As when a drain and a join follow each other: the gateway hears of them one by
-/// one, and it has to wait for the last.
+/// When a drain and a join follow each other, the gateway learns of their epochs one at a time and
+/// must wait for the last.
 #[tokio::test(start_paused = true)]
 async fn epochs_in_a_row_cost_no_answer() {
     let network = Network::new(&["a", "b", "c"]);
@@ -194,7 +194,7 @@ async fn epochs_in_a_row_cost_no_answer() {
     assert_eq!(missing.unwrap(), expected(16));
 }
 
-/// Its disk hangs, but it responds to probes, so it never counts as dead.
+/// Delay that simulates a hung disk. The node still responds to probes, so it never counts as dead.
 const HUNG_DISK: Duration = Duration::from_secs(3_600);
 
 fn hang_disk(network: &Network, id: u64) {
@@ -259,7 +259,7 @@ async fn the_write_probe_fails_as_an_upload_would() {
     assert!(matches!(probe().await, Err(Error::Exhausted(_))));
 }
 
-/// FindMissing calls to nodes 2 and 3 since the last look.
+/// Returns the number of `FindMissing` calls to nodes 2 and 3 since this function was last called.
 fn lookups(network: &Network) -> [u64; 2] {
     let calls = [2, 3].map(|id| network.peers.calls(node(id), Verb::FindMissing));
     network.peers.reset_calls();

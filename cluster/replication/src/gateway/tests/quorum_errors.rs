@@ -1,4 +1,4 @@
-//! Write quorum failures with a dead owner beside full or slow ones.
+//! Tests of write quorum failures in which one owner is dead and others are full or slow.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn a_straggler_is_kept_if_another_owner_fails_during_its_last_chance() {
         buffer_delay: Duration::from_secs(1),
         ..Faults::default()
     };
-    // With the buffer that puts the slow one too far behind.
+    // The owner fails on the same buffer that puts the slow one too far behind.
     let breaking = Faults {
         buffer_delay: Duration::from_millis(10),
         breaks_after: Some(4 << 20),

@@ -23,7 +23,7 @@ async fn read(gateway: &Replicated, digest: Digest) -> Result<Bytes, Error> {
     collect(gateway.get(digest, ByteRange::ALL).await?).await
 }
 
-/// Three nodes, a blob on 2 and 3, read through 1.
+/// Creates three nodes with a blob on nodes 2 and 3, to be read through node 1.
 async fn away(len: usize) -> (Network, Digest, Bytes) {
     let network = Network::new(&["a", "a", "b"]);
     let bytes = sample(1, len);
@@ -109,7 +109,7 @@ async fn a_replica_that_dies_between_buffers_is_not_noticed() {
     network.down(node(2));
     let rest = collect(stream).await.unwrap();
     assert!([first, rest].concat() == bytes);
-    // With the last replica gone too the stream says so, and ends.
+    // When the last replica also fails, the stream returns an error and ends.
     network.peers.heal();
     let mut stream = network
         .gateway(1)
@@ -141,7 +141,7 @@ async fn silence_starts_the_next_candidate_soon() {
         "{:?}",
         since.elapsed()
     );
-    // The slower of two that answer loses, and its stream is dropped.
+    // Of two nodes that respond, the slower one loses and its stream is dropped.
     let delay = Duration::from_millis(400);
     network.fault(
         node(2),
@@ -165,7 +165,7 @@ async fn not_found_is_said_only_when_it_is_true() {
     let error = read(gateway, digest).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
     assert!(error.to_string().contains(&owner.to_string()), "{error}");
-    // One fallback replica away proves nothing less; two might hold it between them.
+    // Absence is still certain with one fallback replica down, but two could hold a write quorum.
     network.peers.heal();
     let fallbacks = network.view().fallbacks(digest);
     let away: Vec<_> = fallbacks.into_iter().filter(|id| *id != node(1)).collect();
@@ -181,7 +181,8 @@ async fn a_blob_whose_owner_left_for_good_may_be_at_a_fallback_that_is_away() {
     without.members.remove(&node(6));
     network.show(1, &Arc::new(without));
     let view = network.gateway(1).view();
-    // Its write quorum was node 6 and a fallback replica, its other owners were down.
+    // The blob's write quorum was node 6 and a fallback replica, because its other owners were
+    // down.
     let (bytes, fallback) = (0..)
         .map(|seed| sample(seed, 100))
         .find_map(|bytes| {
@@ -233,7 +234,7 @@ async fn what_has_not_moved_yet_is_read_from_former_owners() {
     for digest in &digests {
         network.held_by(*digest, 3).await;
     }
-    // All owners change at once.
+    // All owners change in one epoch.
     network.show(5, &epoch_of(&network.state, &[4, 5, 6]));
     let gateway = network.gateway(5);
     for digest in &digests {
@@ -241,7 +242,7 @@ async fn what_has_not_moved_yet_is_read_from_former_owners() {
     }
     let read = gateway.get_batch(&digests).await;
     assert!(read.iter().all(Result::is_ok));
-    // Present is for current owners to say.
+    // Only the current owners can confirm that a blob is present.
     let missing = gateway
         .find_missing(&digests, weir_core::blob::Lease::SHORT)
         .await
@@ -268,7 +269,7 @@ async fn a_damaged_copy_is_passed_over_and_noted() {
     let batch = network.gateway(1).get_batch(&[digest]).await;
     assert!(*batch[0].as_ref().unwrap() == bytes);
     assert!(network.gateway(1).take_lacking().is_none(), "taken once");
-    // A damaged copy is no proof of absence.
+    // A damaged copy does not prove absence.
     network.stores[&node(3)].remove(digest);
     let error = read(network.gateway(1), digest).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
@@ -286,7 +287,8 @@ async fn what_a_newer_epoch_put_on_new_owners_is_found_by_an_old_view() {
     assert!(gateway.get_batch(&[digest]).await[0].is_ok());
 }
 
-/// As on a node that joins and replays the log, or returns after others have joined.
+/// A node has such a view while it replays the log after joining, or when it returns after others
+/// have joined.
 #[tokio::test(start_paused = true)]
 async fn a_view_that_does_not_know_the_owners_reports_no_miss() {
     let network = Network::new(&["a", "b", "c", "d", "e", "f"]);
@@ -415,7 +417,7 @@ async fn an_own_disk_that_hangs_holds_up_no_batch() {
 mod long {
     use super::*;
 
-    /// In round trips, each of which takes a tenth of a second here.
+    /// The cost is measured in round trips, each of which takes a tenth of a second here.
     #[tokio::test(start_paused = true)]
     async fn a_blob_that_does_not_exist_costs_the_same_in_any_cluster() {
         for nodes in [5, 40] {
@@ -438,7 +440,7 @@ mod long {
             let round_trips = since.elapsed().as_millis() / delay.as_millis();
             let told = |response: &_| matches!(response, Err(Error::NotFound(_)));
             assert!(responses.iter().all(told), "{responses:?}");
-            // Its three owners, then all the others.
+            // One round trip for each of the three owners, and one for all other nodes.
             assert_eq!(round_trips, 4, "with {nodes} nodes");
         }
     }

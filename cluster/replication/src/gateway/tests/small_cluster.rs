@@ -1,4 +1,4 @@
-//! Uploads during which a cluster of one node grows to three.
+//! Tests of uploads during which a cluster grows from one node to three.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,8 @@ use weir_state::{
 
 use super::network::Network;
 
-/// Node 1 owns everything; and what is agreed when all three are owners.
+/// Returns a network in which node 1 owns everything, and the later state in which all three nodes
+/// are owners.
 fn network() -> (Network, Arc<ClusterState>) {
     let network = Network::with(&["a", "b", "c"], 1, 3, 2);
     let grown = epoch_of(&network.state, &[1, 2, 3]);
@@ -23,7 +24,7 @@ fn network() -> (Network, Arc<ClusterState>) {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_is_answered_with_the_copies_of_the_grown_cluster() {
-    // Through the node that was alone, and through one that owned nothing.
+    // Upload once through the sole owner, and once through a node that owned nothing.
     for through in [1, 2] {
         let (network, grown) = network();
         let bytes = sample(through, 3 << 20);
@@ -45,8 +46,8 @@ async fn an_upload_is_answered_with_the_copies_of_the_grown_cluster() {
     }
 }
 
-/// The owner rejects what comes under the old epoch, and the gateway hears of
-/// the new one a little later.
+/// The owner rejects requests under the old epoch, and the gateway learns of the new one slightly
+/// later.
 #[tokio::test(start_paused = true)]
 async fn a_gateway_that_hears_late_of_the_growth_counts_as_the_owner_does() {
     let (network, grown) = network();

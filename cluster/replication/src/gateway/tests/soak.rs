@@ -1,5 +1,5 @@
-//! Seeded soak test of replication: under random faults every acknowledged blob is
-//! found.
+//! Seeded soak test of replication, which checks that every acknowledged blob can be found under
+//! random faults.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ async fn run(seed: u64) {
         &["a", "a", "b", "b", "c"],
     ];
     let zones = *zones.choose(&mut rng).unwrap();
-    // Some begin with all nodes placed; others grow, or lose a node's share.
+    // Some runs start with all nodes as owners. Others add owners or remove one.
     let nodes = zones.len() as u64;
     let placed = if rng.random_bool(0.5) { 3 } else { zones.len() };
     let network = Network::with(zones, placed, 3, 2);
@@ -69,7 +69,7 @@ async fn run(seed: u64) {
             }
             states.push(epoch_of(states.last().unwrap(), &members));
         }
-        // News of epochs comes to nodes one by one.
+        // Nodes learn of new epochs one at a time.
         let news = rng.random_range(1..=nodes);
         network.show(news, states.last().unwrap());
         let gateway = network.gateway(rng.random_range(1..=nodes));
@@ -106,7 +106,7 @@ async fn run(seed: u64) {
             let bytes = collect(read.unwrap()).await.unwrap();
             assert_eq!(Digest::of(&bytes), *digest, "seed {seed} gateway {id}");
         }
-        // As of before the question: a straggler may complete its copy while that is under way.
+        // Record the holders before the query, because a straggler may complete its copy during it.
         let mut holders: Vec<_> = acknowledged.iter().map(|it| network.holders(*it)).collect();
         let gateway = network.gateway(id);
         // A node that still counts as dead is not waited for if only its zone is missing.
@@ -147,7 +147,7 @@ mod slow {
             None => 0..number("WEIR_SEEDS").unwrap_or(12),
         };
         for seed in seeds {
-            // Shown when the run fails.
+            // The test harness shows this output if the run fails.
             #[allow(clippy::print_stdout)]
             {
                 println!("seed {seed}: WEIR_SEED={seed} repeats this run");

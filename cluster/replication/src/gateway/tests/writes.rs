@@ -20,7 +20,7 @@ use crate::{
 
 const LARGE: usize = 24 << 20;
 
-/// Uploads as a stream, whatever the size.
+/// Uploads a blob as a stream, regardless of its size.
 pub(super) async fn upload(gateway: &Replicated, bytes: &bytes::Bytes) -> Result<(), Error> {
     let Put::Upload(mut upload) = gateway.put(Digest::of(bytes)).await? else {
         return Ok(());
@@ -83,7 +83,7 @@ async fn two_copies_in_one_zone_are_no_quorum_while_another_zone_lives() {
     }
 }
 
-/// In a busy hour calls wait their turn; the tempting short deadlines end builds.
+/// Calls queue up under heavy load, and short deadlines would fail builds.
 #[tokio::test(start_paused = true)]
 async fn busy_owners_are_waited_for() {
     let network = Network::new(&["a", "b", "c", "a"]);
@@ -126,7 +126,7 @@ async fn fallbacks_take_what_owners_cannot_and_are_found() {
                 .iter()
                 .all(|node| !owners.contains(node))
         );
-        // With the owners still away, and with them back and empty.
+        // Read while the owners are still down, and again once they are back without the blob.
         assert!(read(network.gateway(gateway), digest).await.unwrap() == bytes);
         network.peers.heal();
         for id in 1..=6 {
@@ -153,7 +153,7 @@ async fn an_owner_that_dies_in_a_small_upload_is_replaced() {
             },
         );
     }
-    // All that was sent is at hand, but at most one other node is left.
+    // Everything sent is still buffered, but at most one other node is available.
     let outcome = upload(network.gateway(1), &bytes).await;
     let healthy = 4 - network.other_owners(digest).len();
     assert_eq!(
@@ -190,7 +190,7 @@ async fn a_slow_owner_does_not_slow_an_upload() {
     let bytes = sample(5, LARGE);
     let since = Instant::now();
     upload(network.gateway(1), &bytes).await.unwrap();
-    // Paused time: nothing but waits on purpose takes any.
+    // The clock is paused, so only deliberate waits take time.
     assert!(
         since.elapsed() < Duration::from_secs(1),
         "{:?}",
@@ -221,7 +221,7 @@ async fn a_straggler_within_bounds_finishes_behind_the_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_straggler_that_is_given_up_behind_the_answer_is_reported_to_repair() {
-    // Other uploads take all the room, or else its three buffers take too long.
+    // Either other uploads use the whole memory budget, or the last three buffers take too long.
     for (taken_bytes, wait_seconds) in [(FINISHING_BYTES, 0), (0, 61)] {
         let network = Network::new(&["a", "b", "c"]);
         let buffer_delay = Duration::from_secs(25);
@@ -418,7 +418,7 @@ async fn dropping_an_upload_leaves_nothing() {
     assert!(network.holders(digest).is_empty());
 }
 
-/// A client may send each byte in a message of megabytes.
+/// A client may send each byte in a message that occupies megabytes.
 #[tokio::test(start_paused = true)]
 async fn small_pieces_do_not_keep_their_messages_in_memory() {
     let network = Network::new(&["a", "b", "c"]);
@@ -457,8 +457,8 @@ mod slow {
         }
     }
 
-    /// Zones a, a and b, and then a whole zone of three nodes: what is left takes
-    /// uploads and confirms them, and waits for nobody once it knows who is dead.
+    /// A zone fails, first with one node and then with three. The remaining nodes accept and
+    /// confirm uploads, and stop waiting for the dead nodes once they have detected them.
     #[tokio::test(start_paused = true)]
     async fn a_zone_that_is_gone_stops_no_upload() {
         let away = |silent: bool| Faults {
@@ -488,10 +488,10 @@ mod slow {
                         tokio::time::sleep(Duration::from_secs(15)).await;
                     }
                 }
-                // The zone is back: copies are spread again, and those that are not
-                // count as missing until they are.
+                // The zone is back, so new copies span zones again. Blobs whose copies do not are
+                // reported missing until they do.
                 network.peers.heal();
-                // A question that went unanswered holds up the next for so long.
+                // A probe that gets no response delays the next one for this long.
                 tokio::time::sleep(Duration::from_secs(7)).await;
                 let (old, new) = (Digest::of(&sample(0, 3 << 20)), sample(500, 3 << 20));
                 upload(network.gateway(1), &new).await.unwrap();

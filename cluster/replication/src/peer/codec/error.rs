@@ -1,7 +1,7 @@
-//! gRPC statuses for errors, which keep their type across the network.
+//! Converts errors to and from gRPC statuses, preserving their type across the network.
 //!
-//! Invariant: an [`Error`] that a peer answers comes out as the same variant here,
-//! or as [`Error::Unreachable`] if it says nothing of the blob.
+//! Invariant: an [`Error`] that a peer returns is decoded as the same variant. A status that
+//! carries no such error becomes [`Error::Unreachable`].
 
 use std::{io, sync::Arc};
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 use weir_core::{Digest, Epoch, Error, NodeId, types::error::Mismatch};
 
-/// The first byte of encoded errors. 3: MessagePack.
+/// Format version: the first byte of an encoded error. Version 3 uses MessagePack.
 const ERROR_VERSION: u8 = 3;
 
-/// Encoding of an error in the details of a gRPC status.
+/// The serialized form of an error, carried in the details of a gRPC status.
 #[derive(Serialize, Deserialize)]
 enum WireError {
     NotFound(Digest),
@@ -35,18 +35,18 @@ enum WireMismatch {
     TooLong,
 }
 
-/// gRPC status for an error.
+/// Converts an error into a gRPC status, with the encoded error in its details.
 #[must_use]
 pub fn status_of(error: &Error) -> Status {
     let mut details = vec![ERROR_VERSION];
-    // Writing to memory does not fail; without details the other side takes the status
-    // for a transport's.
+    // Writing to memory cannot fail. Without details, the receiver would treat the status as a
+    // transport error.
     _ = rmp_serde::encode::write(&mut details, &to_wire(error));
     Status::with_details(code_of(error), error.to_string(), details.into())
 }
 
-/// Error of a gRPC status: the peer's own, if it sent one, else
-/// [`Error::Unreachable`].
+/// Converts a gRPC status into the error that the peer encoded in it, or into
+/// [`Error::Unreachable`] if it contains none.
 #[must_use]
 pub fn error_of(node: NodeId, status: &Status) -> Error {
     if let Some((&ERROR_VERSION, encoded)) = status.details().split_first()
@@ -58,7 +58,7 @@ pub fn error_of(node: NodeId, status: &Status) -> Error {
     Error::Unreachable { node, cause }
 }
 
-/// gRPC code of one answer in a batch; zero for OK.
+/// Returns the gRPC code for one result in a batch, which is zero on success.
 #[must_use]
 pub(crate) fn item_code<T>(answer: &Result<T, Error>) -> u32 {
     match answer {
@@ -67,7 +67,7 @@ pub(crate) fn item_code<T>(answer: &Result<T, Error>) -> u32 {
     }
 }
 
-/// Error of one answer in a batch.
+/// Converts the gRPC code and message of one failed batch item into an error.
 #[must_use]
 pub(crate) fn item_error(node: NodeId, digest: Digest, code: u32, message: String) -> Error {
     match i32::try_from(code).map(Code::from_i32) {
@@ -75,8 +75,8 @@ pub(crate) fn item_error(node: NodeId, digest: Digest, code: u32, message: Strin
         Ok(Code::DataLoss) => Error::Corrupt(digest),
         Ok(Code::ResourceExhausted) => Error::Exhausted(message),
         Ok(Code::Unavailable) => Error::Fenced(message),
-        // A mismatch too: what we sent was verified, so the bytes changed on
-        // the way, which is no fault of the client.
+        // This includes digest mismatches: the bytes were verified before they were sent, so they
+        // changed in transit, which is not the client's fault.
         _ => Error::Internal(format!("node {node}: {message}")),
     }
 }
@@ -113,7 +113,7 @@ fn to_wire(error: &Error) -> WireError {
         Error::Fenced(why) => WireError::Fenced(why.clone()),
         Error::StaleEpoch { theirs, ours } => WireError::StaleEpoch(*theirs, *ours),
         Error::Io { doing, source } => WireError::Io(doing.clone(), source.to_string()),
-        // A peer answers for its own store, which asks no other node.
+        // A peer only serves its local store, which never calls other nodes.
         Error::Unreachable { .. } | Error::NoQuorum(_) => WireError::Internal(error.to_string()),
         Error::Internal(what) => WireError::Internal(what.clone()),
         Error::Unsupported(what) => WireError::Unsupported(what.clone()),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use weir_core::blob::Frame;
 use weir_proto::cluster::{Frames, frames};
 
-/// The fields `data` and `uncompressed_bytes` of a frame.
+/// Splits a frame into the message fields `data` and `uncompressed_bytes`.
 pub(crate) fn frame_fields(frame: Frame) -> (Bytes, u32) {
     match frame {
         Frame::Plain(data) => (data, 0),
@@ -12,7 +12,7 @@ pub(crate) fn frame_fields(frame: Frame) -> (Bytes, u32) {
     }
 }
 
-/// The frame with these fields. Nothing is checked until it is used.
+/// Builds a frame from its message fields. The frame is not validated until it is used.
 pub(crate) fn frame_of(data: Bytes, uncompressed_bytes: u32) -> Frame {
     match uncompressed_bytes {
         0 => Frame::Plain(data),

@@ -1,5 +1,5 @@
-//! Bytes of the messages about blobs between nodes. Nodes of two versions understand each
-//! other by them during an upgrade.
+//! Pins the encoding of the blob messages between nodes, on which nodes of different versions
+//! depend during an upgrade.
 
 use std::fmt::Debug;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use weir_proto::cluster::*;
 
-/// The version 1, 2.
+/// The encoding of an inventory version with `opened` 1 and `changes` 2.
 const VERSION: &[u8] = b"\x04\x08\x01\x10\x02";
 
 fn version() -> Option<Version> {

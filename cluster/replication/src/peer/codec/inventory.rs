@@ -1,5 +1,5 @@
-//! Packed encodings of what repair compares: slots, summaries, lists of blobs and
-//! verdicts on offers.
+//! Packed encodings of the data that repair exchanges: slots, summaries, blob lists and verdicts on
+//! offers.
 
 use bytes::Bytes;
 use weir_core::{
@@ -9,14 +9,15 @@ use weir_core::{
 };
 use weir_proto::cluster::{self as proto, LackingResponse, list_request};
 
-/// Bytes of a listed blob: packed digest, seconds idle, seconds leased.
+/// Encoded size of a listed blob: its packed digest, idle seconds and lease seconds.
 const HELD_BYTES: usize = PACKED_BYTES + 8;
-/// Bytes of a summary: number of blobs, sum of fingerprints.
+/// Encoded size of a slot summary: the number of blobs and the sum of their fingerprints.
 const SUMMARY_BYTES: usize = 12;
-/// Bytes of a set of slots with a bit for each.
+/// Encoded size of a slot set as a bitmap, with one bit per slot.
 const SET_BYTES: usize = SLOTS / 8;
 
-/// Packs blobs that a node holds, with their retention passes if there are any.
+/// Packs a list of the blobs that a node holds. Retention pass numbers are only included if any
+/// blob has one.
 pub fn pack_held(blobs: &[Held]) -> Option<proto::Held> {
     if blobs.is_empty() {
         return None;
@@ -66,7 +67,7 @@ pub fn unpack_held(packed: Option<&proto::Held>) -> Result<Vec<Held>, Error> {
     held.collect()
 }
 
-/// The answer on the seconds since the last use of each blob.
+/// Builds the response that reports each blob as missing, or with the seconds since its last use.
 pub(crate) fn lacking_message(idle: &[Option<u32>]) -> LackingResponse {
     let numbered = (0..).zip(idle);
     let lacking = numbered.filter(|(_, idle)| idle.is_none());
@@ -76,8 +77,8 @@ pub(crate) fn lacking_message(idle: &[Option<u32>]) -> LackingResponse {
     }
 }
 
-/// Seconds since the last use of each of so many blobs; none for those that are lacking there.
-/// A node that does not tell them has used all just now.
+/// Returns the seconds since the last use of each of `blobs` requested blobs, or `None` for those
+/// that the node does not have. If the node sent no idle times, they are taken to be zero.
 pub(crate) fn idle_of(answer: &LackingResponse, blobs: usize) -> Vec<Option<u32>> {
     let mut lacking = answer.lacking.iter().peekable();
     let mut idle = answer.idle_seconds.iter().copied();
@@ -113,8 +114,8 @@ pub fn unpack_each(packed: &[u8]) -> Result<Vec<Summary>, Error> {
     Ok(summaries.collect())
 }
 
-/// Packs a set of slots into 2 KiB at most: a number for each or, if there are
-/// many, a bit.
+/// Packs a set of slots into at most 2 KiB: as a list of slot numbers or, for large sets, as a
+/// bitmap.
 pub(crate) fn pack_slots(slots: &SlotSet) -> Bytes {
     if 2 * slots.count() < SET_BYTES {
         let numbers = slots.iter().map(|slot| slot.index() as u16);
@@ -143,7 +144,7 @@ pub(crate) fn unpack_slots(packed: &[u8]) -> Result<SlotSet, Error> {
     numbers.map(|number| slot_of(number.into())).collect()
 }
 
-/// Packs the slots that hold anything, out of those asked for, and their summaries.
+/// Packs the non-empty slots among `slots`, and their summaries.
 pub(crate) fn pack_summaries(summaries: &Summaries, slots: &SlotSet) -> (Bytes, Bytes) {
     let filled = slots.iter().filter(|slot| summaries.of(*slot).blobs > 0);
     let filled: SlotSet = filled.collect();
@@ -283,7 +284,7 @@ mod tests {
         assert!(slot_of(16_383).is_ok() && slot_of(16_384).is_err());
     }
 
-    /// A retention pass costs bytes only where a blob has one.
+    /// Retention pass numbers only take space if some blob has one.
     #[test]
     fn packed_lists_and_summaries_stay_as_they_are() {
         let digest = Digest {

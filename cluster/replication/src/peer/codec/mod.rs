@@ -1,7 +1,7 @@
 //! Protobuf codecs for messages between nodes.
 //!
-//! Invariant: anything that does not parse is [`Error::Invalid`] on the server, and
-//! an error of the node on the client.
+//! Invariant: a message that cannot be parsed is [`Error::Invalid`] on the server. On the client it
+//! counts as a failure of the responding node.
 
 pub(super) mod check_in;
 pub mod error;
@@ -22,8 +22,8 @@ use weir_core::{
 use weir_proto::cluster::NewestResultRequest;
 use weir_state::action_records::codec::action_key;
 
-/// Largest message either side takes: twice what batches are filled to, for
-/// digests, framing and a blob that fills a message alone.
+/// Maximum size of a message in either direction. It is twice the target size of a batch, which
+/// leaves space for digests, framing and a blob that fills a message by itself.
 pub(super) const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
 /// Unpacks the digests of a request.
@@ -45,7 +45,7 @@ pub(super) fn digest(packed: &[u8]) -> Result<Digest, Error> {
     }
 }
 
-/// Unpacks the hash of the blob that a question is about.
+/// Unpacks the blob hash in a request.
 pub(super) fn blob_hash(packed: &[u8]) -> Result<BlobHash, Error> {
     let packed: Result<&[u8; BLOB_HASH_BYTES], _> = packed.try_into();
     let packed = packed
@@ -53,7 +53,7 @@ pub(super) fn blob_hash(packed: &[u8]) -> Result<BlobHash, Error> {
     Ok(BlobHash::unpack(packed)?)
 }
 
-/// Unpacks the keyspace of the records and the key of the action that a question is about.
+/// Unpacks the record keyspace and the action key in a `NewestResult` request.
 pub(super) fn action(asked: &NewestResultRequest) -> Result<(Keyspace, ActionKey), Error> {
     let action = action_key(&asked.action)?;
     let space: Result<[u8; KEYSPACE_BYTES], _> = (&*asked.keyspace).try_into();

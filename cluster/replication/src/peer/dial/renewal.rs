@@ -1,9 +1,9 @@
 //! Channels to other nodes, whose connections are replaced when they close or their TLS settings
 //! change.
 //!
-//! After a change, new calls use a new connection at once. Calls in progress keep the old one, which
-//! closes when the last of them ends. Closing it right away would be simpler, but would break all
-//! copies of an upload at the same moment.
+//! After a change, new calls immediately use a new connection. Calls in progress continue on the
+//! old one, which closes when the last of them ends. Closing it right away would be simpler, but
+//! would break all copies of an upload at the same moment.
 
 use std::{
     sync::{Arc, Weak},
@@ -25,7 +25,8 @@ use weir_net::http2::Client;
 
 use crate::peer::identity::NODE_KEY;
 
-/// Sees the bodies of all calls on a channel, to count their bytes.
+/// Observes the request and response bodies of all calls on a channel, in order to count their
+/// bytes.
 pub trait BodyObserver: Send + Sync {
     /// Wraps the body of a request to a node.
     fn sent(&self, to: Option<NodeId>, body: Body) -> Body;
@@ -33,10 +34,11 @@ pub trait BodyObserver: Send + Sync {
     fn received(&self, from: Option<NodeId>, body: Body) -> Body;
 }
 
-/// Opens a connection to one address, with the current settings.
+/// A function that opens a connection to one address, with the current settings.
 pub(super) type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
 
-/// The open channels of a [`Dial`](super::Dial). Clones share them.
+/// Tracks the open channels of a [`Dial`](super::Dial), so that their connections can be replaced.
+/// Clones share them.
 #[derive(Clone, Default)]
 pub struct Renewal(Arc<Mutex<Vec<Weak<Slot>>>>);
 
@@ -46,7 +48,7 @@ struct Slot {
     connect: Connect,
     // A blocking mutex: held to copy or replace the connection.
     current: Mutex<Current>,
-    /// Held while a connection is opened.
+    /// Held while a connection is being opened, so that concurrent calls share one attempt.
     connecting: tokio::sync::Mutex<()>,
 }
 
@@ -55,7 +57,7 @@ struct Current {
     /// Number of renewals so far.
     generation: u64,
     client: Option<Client>,
-    /// The error of the last attempt to connect, and the number of failed attempts.
+    /// The error of the last failed connection attempt, and the number of failed attempts.
     failure: (String, u64),
 }
 
@@ -84,7 +86,7 @@ impl Transport {
 }
 
 impl RenewableChannel {
-    /// A channel over another transport, such as a simulated network. It is never renewed.
+    /// Creates a channel over another transport, such as a simulated network. It is never renewed.
     #[doc(hidden)]
     pub fn over(send: impl Fn(Request<Body>) -> Responding + Send + Sync + 'static) -> Self {
         Self {
@@ -101,7 +103,7 @@ impl RenewableChannel {
 }
 
 impl Renewal {
-    /// Makes every open channel connect again, with the current settings, for its next call.
+    /// Makes every open channel reconnect with the current settings on its next call.
     pub fn renew(&self) {
         for slot in self.0.lock().iter().filter_map(Weak::upgrade) {
             let mut current = slot.current.lock();
@@ -110,7 +112,7 @@ impl Renewal {
         }
     }
 
-    /// Opens a channel.
+    /// Opens a channel, and registers it for renewal.
     pub(super) async fn open(
         &self,
         origin: Uri,
@@ -138,7 +140,7 @@ impl Renewal {
 }
 
 impl Slot {
-    /// The connection, unless it is closed.
+    /// Returns the current connection, or `None` if there is none or it has closed.
     async fn connected(&self) -> Option<Client> {
         let client = self.current.lock().client.clone();
         client?.ready().await
@@ -158,7 +160,7 @@ impl Slot {
         let connected = (self.connect)().await;
         let mut current = self.current.lock();
         match &connected {
-            // The settings changed during the handshake.
+            // The settings changed during the handshake, so do not reuse this connection.
             Ok(_) if current.generation != generation => {}
             Ok(client) => current.client = Some(client.clone()),
             Err(error) => current.failure = (error.clone(), failures + 1),

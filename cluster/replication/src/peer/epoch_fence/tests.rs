@@ -1,4 +1,4 @@
-//! Tests of the epoch fence: each verb of a store while a new epoch begins.
+//! Tests of the epoch fence, which run each store operation while a new epoch starts.
 
 use weir_core::{
     blob::batch_outcome,
@@ -8,7 +8,7 @@ use weir_state::testing::states::{epoch_of, node, state_of};
 
 use super::*;
 
-/// A store during whose every write a new epoch begins.
+/// A store that starts a new epoch during every write.
 struct Overtaken {
     inner: MemoryStore,
     views: Arc<watch::Sender<Arc<View>>>,
@@ -80,8 +80,8 @@ async fn keeps_what_every_store_keeps() {
     conformance::check(&EpochFenced::new(node(1), &store, &view, Epoch(1))).await;
 }
 
-/// Each way to have this node vouch for a copy, while an epoch begins in which it
-/// owns the blob, or does not.
+/// Tries every operation that confirms a copy while a new epoch starts, both with and without this
+/// node owning the blob in that epoch.
 #[tokio::test]
 async fn no_copy_counts_that_a_new_epoch_has_overtaken() {
     let first = state_of(&["a", "b"], 1, 1);
@@ -134,7 +134,8 @@ async fn a_node_says_what_it_holds_from_the_askers_epoch_on() {
     newer.list(&[]).await.unwrap();
     newer.idle(&[]).await.unwrap();
     newer.check_offer(&[]).await.unwrap();
-    // What it lacks or wants it says for one epoch alone: copies move with the next.
+    // Missing and wanted blobs are only reported at the node's current epoch, because the next one
+    // moves copies.
     for rejected in [
         older.idle(&[]).await.err(),
         older.check_offer(&[]).await.err(),

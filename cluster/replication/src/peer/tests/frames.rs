@@ -1,4 +1,4 @@
-//! Compressed frames between nodes: what the network carries, and what damage does.
+//! Tests of compressed frames between nodes: how many bytes are sent, and how damage is handled.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -17,10 +17,10 @@ use weir_core::{
 
 use super::*;
 
-/// A blob for a batch, and one for a stream.
+/// Sizes of a blob that is sent in a batch, and of one that is streamed.
 const SIZES: [usize; 2] = [600_000, 2_500_000];
 
-/// Puts a relay in front of a node; returns its count of bytes in both directions.
+/// Puts a relay in front of a node, and returns its counter of bytes in both directions.
 async fn count_traffic(states: &watch::Sender<Arc<ClusterState>>, id: u64) -> Arc<AtomicUsize> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut state = ClusterState::clone(&states.borrow());
@@ -101,7 +101,7 @@ async fn damaged_frames_are_rejected_by_their_receiver() {
             assert!(is_corrupt, "{damage}: {error:?}");
         }
     }
-    // Intact frames of other bytes.
+    // The frames are intact, but belong to a different blob.
     let other = Frame::compress_all(&compressible(2, SIZES[0]), 1);
     let blobs = vec![(Verified::of(bytes), other)];
     assert!(peers.put_compressed(NodeId(3), Epoch(1), blobs).await[0].is_err());
@@ -127,7 +127,7 @@ async fn a_gateway_compresses_once_for_all_owners_where_that_is_allowed_and_want
         count_traffic(&states, 3).await,
     ];
     let mut state = ClusterState::clone(&states.borrow());
-    // So that a write returns when all its bytes are counted.
+    // Require all three copies, so that a write only returns once all its bytes are counted.
     state.settings.write_quorum = 3;
     let cases = [
         (false, false, 7, false),

@@ -1,4 +1,5 @@
-//! Small calls share requests with each other, and no connection with large ones.
+//! Tests that small calls share requests with each other, and do not share a connection with large
+//! ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -11,8 +12,8 @@ use weir_proto::cluster::{NewestResultRequest, NewestResultResponse};
 use super::*;
 use crate::peer::dial::Dial;
 
-/// Looks up ten actions on a peer at once, of which every second has a record of this size.
-/// Returns the number of calls.
+/// Looks up ten actions on a peer concurrently, and returns the number of calls. Every second
+/// action has a record of `record_bytes` bytes.
 async fn calls_for_results(record_bytes: usize) -> u64 {
     let (nodes, _states) = start().await;
     let space = Keyspace::SHARED.results();

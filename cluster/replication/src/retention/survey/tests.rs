@@ -57,7 +57,7 @@ fn a_rule_that_keeps_nothing_has_a_row() {
     assert_eq!(Survey::default().usage(&rules, 7).rules, [expected]);
 }
 
-/// Each day brings ten blobs, which are kept for 30 days or for ever.
+/// Ten blobs are added each day, and are retained for 30 days or forever.
 #[test]
 fn the_forecast_knows_that_what_comes_goes_again() {
     const NOW: u64 = 1_000 * DAY;

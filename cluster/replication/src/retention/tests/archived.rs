@@ -1,5 +1,5 @@
-//! Protects: an archived ref frees its space on the nodes and survives that, and is protected there
-//! again once the cluster has no archive.
+//! Tests that an archived ref frees its space on the nodes without being removed, and is protected
+//! on them again once the cluster has no archive.
 
 use weir_state::{
     archive::{ArchiveId, ArchiveStep},

@@ -1,4 +1,5 @@
-//! Protects: a preview counts each chunk once, and an operator sees which chunks are gone.
+//! Tests that a preview counts each chunk once, and that an operator can see which chunks are
+//! missing.
 
 use weir_core::blob::{Lease, Verified, put_verified};
 

@@ -1,4 +1,4 @@
-//! Retention under wrong clocks: a minority of them ends nothing.
+//! Tests that a minority of wrong clocks cannot expire anything.
 
 use super::*;
 
@@ -6,8 +6,8 @@ const TODAY: u64 = 100 * DAY;
 const FAR_AHEAD: u64 = 5_000 * DAY;
 
 impl Cluster {
-    /// Five voters, with a ref that expires tomorrow and one that is pinned until then. Returns
-    /// the blob of the latter, too.
+    /// Starts five voters, with one ref that expires tomorrow and one that is pinned until then.
+    /// Also returns the pinned ref's blob.
     async fn with_timed_refs() -> (Self, Digest) {
         let cluster = Self::start(5);
         cluster.consensus.promote_all();
@@ -32,7 +32,7 @@ impl Cluster {
         (cluster, blob)
     }
 
-    /// Sets the clock of each node, the leader's first; one without a clock is down.
+    /// Sets the clock of each node, starting with the leader. `None` takes a node down.
     fn set_clocks(&self, clocks: [Option<u64>; 5]) {
         self.now.store(clocks[0].unwrap(), Ordering::Relaxed);
         for (node, clock) in self.stores.keys().zip(clocks) {
@@ -44,7 +44,7 @@ impl Cluster {
         }
     }
 
-    /// `true` if the last retention pass has marked a copy of the blob.
+    /// Returns `true` if the last retention pass has marked a copy of the blob.
     fn keeps(&self, blob: Digest) -> bool {
         self.passes(blob).contains(&self.state().retention.pass)
     }

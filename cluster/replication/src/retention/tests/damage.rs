@@ -1,4 +1,5 @@
-//! Protects: a pin outlives the loss of a blob, and a node derives the marks that it has missed.
+//! Tests that a pin survives the loss of a blob, and that a node derives the marks that it has
+//! missed.
 
 use super::*;
 
@@ -31,7 +32,7 @@ impl Cluster {
         sleep(REST).await;
     }
 
-    /// Catches up on node 1.
+    /// Runs the mark catch-up on node 1.
     async fn catch_up(&self, missed: Missed) -> Result<(), weir_core::Error> {
         let parts = RetentionParts {
             me: NodeId(1),

@@ -1,4 +1,4 @@
-//! Protects: a layer above `Replicated` decides what retention marks, reads and counts as lost
+//! Tests that a layer above `Replicated` decides what retention marks, reads and counts as lost
 //! (guarantee P7).
 
 use std::collections::HashMap;
@@ -34,7 +34,7 @@ struct Layer {
 }
 
 impl Layer {
-    /// The blobs that the nodes hold for this one.
+    /// Returns the blobs that the nodes store to represent `blob`.
     fn stored_as(&self, blob: Digest) -> Vec<Digest> {
         let layout = self.layout.lock();
         match layout.split.get(&blob) {
@@ -48,7 +48,7 @@ impl Layer {
         blobs.iter().flat_map(|it| self.stored_as(*it)).collect()
     }
 
-    /// Those of the blobs of which a part is `gone`.
+    /// Returns the blobs that have a part in `gone`.
     fn incomplete(&self, mut blobs: Vec<Digest>, gone: &[Digest]) -> Vec<Digest> {
         blobs.retain(|blob| self.stored_as(*blob).iter().any(|part| gone.contains(part)));
         blobs
@@ -108,7 +108,7 @@ impl ClusterBlobs for Layer {
     }
 }
 
-/// Each of these would count as a use of a blob.
+/// Retention must not call these methods, because each would count as a use of a blob.
 #[async_trait]
 impl BlobStore for Layer {
     async fn find_missing(&self, _: &[Digest], _: Lease) -> Result<Vec<u32>, Error> {
@@ -145,7 +145,7 @@ fn layered_cluster() -> (Cluster, Arc<Mutex<Layout>>) {
     (cluster, layout)
 }
 
-/// Stores a blob as two parts. Returns its digest and theirs.
+/// Stores a blob as two parts, and returns the digests of the blob and of its parts.
 async fn store_split(cluster: &Cluster, layout: &Mutex<Layout>) -> (Digest, [Digest; 2]) {
     let parts = [cluster.blob(1).await, cluster.blob(2).await];
     let whole = Digest::of(&[sample(1, 100), sample(2, 100)].concat());

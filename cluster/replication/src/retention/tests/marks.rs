@@ -1,4 +1,4 @@
-//! Retention marks under `keep_last`, and on copies that move during a pass.
+//! Tests of retention marks under `keep_last`, and on copies that move during a pass.
 
 use super::*;
 
@@ -33,7 +33,8 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_mark_is_kept() {
     for fallback in view.fallbacks(blobs[0]) {
         cluster.peers.set(fallback, slow);
     }
-    // After the owners have answered, and before the fallback replica that it comes from does.
+    // The copy arrives after the owners have responded, but before its source, a fallback replica,
+    // has.
     let arriving = async {
         sleep(delay / 2).await;
         put_bytes(&cluster.stores[&owner], bytes).await.unwrap();
