@@ -24,7 +24,7 @@ impl ActionCache {
     /// that does not have the newest version of a result may return an older one.
     pub async fn find(&self, filter: &ResultFilter, after: Option<ActionKey>) -> ClusterPage {
         let parts = &self.parts;
-        let asked = self.members().into_iter().map(async |node| {
+        let calls = self.members().into_iter().map(async |node| {
             let page = match node == parts.me {
                 true => action_records::find(&*parts.local, filter, after).await,
                 false => parts.peers.find_results(node, filter, after).await,
@@ -32,7 +32,7 @@ impl ActionCache {
             (node, page)
         });
         let (mut pages, mut silent) = (Vec::new(), Vec::new());
-        for (node, page) in join_all(asked).await {
+        for (node, page) in join_all(calls).await {
             match page {
                 Ok(page) => pages.push(page),
                 Err(error) => {
@@ -55,14 +55,14 @@ impl ActionCache {
     /// Collects the events of an action's result from all members that respond, oldest first.
     pub async fn events(&self, action: ActionKey) -> Vec<ResultEvent> {
         let parts = &self.parts;
-        let asked = self.members().into_iter().map(async |node| {
+        let calls = self.members().into_iter().map(async |node| {
             if node == parts.me {
                 return parts.events.of(action);
             }
             let events = parts.peers.result_events(node, action).await;
             events.unwrap_or_default()
         });
-        let mut events = join_all(asked).await.concat();
+        let mut events = join_all(calls).await.concat();
         events.sort_by_key(|event| event.at);
         events
     }

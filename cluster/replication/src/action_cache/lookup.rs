@@ -21,7 +21,7 @@ type Response = (NodeId, Result<Option<Verified>, Error>);
 
 /// Selects which owners of an action are queried.
 #[derive(Clone, Copy)]
-pub(super) enum Ask<'a> {
+pub(super) enum QueryScope<'a> {
     /// The fewest owners that are certain to overlap every acknowledged write.
     Quorum,
     /// All owners, as an update requires. Holds the record that the update proposes, if any.
@@ -43,38 +43,38 @@ pub(super) struct NewestRecord {
 impl ActionCache {
     /// Queries the owners until a read quorum has responded. An update queries all owners, and
     /// waits briefly for the remaining ones.
-    pub(super) async fn ask(
+    pub(super) async fn query_owners(
         &self,
         view: &View,
         quorum: &JointQuorum,
         space: Keyspace,
         action: ActionKey,
-        whom: Ask<'_>,
+        scope: QueryScope<'_>,
     ) -> Result<NewestRecord, Error> {
         let (parts, epoch) = (&self.parts, view.epoch());
-        let ask = |node, proposal: Option<&Verified>| {
+        let query = |node, proposal: Option<&Verified>| {
             Arc::clone(parts).query_owner(node, epoch, space, action, proposal.cloned())
         };
-        let ((mut pending, mut spares), proposal) = match whom {
-            Ask::All(proposal) => ((quorum.nodes(), Vec::new()), proposal),
-            Ask::Quorum => (parts.choose_readers(view, quorum), None),
+        let ((mut pending, mut spares), proposal) = match scope {
+            QueryScope::All(proposal) => ((quorum.nodes(), Vec::new()), proposal),
+            QueryScope::Quorum => (parts.choose_readers(view, quorum), None),
         };
-        let mut asking = Calls::new();
+        let mut calls = Calls::new();
         pending
             .iter()
-            .for_each(|node| asking.push(ask(*node, proposal)));
+            .for_each(|node| calls.push(query(*node, proposal)));
         let spares_due = Instant::now() + SPARE_DELAY;
-        let (mut found, mut answered, mut causes) =
+        let (mut found, mut responders, mut causes) =
             (NewestRecord::default(), Vec::new(), Vec::new());
-        while !quorum.is_met_by(&answered) {
+        while !quorum.is_met_by(&responders) {
             let response = match spares.is_empty() {
-                true => Ok(asking.next().await),
-                false => timeout_at(spares_due, asking.next()).await,
+                true => Ok(calls.next().await),
+                false => timeout_at(spares_due, calls.next()).await,
             };
             match response {
                 Ok(Some((node, Ok(record)))) => {
                     pending.retain(|other| *other != node);
-                    answered.push(node);
+                    responders.push(node);
                     found.add(node, record, proposal);
                     continue;
                 }
@@ -84,7 +84,7 @@ impl ActionCache {
                     causes.push((node, error));
                 }
                 Ok(None) => {
-                    let got = answered.len();
+                    let got = responders.len();
                     return Err(quorum_error("read action result", got + 1, got, causes));
                 }
                 Err(_) => {
@@ -94,22 +94,22 @@ impl ActionCache {
             }
             spares
                 .drain(..)
-                .for_each(|node| asking.push(ask(node, None)));
+                .for_each(|node| calls.push(query(node, None)));
         }
-        if matches!(whom, Ask::All(_)) && !pending.is_empty() {
+        if matches!(scope, QueryScope::All(_)) && !pending.is_empty() {
             let deadline = Instant::now() + REMAINING_OWNERS_TIMEOUT;
             if proposal.is_some() {
-                let rest = found.add_rest(&mut asking, &mut pending, proposal);
-                let _ = timeout(SPARE_DELAY, rest).await;
+                let remaining = found.add_remaining(&mut calls, &mut pending, proposal);
+                let _ = timeout(SPARE_DELAY, remaining).await;
                 // A proposal may be waiting for a slow disk, so also send a plain lookup, which
                 // does not.
                 pending
                     .iter()
-                    .for_each(|node| asking.push(ask(*node, None)));
+                    .for_each(|node| calls.push(query(*node, None)));
             }
             let _ = timeout_at(
                 deadline,
-                found.add_rest(&mut asking, &mut pending, proposal),
+                found.add_remaining(&mut calls, &mut pending, proposal),
             )
             .await;
         }
@@ -155,8 +155,8 @@ impl Parts {
         let newest = match proposal {
             Some(record) => self.peers.propose_result(node, epoch, action, record).await,
             None => {
-                let asked = self.peers.newest_result(node, epoch, space, action);
-                self.spares.timed(node, asked).await
+                let call = self.peers.newest_result(node, epoch, space, action);
+                self.spares.timed(node, call).await
             }
         };
         self.note_outcome(node, &newest);
@@ -189,14 +189,14 @@ impl Parts {
 
 impl NewestRecord {
     /// Waits for the pending owners, and adds the first response of each.
-    async fn add_rest(
+    async fn add_remaining(
         &mut self,
-        asking: &mut Calls<Response>,
+        calls: &mut Calls<Response>,
         pending: &mut Vec<NodeId>,
         proposal: Option<&Verified>,
     ) {
         while !pending.is_empty()
-            && let Some((node, response)) = asking.next().await
+            && let Some((node, response)) = calls.next().await
         {
             if let (Ok(record), true) = (response, pending.contains(&node)) {
                 self.add(node, record, proposal);

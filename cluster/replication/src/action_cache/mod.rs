@@ -55,7 +55,7 @@ use weir_state::{
 };
 
 use self::{
-    lookup::{Ask, NewestRecord},
+    lookup::{NewestRecord, QueryScope},
     quorum::JointQuorum,
 };
 use crate::{
@@ -255,7 +255,8 @@ impl ActionCache {
         }
         if !view.is_alone() {
             // Other nodes may have learned of the new epoch before this one.
-            self.ask(view, quorum, space, action, Ask::Quorum).await?;
+            self.query_owners(view, quorum, space, action, QueryScope::Quorum)
+                .await?;
         }
         Ok(())
     }
@@ -268,15 +269,15 @@ impl ActionCache {
         space: Keyspace,
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
-        let asking = self.ask(view, quorum, space, action, Ask::Quorum);
+        let query = self.query_owners(view, quorum, space, action, QueryScope::Quorum);
         let NewestRecord {
             newest, holders, ..
         } = if self.parts.needs_unreachable(quorum) {
             let silence = |_| Err(quorum_error("read action result", 1, 0, Vec::new()));
-            let found = timeout(UNREACHABLE_TIMEOUT, asking).await;
+            let found = timeout(UNREACHABLE_TIMEOUT, query).await;
             found.unwrap_or_else(silence)?
         } else {
-            asking.await?
+            query.await?
         };
         if let Some(record) = newest.as_ref().filter(|_| !quorum.is_written_by(&holders)) {
             let copying = self.write(view, quorum, record, holders, false);
@@ -313,8 +314,10 @@ impl ActionCache {
             )),
             false => None,
         };
-        let ask = Ask::All(proposal.as_ref());
-        let found = self.ask(view, quorum, space, action, ask).await?;
+        let scope = QueryScope::All(proposal.as_ref());
+        let found = self
+            .query_owners(view, quorum, space, action, scope)
+            .await?;
         let is_proposal =
             |record: &Verified| proposal.as_ref().map(Verified::digest) == Some(record.digest());
         let (record, holders) = match found.newest {
@@ -371,9 +374,9 @@ impl ActionCache {
         }
         let mut causes = Vec::new();
         while !quorum.is_written_by(&holders)
-            && let Some((node, answer)) = writing.next().await
+            && let Some((node, response)) = writing.next().await
         {
-            match answer {
+            match response {
                 Ok(()) => holders.push(node),
                 Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
                 Err(error) => causes.push((node, error)),

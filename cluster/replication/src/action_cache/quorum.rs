@@ -45,8 +45,8 @@ impl JointQuorum {
     }
 
     /// Returns `true` if these nodes form a read quorum, which overlaps every acknowledged write.
-    pub(super) fn is_met_by(&self, answered: &[NodeId]) -> bool {
-        self.all(answered, |epoch| epoch.nodes.len() + 1 - epoch.write)
+    pub(super) fn is_met_by(&self, responders: &[NodeId]) -> bool {
+        self.all(responders, |epoch| epoch.nodes.len() + 1 - epoch.write)
     }
 
     /// Returns `true` if `holders` form a write quorum in every live epoch.

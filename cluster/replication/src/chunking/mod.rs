@@ -58,7 +58,7 @@ const MAX_CHUNKED_BYTES: u64 = 256 << 30;
 
 /// Lease on the chunks and progress records of an unfinished upload. In a full cluster, this is how
 /// long the upload can be resumed. A running upload renews it.
-const UNFINISHED: Lease = Lease::of(15 * 60);
+const UNFINISHED_LEASE: Lease = Lease::of(15 * 60);
 
 /// A layer over the cluster's blobs that stores large ones as chunks. Clones share all state.
 #[derive(Clone)]
@@ -164,7 +164,7 @@ impl Chunked {
     }
 
     /// Returns `true` if this gateway would chunk an upload of the blob.
-    fn cuts(&self, blob: Digest) -> bool {
+    fn should_chunk(&self, blob: Digest) -> bool {
         let is_large = self.config.above_bytes.is_some_and(|it| blob.size > it);
         is_large && self.may_be_chunked(blob) && self.is_available()
     }
@@ -179,7 +179,7 @@ impl Chunked {
     }
 
     fn unfinished_lease(&self) -> Lease {
-        self.lease().min(UNFINISHED)
+        self.lease().min(UNFINISHED_LEASE)
     }
 
     /// Returns the lease that reads and uploads grant, from the cluster settings.

@@ -42,11 +42,11 @@ use super::{
 /// windows that were in the gateway's memory.
 const SECTION_BYTES: u64 = 8 << 20;
 /// Maximum number of sections in an upload. Larger blobs have longer sections.
-const SECTIONS: u64 = 256;
+const MAX_SECTIONS: u64 = 256;
 /// Maximum number of sections that are loaded concurrently.
 const CONCURRENT_LOADS: usize = 16;
 /// Maximum number of tails in one section. They are looked up `TAILS_PER_LOOKUP` at a time.
-const TAILS: u64 = 1_024;
+const MAX_TAILS: u64 = 1_024;
 const TAILS_PER_LOOKUP: u64 = 16;
 /// Maximum number of tails that a gateway stores concurrently. Further interrupted uploads get no
 /// tail.
@@ -56,7 +56,7 @@ const CONCURRENT_TAILS: usize = 256;
 const TAIL_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn section_bytes(blob: Digest) -> u64 {
-    SECTION_BYTES.max(blob.size.div_ceil(SECTIONS))
+    SECTION_BYTES.max(blob.size.div_ceil(MAX_SECTIONS))
 }
 
 fn section_hash(blob: Digest, name: &str, number: u64) -> BlobHash {
@@ -78,20 +78,20 @@ fn total_bytes(chunks: &[Digest]) -> u64 {
 pub(super) struct Interruption {
     layer: Chunked,
     upload: BlobHash,
-    rest: Bytes,
+    remainder: Bytes,
 }
 
 impl Interruption {
     /// Registers an interrupted upload. Returns `None` if this gateway is already storing too many
     /// tails, or one for this upload.
-    pub(super) fn new(layer: &Chunked, blob: Digest, name: &str, rest: Bytes) -> Option<Self> {
+    pub(super) fn new(layer: &Chunked, blob: Digest, name: &str, remainder: Bytes) -> Option<Self> {
         let upload = section_hash(blob, name, 0);
         let add = |all: &mut BTreeSet<_>| all.len() < CONCURRENT_TAILS && all.insert(upload);
         let is_added = layer.shared.interrupted.send_if_modified(add);
         is_added.then(|| Self {
             layer: layer.clone(),
             upload,
-            rest,
+            remainder,
         })
     }
 }
@@ -158,21 +158,26 @@ impl ProgressRecorder {
         if let Some(storing) = self.storing.take() {
             let _ = storing.await;
         }
-        log_failure(self.store_tail(interruption.rest.clone()).await);
+        log_failure(self.store_tail(interruption.remainder.clone()).await);
     }
 
-    async fn store_tail(mut self, rest: Bytes) -> Result<(), Error> {
+    async fn store_tail(mut self, remainder: Bytes) -> Result<(), Error> {
         let (layer, blob) = (&self.layer, self.blob);
         let Some(name) = self.name.get() else {
             return Ok(());
         };
         let (count, last) = layer.last_tail(blob, name, self.number).await?;
-        if count == TAILS || total_bytes(&last) >= total_bytes(&self.chunks) + rest.len() as u64 {
+        if count == MAX_TAILS
+            || total_bytes(&last) >= total_bytes(&self.chunks) + remainder.len() as u64
+        {
             return Ok(());
         }
-        if !rest.is_empty() {
+        if !remainder.is_empty() {
             let piece = MAX_CHUNK_BYTES as usize;
-            let pieces = rest.chunks(piece).map(|it| rest.slice_ref(it)).collect();
+            let pieces = remainder
+                .chunks(piece)
+                .map(|it| remainder.slice_ref(it))
+                .collect();
             let pieces = compute(move || Verified::of_all(pieces, blob.space)).await?;
             self.chunks.extend(layer.store_window(pieces).await?);
         }
@@ -277,7 +282,7 @@ impl Chunked {
     ) -> Result<(u64, Vec<Digest>), Error> {
         let hash = |number| tail_hash(blob, name, section, number);
         let mut count = 0;
-        while count < TAILS {
+        while count < MAX_TAILS {
             let next: Vec<_> = (count..count + TAILS_PER_LOOKUP).map(hash).collect();
             let stored = self.count_stored(&next).await?;
             count += stored as u64;

@@ -126,14 +126,14 @@ async fn survey(
         }
         let used = list.chunks().iter().map(|chunk| chunk.hash);
         let used = used.filter(|hash| is_named(hash) || chunks.contains(hash));
-        let (purged, kept): (HashSet<_>, HashSet<_>) = used.partition(is_named);
+        let (purged, retained): (HashSet<_>, HashSet<_>) = used.partition(is_named);
         if !purged.is_empty() {
             survey.incomplete.push((list.blob(), purged.len() as u64));
         }
-        if !kept.is_empty() {
-            survey.sharing.push((list.blob(), kept.len() as u64));
+        if !retained.is_empty() {
+            survey.sharing.push((list.blob(), retained.len() as u64));
         }
-        shared.extend(kept);
+        shared.extend(retained);
     }
     chunks.retain(|hash| !shared.contains(hash));
     survey.sharing.sort_by_key(|(_, count)| Reverse(*count));

@@ -105,12 +105,12 @@ impl Chunked {
             Ok::<_, Error>(frames.map(|frames| (stream::iter(frames).map(Ok), reader)))
         });
         let frames = batches.try_flatten();
-        frames.map_err(move |error| about(blob, error)).boxed()
+        frames.map_err(move |error| for_blob(blob, error)).boxed()
     }
 }
 
 /// Converts a missing part into a missing `blob`, because callers are unaware of parts.
-pub(super) fn about(blob: Digest, error: Error) -> Error {
+pub(super) fn for_blob(blob: Digest, error: Error) -> Error {
     match error {
         Error::NotFound(_) => Error::NotFound(blob),
         error => error,

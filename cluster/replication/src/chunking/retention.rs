@@ -96,9 +96,9 @@ impl ClusterBlobs for Chunked {
             let group = self.load_parts(group).await;
             let outcome = self.inner.mark(&all_digests(&group), pass).await?;
             marked.unreached.extend(outcome.unreached);
-            let gone: HashSet<_> = outcome.absent.into_iter().collect();
+            let missing: HashSet<_> = outcome.absent.into_iter().collect();
             for parts in group {
-                if !parts.digests.iter().any(|part| gone.contains(part))
+                if !parts.digests.iter().any(|part| missing.contains(part))
                     && absent.remove(&parts.blob)
                     && let Some(error) = parts.error
                 {
@@ -126,8 +126,8 @@ impl ClusterBlobs for Chunked {
             let has_no_record = presence.lost.remove(&record);
             match presence.idle.remove(&record) {
                 Some(idle) if presence.idle.contains_key(blob) => {
-                    let least = presence.idle[blob].min(idle);
-                    presence.idle.insert(*blob, least);
+                    let min_idle = presence.idle[blob].min(idle);
+                    presence.idle.insert(*blob, min_idle);
                 }
                 Some(idle) => drop(recorded.insert(*blob, idle)),
                 None if has_no_record => {}

@@ -14,7 +14,7 @@ use weir_core::{
     },
 };
 
-use super::{Chunked, ListRecord, lists::Access, read::about};
+use super::{Chunked, ListRecord, lists::Access, read::for_blob};
 
 /// Delay after which the less likely form of a blob (whole or chunked) is also tried. A hung owner
 /// delays the proof that one form is absent, and must not delay reading the other.
@@ -25,7 +25,7 @@ type Attempt<'a, T> = BoxFuture<'a, Result<T, Error>>;
 /// Returns the first success of two hedged attempts. Fails with [`Error::NotFound`] only if both
 /// do.
 async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Result<T, Error> {
-    let (first, rest) = match timeout(HEDGE, &mut likely).await {
+    let (first, second) = match timeout(HEDGE, &mut likely).await {
         Ok(first) => (first, other),
         Err(_) => match select(likely, other).await {
             Either::Left(done) | Either::Right(done) => done,
@@ -33,8 +33,8 @@ async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Res
     };
     match first {
         Ok(found) => Ok(found),
-        Err(Error::NotFound(_)) => rest.await,
-        Err(doubt) => rest.await.or(Err(doubt)),
+        Err(Error::NotFound(_)) => second.await,
+        Err(indeterminate) => second.await.or(Err(indeterminate)),
     }
 }
 
@@ -46,11 +46,11 @@ impl Chunked {
         whole: Attempt<'a, T>,
         chunked: Attempt<'a, T>,
     ) -> Result<T, Error> {
-        let opened = match self.cuts(blob) || self.shared.lists.get(blob).is_some() {
+        let opened = match self.should_chunk(blob) || self.shared.lists.get(blob).is_some() {
             true => either(chunked, whole).await,
             false => either(whole, chunked).await,
         };
-        opened.map_err(|error| about(blob, error))
+        opened.map_err(|error| for_blob(blob, error))
     }
 
     /// Retries the failed reads of a batch as chunked blobs.
@@ -151,7 +151,7 @@ impl BlobStore for Chunked {
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
-        match self.cuts(digest) {
+        match self.should_chunk(digest) {
             true => Box::pin(self.put_large(digest)).await,
             false => self.inner.put(digest).await,
         }

@@ -205,11 +205,11 @@ struct ChunkedUpload {
 
 impl ChunkedUpload {
     /// Allocates a new window that starts with the bytes carried over from the previous one.
-    fn start_window(&mut self, rest: &[u8]) {
+    fn start_window(&mut self, remainder: &[u8]) {
         let coming = (self.blob.size - self.received).min(WINDOW_BYTES as u64) as usize;
-        self.window = Vec::with_capacity(WINDOW_BYTES.min(rest.len() + coming));
-        self.window.extend_from_slice(rest);
-        self.hashed = rest.len();
+        self.window = Vec::with_capacity(WINDOW_BYTES.min(remainder.len() + coming));
+        self.window.extend_from_slice(remainder);
+        self.hashed = remainder.len();
     }
 
     /// Splits the window into chunks, and starts a task that stores them.
@@ -224,12 +224,12 @@ impl ChunkedUpload {
             .map(|len| window.split_to(len))
             .collect();
         let memory = self.memory_for_window().await?;
-        let (layer, (hand_on, next)) = (self.layer.clone(), oneshot::channel());
+        let (layer, (pass_on, next)) = (self.layer.clone(), oneshot::channel());
         let task = async move {
             let (_memory, stage) = (memory, stage.await?);
             // The receiver no longer exists if the upload was dropped.
-            let hand_on = |stage| drop(hand_on.send(stage));
-            let chunks = compute(move || stage.update_with_chunks(&to_hash, chunks, hand_on));
+            let pass_on = |stage| drop(pass_on.send(stage));
+            let chunks = compute(move || stage.update_with_chunks(&to_hash, chunks, pass_on));
             layer.store_window(chunks.await?).await
         };
         let task = spawn(task.in_current_span());
@@ -264,8 +264,8 @@ impl Drop for ChunkedUpload {
         let Some((interrupt, name)) = self.interrupt.take().zip(self.name.get()) else {
             return;
         };
-        let rest = mem::take(&mut self.window).into();
-        if let Some(interruption) = Interruption::new(&self.layer, self.blob, name, rest) {
+        let remainder = mem::take(&mut self.window).into();
+        if let Some(interruption) = Interruption::new(&self.layer, self.blob, name, remainder) {
             // Sending only fails if the collector has already failed.
             let _ = interrupt.send(interruption);
         }

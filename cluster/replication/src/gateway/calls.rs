@@ -70,8 +70,8 @@ impl<T: Send + 'static> Calls<T> {
 impl<T: Send + 'static> Drop for Calls<T> {
     fn drop(&mut self) {
         if !self.running.is_empty() && Handle::try_current().is_ok() {
-            let mut rest = mem::take(&mut self.running);
-            spawn(async move { while rest.next().await.is_some() {} });
+            let mut remaining = mem::take(&mut self.running);
+            spawn(async move { while remaining.next().await.is_some() {} });
         }
     }
 }

@@ -186,8 +186,8 @@ mod tests {
             (&[8, 9], true),
         ] {
             let error = super::absence(digest, &holders, 2, down(failed));
-            let told = matches!(error, Error::NotFound(_));
-            assert_eq!(told, absent, "{failed:?} down: {error}");
+            let reported = matches!(error, Error::NotFound(_));
+            assert_eq!(reported, absent, "{failed:?} down: {error}");
         }
         // The quorum of a blob may have been the owner that left and one fallback replica.
         let left = Holders {
@@ -196,8 +196,8 @@ mod tests {
         };
         for (failed, absent) in [(&[][..], true), (&[4], false), (&[8], true)] {
             let error = super::absence(digest, &left, 2, down(failed));
-            let told = matches!(error, Error::NotFound(_));
-            assert_eq!(told, absent, "{failed:?} down, an owner left: {error}");
+            let reported = matches!(error, Error::NotFound(_));
+            assert_eq!(reported, absent, "{failed:?} down, an owner left: {error}");
         }
         let nobody = super::absence(digest, &Holders::default(), 2, Vec::new());
         assert!(matches!(nobody, Error::NoQuorum(_)), "{nobody}");

@@ -118,10 +118,10 @@ struct Tally {
     /// Number of nodes whose response is pending. `dead` counts those that are considered dead.
     open: u16,
     dead: u16,
-    answers: u16,
+    responses: u16,
     /// Number of responses that came from owners. A blob's absence from a fallback replica means
     /// little.
-    owner_answers: u16,
+    owner_responses: u16,
     decided: Option<bool>,
 }
 
@@ -134,7 +134,7 @@ impl Tally {
     /// Returns `true` if a quorum of owners has responded, and too few of them have a copy.
     fn is_likely_missing(&self) -> bool {
         let need = self.quorum.size().acks();
-        usize::from(self.owner_answers) >= need && self.quorum.acks() < need
+        usize::from(self.owner_responses) >= need && self.quorum.acks() < need
     }
 }
 
@@ -170,8 +170,8 @@ impl<'a> Search<'a> {
             quorum: Quorum::new(view.quorum_size(*digest)),
             open: 0,
             dead: 0,
-            answers: 0,
-            owner_answers: 0,
+            responses: 0,
+            owner_responses: 0,
             decided: digest.is_empty_blob().then_some(true),
         };
         let tallies: Vec<_> = digests.iter().map(tally).collect();
@@ -227,7 +227,7 @@ impl<'a> Search<'a> {
             };
             tokio::select! {
                 biased;
-                Some(answer) = self.calls.next() => self.take(answer)?,
+                Some(response) = self.calls.next() => self.take(response)?,
                 () = sleep_until(started + wait), if !is_late => {
                     if !self.deferred.is_empty() {
                         self.note_late_nodes();
@@ -270,22 +270,22 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn take(&mut self, (number, answer): NodeResponse) -> Result<(), Error> {
+    fn take(&mut self, (number, response): NodeResponse) -> Result<(), Error> {
         let message = &mut self.messages[number];
         message.open = false;
         let (node, dead) = (message.node, u16::from(message.to_dead));
         let (zone, owner) = (self.view.zone_number(node), u16::from(message.to_owner));
         let digests = std::mem::take(&mut message.digests);
-        let failed = answer.is_err();
-        match answer {
+        let failed = response.is_err();
+        match response {
             Ok(missing) => {
                 let mut missing = missing.into_iter().peekable();
                 for (position, index) in (0..).zip(&digests) {
                     let tally = &mut self.tallies[*index as usize];
                     tally.open -= 1;
                     tally.dead -= dead;
-                    tally.answers += 1;
-                    tally.owner_answers += owner;
+                    tally.responses += 1;
+                    tally.owner_responses += owner;
                     match missing.next_if_eq(&position) {
                         None => tally.quorum.ack(zone),
                         Some(_) => tally.quorum.lacks(zone),
@@ -330,15 +330,15 @@ impl<'a> Search<'a> {
             }
             let digest = self.digests[*index as usize];
             let further = self.further.entry(*index).or_default();
-            let mut asked: Vec<_> = self.view.owners(digest).collect();
-            asked.extend_from_slice(further);
-            let others: Vec<_> = asked
+            let mut queried: Vec<_> = self.view.owners(digest).collect();
+            queried.extend_from_slice(further);
+            let others: Vec<_> = queried
                 .iter()
                 .copied()
                 .filter(|n| *n != message.node)
                 .collect();
             let is_dead = |node| self.gateway.liveness.is_dead(node);
-            if let Some(next) = next_writer(self.view, digest, &asked, &others, is_dead) {
+            if let Some(next) = next_writer(self.view, digest, &queried, &others, is_dead) {
                 further.push(next);
                 plan.entry(next).or_default().push(*index);
             }
@@ -363,10 +363,10 @@ impl<'a> Search<'a> {
             let (acks, need) = (tally.quorum.acks(), tally.quorum.size().acks());
             // A dead node is only waited for if its copy is needed, not for its zone. The zones of
             // the other nodes do not matter: waiting for them only affects the latency.
-            let answered = tally.open == 0 || tally.open == tally.dead && acks >= need;
+            let is_complete = tally.open == 0 || tally.open == tally.dead && acks >= need;
             let is_lost = acks + usize::from(tally.open) < need;
             // A search for readers keeps waiting until it has seen one copy.
-            if spread || answered || is_lost && (self.goal == Goal::Quorum || acks > 0) {
+            if spread || is_complete || is_lost && (self.goal == Goal::Quorum || acks > 0) {
                 tally.decided = Some(spread || tally.is_present());
                 self.undecided -= 1;
             }
@@ -380,7 +380,7 @@ impl<'a> Search<'a> {
             if present {
                 continue;
             }
-            if tally.answers == 0 {
+            if tally.responses == 0 {
                 let needed = tally.quorum.size().acks();
                 return Err(quorum_error(
                     "find blobs",

@@ -47,8 +47,8 @@ impl Framing {
                 parts.extend(self.gathered.add(piece.split_to(plain)).map(Part::Plain));
                 continue;
             }
-            let room = (FRAME_BYTES - self.frame.len()) as u64;
-            let wanted = room.min(self.size - self.offset) as usize;
+            let space = (FRAME_BYTES - self.frame.len()) as u64;
+            let wanted = space.min(self.size - self.offset) as usize;
             let mut bytes = piece.split_to(wanted.min(piece.len()));
             self.offset += bytes.len() as u64;
             parts.extend(self.gathered.skip(bytes.len()).map(Part::Plain));

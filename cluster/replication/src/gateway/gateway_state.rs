@@ -36,10 +36,10 @@ pub(super) struct GatewayState {
     pub(super) finishing: Arc<Semaphore>,
     /// Limits concurrent compression jobs; see [`super::compression::permits`].
     pub(super) compressors: Arc<Semaphore>,
-    pub(super) lacking: mpsc::Sender<MissingReplica>,
+    pub(super) missing_sender: mpsc::Sender<MissingReplica>,
     /// The receiver of missing-replica reports, until repair takes it. A blocking mutex, held only
     /// for that `take`.
-    pub(super) lacking_notes: Mutex<Option<mpsc::Receiver<MissingReplica>>>,
+    pub(super) missing_receiver: Mutex<Option<mpsc::Receiver<MissingReplica>>>,
 }
 
 impl GatewayState {
@@ -90,7 +90,7 @@ impl GatewayState {
             owner: node,
             digest,
         };
-        let noted = self.lacking.try_send(note).is_ok();
+        let noted = self.missing_sender.try_send(note).is_ok();
         tracing::debug!(owner = %node, %digest, noted, "owner is missing a blob");
     }
 }

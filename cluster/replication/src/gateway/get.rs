@@ -45,7 +45,7 @@ pub(super) async fn get<P: Piece>(
     let part = range.bytes_of(digest)?;
     let mut reader = Reader::<P>::new(gateway, view, digest, part);
     let first = reader.open().await?;
-    let rest = futures::stream::unfold((reader, first), |(mut reader, ready)| async move {
+    let remaining = futures::stream::unfold((reader, first), |(mut reader, ready)| async move {
         match ready {
             Some(buffer) => Some((Ok(buffer), (reader, None))),
             None => {
@@ -54,7 +54,7 @@ pub(super) async fn get<P: Piece>(
             }
         }
     });
-    Ok(Box::pin(rest))
+    Ok(Box::pin(remaining))
 }
 
 /// The nodes that have not been queried yet. Owners come first. The others are only computed once
@@ -121,7 +121,7 @@ struct Reader<P> {
     source: Option<(NodeId, Pieces<P>)>,
     candidates: Candidates,
     /// Nodes that responded that they have no intact copy.
-    lacking: Vec<NodeId>,
+    missing_on: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
     retry: EpochRetry,
 }
@@ -136,7 +136,7 @@ impl<P: Piece> Reader<P> {
             offset: part.start,
             end: part.end,
             source: None,
-            lacking: Vec::new(),
+            missing_on: Vec::new(),
             failed: Vec::new(),
             retry: EpochRetry::default(),
         }
@@ -176,33 +176,33 @@ impl<P: Piece> Reader<P> {
 
     /// Finds a node that can serve the bytes from `offset` onwards, and returns its first buffer.
     async fn open(&mut self) -> Result<Option<P>, Error> {
-        let mut asked: FuturesUnordered<BoxFuture<'static, Response<P>>> = FuturesUnordered::new();
-        let mut under_way: Vec<NodeId> = Vec::new();
+        let mut calls: FuturesUnordered<BoxFuture<'static, Response<P>>> = FuturesUnordered::new();
+        let mut in_flight: Vec<NodeId> = Vec::new();
         let mut hedge_at = Instant::now();
         let mut exhausted = false;
         loop {
-            while !exhausted && asked.len() < self.candidates.width() {
+            while !exhausted && calls.len() < self.candidates.width() {
                 let next = self.candidates.next(&self.gateway, &self.view, self.digest);
                 let Some(node) = next else {
                     exhausted = true;
                     break;
                 };
-                hedge_at = Instant::now() + self.gateway.latencies.patience(&self.view, node);
-                under_way.push(node);
-                asked.push(Box::pin(self.ask(node)));
+                hedge_at = Instant::now() + self.gateway.latencies.hedge_delay(&self.view, node);
+                in_flight.push(node);
+                calls.push(Box::pin(self.open_on(node)));
             }
-            if asked.is_empty() {
+            if calls.is_empty() {
                 self.restart_with_newer_view().await?;
                 exhausted = false;
                 continue;
             }
             tokio::select! {
-                Some((node, opened)) = asked.next() => {
-                    under_way.retain(|other| *other != node);
+                Some((node, opened)) = calls.next() => {
+                    in_flight.retain(|other| *other != node);
                     match opened.and_then(|opened| self.first_of(node, opened)) {
                         Ok((first, stream)) => {
                             // The other nodes may still be needed if the winner fails.
-                            let losers = under_way.into_iter().rev();
+                            let losers = in_flight.into_iter().rev();
                             losers.for_each(|loser| self.candidates.queue.push_front(loser));
                             self.won(node, stream);
                             return Ok(first);
@@ -218,9 +218,9 @@ impl<P: Piece> Reader<P> {
                         continue;
                     };
                     tracing::debug!(%node, digest = ?self.digest, "slow response: trying another node");
-                    hedge_at = Instant::now() + self.gateway.latencies.patience(&self.view, node);
-                    under_way.push(node);
-                    asked.push(Box::pin(self.ask(node)));
+                    hedge_at = Instant::now() + self.gateway.latencies.hedge_delay(&self.view, node);
+                    in_flight.push(node);
+                    calls.push(Box::pin(self.open_on(node)));
                 }
             }
         }
@@ -233,12 +233,12 @@ impl<P: Piece> Reader<P> {
         let newer = self.retry.next_view(&self.gateway.view, epoch).await;
         self.view = newer.ok_or_else(|| self.absence())?;
         self.candidates = Candidates::of_owners(&self.gateway, &self.view, self.digest);
-        self.lacking.clear();
+        self.missing_on.clear();
         self.failed.clear();
         Ok(())
     }
 
-    fn ask(&self, node: NodeId) -> impl Future<Output = Response<P>> + use<P> {
+    fn open_on(&self, node: NodeId) -> impl Future<Output = Response<P>> + use<P> {
         let gateway = Arc::clone(&self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let digest = self.digest;
@@ -253,7 +253,7 @@ impl<P: Piece> Reader<P> {
                 let first = next_of(&mut stream).await?;
                 Ok((first, stream))
             };
-            let opened = gateway.ask_reader(node, opened).await;
+            let opened = gateway.read_from_node(node, opened).await;
             if opened.is_ok() && node != gateway.me {
                 gateway.latencies.observe(node, since.elapsed());
             }
@@ -294,10 +294,10 @@ impl<P: Piece> Reader<P> {
     /// Records a node's error, for repair and for the final result of the read.
     fn note(&mut self, node: NodeId, error: Error) {
         match error {
-            Error::NotFound(_) => self.lacking.push(node),
+            Error::NotFound(_) => self.missing_on.push(node),
             error => {
                 if let Error::Corrupt(_) | Error::StaleEpoch { .. } = error {
-                    self.lacking.push(node);
+                    self.missing_on.push(node);
                 } else if node != self.gateway.me {
                     self.gateway.latencies.failed(node);
                 }
@@ -309,8 +309,8 @@ impl<P: Piece> Reader<P> {
     /// Makes the stream from `node` the source of the read, and reports owners without an intact
     /// copy to repair.
     fn won(&mut self, node: NodeId, stream: Pieces<P>) {
-        for lacking in self.lacking.drain(..) {
-            self.gateway.note_missing(lacking, self.digest);
+        for owner in self.missing_on.drain(..) {
+            self.gateway.note_missing(owner, self.digest);
         }
         self.source = Some((node, stream));
     }

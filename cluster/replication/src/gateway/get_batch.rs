@@ -75,17 +75,17 @@ async fn read_with<B: WholeBlob>(
     let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
     let own = tokio::select! {
         biased;
-        own = gateway.ask(gateway.me, own) => own,
-        Some(responses) = without_own(gateway, view, digests) => return (responses, None),
+        own = gateway.call_node(gateway.me, own) => own,
+        Some(responses) = hedge_local_read(gateway, view, digests) => return (responses, None),
     };
     let mut responses = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
-    let newer = elsewhere(gateway, view, digests, &mut responses).await;
+    let newer = read_from_peers(gateway, view, digests, &mut responses).await;
     (responses, newer)
 }
 
 /// Waits for the hedge delay, and then reads all blobs from other nodes. Returns `None` unless all
 /// were found.
-async fn without_own<B: WholeBlob>(
+async fn hedge_local_read<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
@@ -96,7 +96,7 @@ async fn without_own<B: WholeBlob>(
     }
     let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
     let mut responses = vec![Err(Error::Unreachable { node, cause }); digests.len()];
-    elsewhere(gateway, view, digests, &mut responses).await;
+    read_from_peers(gateway, view, digests, &mut responses).await;
     if !responses.iter().all(Result::is_ok) {
         return None;
     }
@@ -106,11 +106,11 @@ async fn without_own<B: WholeBlob>(
 
 /// Queries other nodes for the blobs that could not be read locally, and updates their results.
 /// Returns [`Batch::newer_epoch`].
-async fn elsewhere<B: WholeBlob>(
+async fn read_from_peers<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
-    answers: &mut [Result<B, Error>],
+    responses: &mut [Result<B, Error>],
 ) -> Option<Epoch> {
     let mut batch = Batch {
         gateway,
@@ -119,19 +119,19 @@ async fn elsewhere<B: WholeBlob>(
         reads: Vec::with_capacity(digests.len()),
         undecided: 0,
         messages: BTreeMap::new(),
-        going_on: Vec::new(),
-        go_on_at: None,
+        next_round: Vec::new(),
+        next_round_at: None,
         sent: 0,
         newer_epoch: None,
         tasks: JoinSet::new(),
     };
     let mut wanted = Vec::new();
-    for (index, answer) in (0..).zip(answers.iter()) {
+    for (index, response) in (0..).zip(responses.iter()) {
         let mut read = Read::new();
-        match answer {
+        match response {
             Ok(bytes) => read.decided = Some(Ok(bytes.clone())),
             Err(error) => {
-                read.asked.push(gateway.me);
+                read.queried.push(gateway.me);
                 read.note(gateway.me, error.clone());
                 batch.undecided += 1;
                 wanted.push(index);
@@ -144,19 +144,19 @@ async fn elsewhere<B: WholeBlob>(
     }
     batch.query_next(wanted);
     batch.run().await;
-    for (answer, read) in answers.iter_mut().zip(batch.reads) {
+    for (response, read) in responses.iter_mut().zip(batch.reads) {
         let left = || Err(Error::Internal("a read was left undecided".into()));
-        *answer = read.decided.unwrap_or_else(left);
+        *response = read.decided.unwrap_or_else(left);
     }
     batch.newer_epoch
 }
 
 /// The state of the read of one blob in a batch.
 struct Read<B> {
-    asked: Vec<NodeId>,
+    queried: Vec<NodeId>,
     /// Number of messages in flight that may still return the blob.
     open: usize,
-    lacking: Vec<NodeId>,
+    missing_on: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
     /// All nodes that may hold the blob, computed once the owners are exhausted.
     holders: Option<Holders>,
@@ -166,9 +166,9 @@ struct Read<B> {
 impl<B> Read<B> {
     fn new() -> Self {
         Self {
-            asked: Vec::new(),
+            queried: Vec::new(),
             open: 0,
-            lacking: Vec::new(),
+            missing_on: Vec::new(),
             failed: Vec::new(),
             holders: None,
             decided: None,
@@ -177,7 +177,7 @@ impl<B> Read<B> {
 
     fn note(&mut self, node: NodeId, error: Error) {
         if matches!(error, Error::NotFound(_) | Error::Corrupt(_)) {
-            self.lacking.push(node);
+            self.missing_on.push(node);
         }
         if !matches!(error, Error::NotFound(_)) {
             self.failed.push((node, error));
@@ -206,9 +206,9 @@ struct Batch<'a, B> {
     undecided: usize,
     /// The messages in flight, by number.
     messages: BTreeMap<usize, Message>,
-    /// Indices of the digests that will be requested from their next candidates at `go_on_at`.
-    going_on: Vec<u32>,
-    go_on_at: Option<Instant>,
+    /// Indices of the digests that will be requested from their next candidates at `next_round_at`.
+    next_round: Vec<u32>,
+    next_round_at: Option<Instant>,
     sent: usize,
     /// The newest epoch that a node reported for a blob that was not found.
     newer_epoch: Option<Epoch>,
@@ -221,9 +221,9 @@ impl<B: WholeBlob> Batch<'_, B> {
         while self.undecided > 0 {
             let hedge_at = self.messages.values().filter_map(|m| m.hedge_at).min();
             let silence: OptionFuture<_> = hedge_at.map(sleep_until).into();
-            let gathered: OptionFuture<_> = self.go_on_at.map(sleep_until).into();
+            let gathered: OptionFuture<_> = self.next_round_at.map(sleep_until).into();
             tokio::select! {
-                Some(()) = gathered => self.go_on(),
+                Some(()) = gathered => self.start_next_round(),
                 response = self.tasks.join_next() => match response {
                     Some(Ok(response)) => self.take(response),
                     // If a task panicked or none is left, the affected reads remain undecided.
@@ -246,12 +246,12 @@ impl<B: WholeBlob> Batch<'_, B> {
         self.query_next(silent);
     }
 
-    fn take(&mut self, answer: NodeResponse<B>) {
-        let node = answer.node;
-        let Some(Message { digests, .. }) = self.messages.remove(&answer.message) else {
+    fn take(&mut self, response: NodeResponse<B>) {
+        let node = response.node;
+        let Some(Message { digests, .. }) = self.messages.remove(&response.message) else {
             return;
         };
-        let results = answer.outcome.unwrap_or_else(|error| {
+        let results = response.outcome.unwrap_or_else(|error| {
             tracing::debug!(%node, digests = digests.len(), %error, "batch read failed");
             self.gateway.latencies.failed(node);
             vec![Err(error); digests.len()]
@@ -265,8 +265,8 @@ impl<B: WholeBlob> Batch<'_, B> {
             }
             match result {
                 Ok(bytes) if bytes.checked_len() == Some(digest.size) => {
-                    for lacking in mem::take(&mut read.lacking) {
-                        self.gateway.note_missing(lacking, digest);
+                    for owner in mem::take(&mut read.missing_on) {
+                        self.gateway.note_missing(owner, digest);
                     }
                     read.decided = Some(Ok(bytes));
                     self.undecided -= 1;
@@ -283,19 +283,19 @@ impl<B: WholeBlob> Batch<'_, B> {
             // While other calls may still return the blob, only an owner's failure triggers another
             // query.
             if read.open == 0 || read.holders.is_none() {
-                self.going_on.push(index);
+                self.next_round.push(index);
             }
         }
         if self.messages.is_empty() {
-            self.go_on();
-        } else if !self.going_on.is_empty() {
-            self.go_on_at.get_or_insert(Instant::now() + GATHER);
+            self.start_next_round();
+        } else if !self.next_round.is_empty() {
+            self.next_round_at.get_or_insert(Instant::now() + GATHER);
         }
     }
 
-    fn go_on(&mut self) {
-        self.go_on_at = None;
-        let mut indices = mem::take(&mut self.going_on);
+    fn start_next_round(&mut self) {
+        self.next_round_at = None;
+        let mut indices = mem::take(&mut self.next_round);
         // Two nodes may have responded for the same blob.
         indices.sort_unstable();
         indices.dedup();
@@ -315,7 +315,7 @@ impl<B: WholeBlob> Batch<'_, B> {
             let next = next_readers(self.gateway, self.view, digest, read);
             read.open += next.len();
             for node in next {
-                read.asked.push(node);
+                read.queried.push(node);
                 plan.entry(node).or_default().push(index);
             }
             if read.open == 0 {
@@ -357,7 +357,7 @@ impl<B: WholeBlob> Batch<'_, B> {
         self.messages.insert(message, Message { digests, hedge_at });
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
-        let ask = async move {
+        let call = async move {
             let read = async {
                 let blobs = B::get_batch(&*store, &wanted).await;
                 match blobs.first() {
@@ -365,14 +365,14 @@ impl<B: WholeBlob> Batch<'_, B> {
                     _ => Ok(blobs),
                 }
             };
-            let outcome = gateway.ask_reader(node, read).await;
+            let outcome = gateway.read_from_node(node, read).await;
             NodeResponse {
                 message,
                 node,
                 outcome,
             }
         };
-        self.tasks.spawn(ask.in_current_span());
+        self.tasks.spawn(call.in_current_span());
     }
 }
 
@@ -393,7 +393,7 @@ fn next_readers<B>(
         return Vec::new();
     }
     let distance = |node: &NodeId| gateway.latencies.distance(view, *node);
-    let is_new = |node: &NodeId| !read.asked.contains(node);
+    let is_new = |node: &NodeId| !read.queried.contains(node);
     let nearest = view.live_owners(digest).filter(is_new).min_by_key(distance);
     if let Some(nearest) = nearest {
         return vec![nearest];

@@ -71,16 +71,16 @@ impl Latencies {
     }
 
     /// Returns how long to wait for the first byte from `node` before also querying another node.
-    pub(super) fn patience(&self, view: &View, node: NodeId) -> Duration {
+    pub(super) fn hedge_delay(&self, view: &View, node: NodeId) -> Duration {
         let distance = self.distance(view, node);
-        let most = if distance.other_zone {
+        let max_delay = if distance.other_zone {
             HEDGE_DELAY_OTHER_ZONE
         } else {
             HEDGE_DELAY_SAME_ZONE
         };
         if distance.latency.is_zero() {
-            return most;
+            return max_delay;
         }
-        (distance.latency * HEDGE_DELAY_FACTOR).clamp(MIN_HEDGE_DELAY, most)
+        (distance.latency * HEDGE_DELAY_FACTOR).clamp(MIN_HEDGE_DELAY, max_delay)
     }
 }

@@ -31,7 +31,7 @@ const PROBE_DEAD_AFTER: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a node counts as reachable after it has responded.
-const HEARD_FOR: Duration = Duration::from_secs(2);
+const RECENT_RESPONSE: Duration = Duration::from_secs(2);
 
 /// The liveness of every peer that this gateway has called.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct Liveness {
 
 #[derive(Clone, Default)]
 struct PeerLiveness {
-    last_answer: Option<Instant>,
+    last_response: Option<Instant>,
     dead: bool,
     /// Held during a probe, so that concurrent callers share its result.
     probing: Arc<tokio::sync::Mutex<()>>,
@@ -54,26 +54,26 @@ impl Liveness {
         self.nodes.lock().get(&node).is_some_and(|peer| peer.dead)
     }
 
-    /// Returns how many of the given nodes have not responded within [`HEARD_FOR`], whether or not
-    /// they were called.
-    pub(super) fn count_unheard(&self, among: impl Iterator<Item = NodeId>) -> usize {
+    /// Returns how many of the given nodes have not responded within [`RECENT_RESPONSE`], whether
+    /// or not they were called.
+    pub(super) fn count_unresponsive(&self, among: impl Iterator<Item = NodeId>) -> usize {
         let (now, nodes) = (Instant::now(), self.nodes.lock());
-        let is_heard = |node: &NodeId| {
-            let last_answer = nodes.get(node).and_then(|peer| peer.last_answer);
-            last_answer.is_some_and(|at| now < at + HEARD_FOR)
+        let is_responsive = |node: &NodeId| {
+            let last_response = nodes.get(node).and_then(|peer| peer.last_response);
+            last_response.is_some_and(|at| now < at + RECENT_RESPONSE)
         };
-        among.filter(|node| !is_heard(node)).count()
+        among.filter(|node| !is_responsive(node)).count()
     }
 
     /// Records that a node has responded, even if with an error, which marks it as alive.
-    fn answered(&self, node: NodeId) {
+    fn record_response(&self, node: NodeId) {
         let mut nodes = self.nodes.lock();
         if nodes.len() >= NODE_LIMIT && !nodes.contains_key(&node) {
             // Clear the map, so that departed nodes do not accumulate. The others are added again.
             nodes.clear();
         }
         let peer = nodes.entry(node).or_default();
-        peer.last_answer = Some(Instant::now());
+        peer.last_response = Some(Instant::now());
         peer.dead = false;
     }
 
@@ -92,7 +92,7 @@ impl GatewayState {
     /// Runs one step of a call to a node's store, and fails it if the node turns out to be dead. A
     /// call to the local store is limited to [`STEP_DEADLINE`] instead, because its disk may hang
     /// too.
-    pub(super) async fn ask<T>(
+    pub(super) async fn call_node<T>(
         self: &Arc<Self>,
         node: NodeId,
         call: impl Future<Output = Result<T, Error>>,
@@ -102,7 +102,7 @@ impl GatewayState {
 
     /// Runs one step of a read, and gives up sooner if the node is already considered dead. A miss
     /// queries every possible holder, so every miss would otherwise wait for a hung node.
-    pub(super) async fn ask_reader<T>(
+    pub(super) async fn read_from_node<T>(
         self: &Arc<Self>,
         node: NodeId,
         call: impl Future<Output = Result<T, Error>>,
@@ -134,7 +134,7 @@ impl GatewayState {
         match outcome {
             // The node may only have been slow, or only this call may have been interrupted.
             Err(Error::Unreachable { .. }) => self.probe_in_background(node),
-            _ => self.liveness.answered(node),
+            _ => self.liveness.record_response(node),
         }
         outcome
     }
@@ -161,31 +161,35 @@ impl GatewayState {
     /// Returns `true` if the node has responded recently or responds to a probe now. Otherwise
     /// marks it as dead.
     async fn is_alive(self: &Arc<Self>, node: NodeId) -> bool {
-        let asked = Instant::now();
+        let started = Instant::now();
         let peer = self.liveness.peer(node);
         let _probing = peer.probing.lock().await;
         let peer = self.liveness.peer(node);
-        if peer.dead || peer.last_answer.is_some_and(|at| at + PROBE_AFTER > asked) {
+        if peer.dead
+            || peer
+                .last_response
+                .is_some_and(|at| at + PROBE_AFTER > started)
+        {
             return !peer.dead;
         }
-        let answered = self.probe(node).await;
-        if !answered && self.liveness.mark_dead(node) {
+        let responded = self.probe(node).await;
+        if !responded && self.liveness.mark_dead(node) {
             tracing::info!(%node, "a node has stopped responding");
             spawn(probe_until_alive(Arc::downgrade(self), node));
             self.probe_zone(node);
         }
-        answered
+        responded
     }
 
     /// Requests a node's status report, which it serves from memory. Returns `true` if it
     /// responded.
     async fn probe(&self, node: NodeId) -> bool {
         let response = self.peers.report(node).await;
-        let answered = !matches!(response, Err(Error::Unreachable { .. }));
-        if answered {
-            self.liveness.answered(node);
+        let responded = !matches!(response, Err(Error::Unreachable { .. }));
+        if responded {
+            self.liveness.record_response(node);
         }
-        answered
+        responded
     }
 
     /// Probes the other nodes in a dead node's zone. They may be dead too, and a write would

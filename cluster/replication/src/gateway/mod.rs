@@ -133,7 +133,7 @@ impl Replicated {
         peers: Arc<dyn Peers>,
         view: watch::Receiver<Arc<View>>,
     ) -> Self {
-        let (lacking, notes) = mpsc::channel(MAX_MISSING_NOTES);
+        let (missing_sender, missing_receiver) = mpsc::channel(MAX_MISSING_NOTES);
         Self {
             gateway: Arc::new(GatewayState {
                 me,
@@ -147,8 +147,8 @@ impl Replicated {
                 in_flight: Mutex::default(),
                 finishing: Arc::new(Semaphore::new(memory::scaled(FINISHING_BYTES).max(8 << 20))),
                 compressors: compression::permits(),
-                lacking,
-                lacking_notes: Mutex::new(Some(notes)),
+                missing_sender,
+                missing_receiver: Mutex::new(Some(missing_receiver)),
             }),
         }
     }
@@ -164,7 +164,7 @@ impl Replicated {
     /// dropped.
     #[must_use]
     pub fn take_lacking(&self) -> Option<mpsc::Receiver<MissingReplica>> {
-        self.gateway.lacking_notes.lock().take()
+        self.gateway.missing_receiver.lock().take()
     }
 
     /// Returns this node's counter of client requests, which repair uses to yield to clients.
@@ -257,7 +257,7 @@ impl BlobStore for Replicated {
         let view = self.gateway.view();
         let members = view.state().members.keys().copied();
         let peers = members.filter(|node| *node != self.gateway.me);
-        self.gateway.liveness.count_unheard(peers) < view.write_quorum()
+        self.gateway.liveness.count_unresponsive(peers) < view.write_quorum()
     }
 
     async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {

@@ -28,10 +28,10 @@ pub(super) async fn peek_whole(gateway: &GatewayState, blob: Digest) -> Result<B
 pub(super) async fn peek_batch(gateway: &GatewayState, blobs: &[Digest]) -> HashMap<Digest, Bytes> {
     let view = gateway.view();
     let mut read = HashMap::new();
-    for turn in 0..view.replicas() {
+    for rank in 0..view.replicas() {
         let source = |blob| {
             let owners = owners_self_first(gateway.me, &view, blob);
-            Vec::from_iter(owners.get(turn).copied())
+            Vec::from_iter(owners.get(rank).copied())
         };
         let mut missing = blobs.to_vec();
         missing.retain(|blob| !read.contains_key(blob));

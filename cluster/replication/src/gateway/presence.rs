@@ -124,8 +124,8 @@ impl Search<'_> {
             });
             for (blob, idle) in blobs.into_iter().zip(idle) {
                 if let Some(seconds) = idle {
-                    let least = self.idle.entry(blob).or_insert(seconds);
-                    *least = seconds.min(*least);
+                    let min_idle = self.idle.entry(blob).or_insert(seconds);
+                    *min_idle = seconds.min(*min_idle);
                 }
             }
         }

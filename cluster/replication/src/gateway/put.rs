@@ -44,7 +44,7 @@ use super::{
 };
 
 /// Maximum number of bytes queued for an owner that still counts as keeping up.
-const KEEPING_UP: usize = 2 << 20;
+const KEEPING_UP_BYTES: usize = 2 << 20;
 /// Maximum number of bytes queued for an owner while a quorum keeps up. The writers share their
 /// buffers, so this also bounds the upload's memory.
 const BEHIND_LIMIT: usize = 4 << 20;
@@ -83,8 +83,8 @@ pub(super) async fn put(gateway: &Arc<GatewayState>, digest: Digest) -> Result<P
         });
     match timeout(PRESENT_TIMEOUT, decided).await {
         Ok(Ok(true)) => {
-            let lacks = |replica: &&Replica| replica.phase == Phase::Open;
-            for replica in tee.replicas.lock().copies.iter().filter(lacks) {
+            let is_missing = |replica: &&Replica| replica.phase == Phase::Open;
+            for replica in tee.replicas.lock().copies.iter().filter(is_missing) {
                 gateway.note_missing(replica.node, digest);
             }
             Ok(Put::Present)
@@ -170,8 +170,8 @@ impl Tee {
     }
 
     fn failure(&self, replicas: &ReplicasState) -> Error {
-        if let Some(refusal) = &replicas.refusal {
-            return refusal.clone();
+        if let Some(rejection) = &replicas.rejection {
+            return rejection.clone();
         }
         let (need, got) = (self.quorum_size.acks(), replicas.durable());
         // No owner can store the blob unless all its bytes have been sent.
@@ -179,7 +179,7 @@ impl Tee {
         let awaited = replicas
             .copies
             .iter()
-            .filter(|copy| is_sent && copy.is_under_way());
+            .filter(|copy| is_sent && copy.is_in_progress());
         write_error(need, got, awaited.count(), replicas.causes.clone())
     }
 
@@ -189,7 +189,7 @@ impl Tee {
             .wait_for(|replicas| {
                 let status = self.status_by(replicas, |replica| match replica.phase {
                     Phase::Durable => Ack::Yes,
-                    _ if replica.queued <= KEEPING_UP => Ack::Yes,
+                    _ if replica.queued <= KEEPING_UP_BYTES => Ack::Yes,
                     _ => Ack::Pending,
                 });
                 match status {
@@ -206,7 +206,7 @@ impl Tee {
         let behind = |replicas: &ReplicasState| -> Vec<usize> {
             (0..)
                 .zip(&replicas.copies)
-                .filter(|(_, replica)| replica.is_under_way() && replica.queued > BEHIND_LIMIT)
+                .filter(|(_, replica)| replica.is_in_progress() && replica.queued > BEHIND_LIMIT)
                 .map(|(index, _)| index)
                 .collect()
         };
@@ -261,7 +261,7 @@ impl Tee {
 
     /// Lets the unfinished owners continue in the background, if the memory budget allows.
     /// Abandoned copies are reported to repair.
-    fn finish_behind(&mut self) {
+    fn finish_in_background(&mut self) {
         let tasks: Vec<_> = self
             .tasks
             .drain(..)
@@ -331,14 +331,14 @@ impl Upload for Tee {
             })
             .await;
         if outcome.is_ok() {
-            self.finish_behind();
+            self.finish_in_background();
         }
         outcome
     }
 }
 
 impl Drop for Tee {
-    /// Aborts the writers that [`Tee::finish_behind`] has not moved to the background.
+    /// Aborts the writers that [`Tee::finish_in_background`] has not moved to the background.
     fn drop(&mut self) {
         self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }

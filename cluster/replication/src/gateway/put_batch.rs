@@ -31,7 +31,7 @@ use super::{
     compression,
     liveness::Liveness,
     quorum::{Awaited, Quorum, QuorumStatus},
-    quorum_error::{is_cluster_full, is_refused, write_error},
+    quorum_error::{is_cluster_full, is_write_rejected, write_error},
 };
 use crate::peer::deadline::STEP_DEADLINE;
 
@@ -103,7 +103,7 @@ struct Write {
     alive: Vec<NodeId>,
     open: Vec<NodeId>,
     causes: Vec<(NodeId, Error)>,
-    refusal: Option<Error>,
+    rejection: Option<Error>,
     decided: Option<Result<(), Error>>,
 }
 
@@ -129,7 +129,7 @@ impl Write {
             alive: writers.clone(),
             open: writers,
             causes: Vec::new(),
-            refusal: None,
+            rejection: None,
             decided: blob.digest().is_empty_blob().then_some(Ok(())),
         }
     }
@@ -149,14 +149,14 @@ impl Write {
             self.quorum.acks(),
             self.open.len(),
         );
-        let refused = |holders| is_refused(need, holders, &self.causes);
+        let rejected = |holders| is_write_rejected(need, holders, &self.causes);
         self.decided = match self.quorum.status(awaited) {
             QuorumStatus::Open => None,
             QuorumStatus::Reached => Some(Ok(())),
             // The remaining responses decide between rejected and indeterminate.
-            QuorumStatus::Lost if refused(got) && !refused(got + open) => None,
+            QuorumStatus::Lost if rejected(got) && !rejected(got + open) => None,
             QuorumStatus::Lost => Some(Err(self
-                .refusal
+                .rejection
                 .take()
                 .unwrap_or_else(|| write_error(need, got, open, self.causes.clone())))),
         };
@@ -195,7 +195,7 @@ impl Batch {
             let Some(response) = self.calls.next().await else {
                 return;
             };
-            let mut stay = false;
+            let mut retry_same_node = false;
             if let Err(Error::StaleEpoch { ours, .. }) = response.outcome {
                 if self.view.epoch() < ours {
                     let newer = retry.next_view(&self.gateway.view, ours);
@@ -203,22 +203,22 @@ impl Batch {
                         self.view = newer;
                     }
                 }
-                stay = self.view.epoch() >= ours;
+                retry_same_node = self.view.epoch() >= ours;
             }
-            let again = self.take(response, stay);
+            let again = self.take(response, retry_same_node);
             self.send(again);
         }
     }
 
-    /// Processes a node's response, and returns the follow-up messages. With `stay`, a blob is
-    /// resent to the same node if that is still an owner in the newer view.
-    fn take(&mut self, answer: NodeResponse, stay: bool) -> Plan {
-        let NodeResponse { node, blobs, .. } = answer;
+    /// Processes a node's response, and returns the follow-up messages. With `retry_same_node`, a
+    /// blob is resent to the same node if that is still an owner in the newer view.
+    fn take(&mut self, response: NodeResponse, retry_same_node: bool) -> Plan {
+        let NodeResponse { node, blobs, .. } = response;
         let mut plan = Plan::new();
-        let results: Vec<_> = match answer.outcome {
+        let results: Vec<_> = match response.outcome {
             Ok(results) => results,
             Err(error) => {
-                if !stay {
+                if !retry_same_node {
                     tracing::debug!(%node, blobs = blobs.len(), %error, "batch failed");
                     self.gateway.latencies.failed(node);
                 }
@@ -231,7 +231,7 @@ impl Batch {
             write.open.retain(|open| *open != node);
             match result {
                 Ok(()) => write.quorum.ack(self.view.zone_number(node)),
-                Err(_) if stay && self.view.owns(node, digest) => {
+                Err(_) if retry_same_node && self.view.owns(node, digest) => {
                     write.open.push(node);
                     plan.entry(node).or_default().push(index);
                     continue;
@@ -253,7 +253,7 @@ impl Batch {
                             plan.entry(next).or_default().push(index);
                         }
                     } else {
-                        write.refusal.get_or_insert(error);
+                        write.rejection.get_or_insert(error);
                     }
                 }
             }
@@ -295,7 +295,7 @@ impl Batch {
                 let _reserved = reserve(&gateway, node, &bodies, caller).await?;
                 batch_outcome(store.put_leased(bodies, lease).await)
             };
-            let outcome = gateway.ask(node, stored).await;
+            let outcome = gateway.call_node(node, stored).await;
             NodeResponse {
                 node,
                 blobs,
@@ -328,7 +328,7 @@ async fn reserve(
     };
     tokio::select! {
         biased;
-        Ok(room) = waiting => Ok(room),
+        Ok(permit) = waiting => Ok(permit),
         () = given_up => Err(Error::Unreachable {
             node,
             cause: format!("{} bytes are already queued for it", in_flight_bytes()),

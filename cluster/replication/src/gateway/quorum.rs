@@ -13,7 +13,7 @@ pub struct Quorum {
     acks: usize,
     zones: ZoneSet,
     /// The zones of live nodes that responded that they have no copy.
-    lacking: ZoneSet,
+    missing_zones: ZoneSet,
 }
 
 /// A node whose acknowledgement is still pending.
@@ -43,7 +43,7 @@ impl Quorum {
             size,
             acks: 0,
             zones: ZoneSet::default(),
-            lacking: ZoneSet::default(),
+            missing_zones: ZoneSet::default(),
         }
     }
 
@@ -55,7 +55,7 @@ impl Quorum {
 
     /// Counts a live node that has no copy but could store one.
     pub fn lacks(&mut self, zone: Option<usize>) {
-        self.lacking = self.lacking.with(zone);
+        self.missing_zones = self.missing_zones.with(zone);
     }
 
     /// Returns the number of acknowledgements so far.
@@ -74,16 +74,16 @@ impl Quorum {
         if self.is_spread() {
             return QuorumStatus::Reached;
         }
-        let (mut most, mut further) = (self.acks, false);
+        let (mut max_acks, mut further) = (self.acks, false);
         for Awaited { zone, dead } in awaited {
-            most += 1;
+            max_acks += 1;
             further |= !dead && !self.zones.covers(ZoneSet::default().with(zone));
         }
-        if most < self.least() {
+        if max_acks < self.min_acks() {
             QuorumStatus::Lost
-        } else if self.acks < self.least() || further {
+        } else if self.acks < self.min_acks() || further {
             QuorumStatus::Open
-        } else if self.zones.covers(self.lacking) {
+        } else if self.zones.covers(self.missing_zones) {
             // No live node remains in any other zone.
             QuorumStatus::Reached
         } else {
@@ -94,11 +94,11 @@ impl Quorum {
     /// Returns `true` if there are enough acknowledgements from enough zones.
     #[must_use]
     pub fn is_spread(&self) -> bool {
-        self.acks >= self.least() && self.zones.len() >= self.size.zones()
+        self.acks >= self.min_acks() && self.zones.len() >= self.size.zones()
     }
 
     /// Returns the minimum number of acknowledgements that make a blob durable.
-    fn least(&self) -> usize {
+    fn min_acks(&self) -> usize {
         self.size.acks()
     }
 }
@@ -117,20 +117,20 @@ mod tests {
     fn check(
         write_quorum: usize,
         owners: &str,
-        answers: &str,
+        responses: &str,
         awaited: &str,
         expected: QuorumStatus,
     ) {
         let size = QuorumSize::new(write_quorum, owners.bytes().map(zone));
         let mut quorum = Quorum::new(size);
-        let mut lacks = false;
-        for letter in answers.bytes() {
-            match (letter, lacks) {
+        let mut is_missing = false;
+        for letter in responses.bytes() {
+            match (letter, is_missing) {
                 (b'!', _) => {}
                 (_, true) => quorum.lacks(zone(letter)),
                 (_, false) => quorum.ack(zone(letter)),
             }
-            lacks = letter == b'!';
+            is_missing = letter == b'!';
         }
         let status = quorum.status(awaited.bytes().map(|letter| Awaited {
             zone: zone(letter),
@@ -138,14 +138,14 @@ mod tests {
         }));
         assert_eq!(
             status, expected,
-            "W={write_quorum} {owners}: {answers} + {awaited}"
+            "W={write_quorum} {owners}: {responses} + {awaited}"
         );
     }
 
     #[test]
     fn acks_and_zones_both_count() {
         use QuorumStatus::{Lost, Open, Reached};
-        for (write_quorum, owners, answers, awaited, expected) in [
+        for (write_quorum, owners, responses, awaited, expected) in [
             (2, "abc", "", "abc", Open),
             (2, "abc", "a", "b", Open),
             (2, "abc", "a", "", Lost),
@@ -176,7 +176,7 @@ mod tests {
             (9, "abc", "ab", "c", Open),
             (9, "abc", "abc", "", Reached),
         ] {
-            check(write_quorum, owners, answers, awaited, expected);
+            check(write_quorum, owners, responses, awaited, expected);
         }
     }
 

@@ -16,7 +16,7 @@ pub(super) fn is_cluster_full(causes: &[(NodeId, Error)]) -> bool {
 
 /// Returns `true` if a write was definitely rejected: a node had no free space, and `holders` would
 /// be too few even if every node that failed for another reason had stored the blob.
-pub(super) fn is_refused(needed: usize, holders: usize, causes: &[(NodeId, Error)]) -> bool {
+pub(super) fn is_write_rejected(needed: usize, holders: usize, causes: &[(NodeId, Error)]) -> bool {
     let indeterminate = causes.iter().filter(|cause| !full(cause)).count();
     indeterminate < causes.len() && holders + indeterminate < needed
 }
@@ -29,7 +29,7 @@ pub(super) fn write_error(
     awaited: usize,
     mut causes: Vec<(NodeId, Error)>,
 ) -> Error {
-    if is_refused(needed, got + awaited, &causes) {
+    if is_write_rejected(needed, got + awaited, &causes) {
         causes.retain(full);
     }
     quorum_error("write blob", needed, got, causes)
@@ -93,14 +93,14 @@ mod tests {
         let node = NodeId(9);
         let cause = "refused".to_owned();
         let away = (node, Error::Unreachable { node, cause });
-        for (got, causes, told) in [
+        for (got, causes, is_full) in [
             (0, vec![full(1), full(2)], true),
             (1, vec![full(1), full(2)], true),
             (0, vec![full(1), away.clone()], false),
             (0, vec![], false),
         ] {
             let error = quorum_error("write blob", 2, got, causes);
-            assert_eq!(matches!(error, Error::Exhausted(_)), told, "{error}");
+            assert_eq!(matches!(error, Error::Exhausted(_)), is_full, "{error}");
         }
         let text = quorum_error("write blob", 2, 1, vec![away]).to_string();
         assert!(

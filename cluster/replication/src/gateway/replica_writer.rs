@@ -54,7 +54,7 @@ pub(super) struct ReplicasState {
     /// Errors of the nodes that failed.
     pub(super) causes: Vec<(NodeId, Error)>,
     /// The error from an owner that found that the bytes do not match the digest.
-    pub(super) refusal: Option<Error>,
+    pub(super) rejection: Option<Error>,
 }
 
 /// The progress of one copy of an upload.
@@ -68,7 +68,7 @@ pub(super) struct Replica {
 
 impl Replica {
     /// Returns `true` while the copy is neither durable nor lost.
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(super) fn is_in_progress(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Open)
     }
 }
@@ -110,7 +110,7 @@ impl Replicas {
                 view,
                 tried: writers,
                 causes: Vec::new(),
-                refusal: None,
+                rejection: None,
             }),
             changed: Notify::new(),
         }
@@ -151,7 +151,7 @@ impl Replicas {
             let state = &mut *state;
             let node = state.copies[index].node;
             if !error.is_about_the_node() {
-                state.refusal.get_or_insert(error.clone());
+                state.rejection.get_or_insert(error.clone());
             }
             state.causes.push((node, error));
             let alive: Vec<_> = (0..)
@@ -181,7 +181,11 @@ impl Replicas {
     /// Reports every unfinished copy to repair.
     pub(super) fn note_unfinished(&self) {
         let state = self.lock();
-        for replica in state.copies.iter().filter(|replica| replica.is_under_way()) {
+        for replica in state
+            .copies
+            .iter()
+            .filter(|replica| replica.is_in_progress())
+        {
             self.gateway.note_missing(replica.node, self.digest);
         }
     }
@@ -322,7 +326,7 @@ impl ReplicaWriter {
     /// Writes the copy to the current node.
     async fn attempt(&mut self) -> Result<(), Stop> {
         let store = self.gateway.store(self.node, self.epoch);
-        let begun = self.gateway.ask(self.node, store.put(self.digest));
+        let begun = self.gateway.call_node(self.node, store.put(self.digest));
         let Put::Upload(mut upload) = begun.await? else {
             return Ok(());
         };
@@ -342,12 +346,12 @@ impl ReplicaWriter {
             }
         }
         let commit = upload.commit();
-        Ok(self.gateway.ask(self.node, commit).await?)
+        Ok(self.gateway.call_node(self.node, commit).await?)
     }
 
     async fn send(&self, upload: &mut dyn Upload, buffer: CheckedFrame) -> Result<(), Error> {
         self.gateway
-            .ask(self.node, upload.write_frame(buffer))
+            .call_node(self.node, upload.write_frame(buffer))
             .await
     }
 

@@ -39,12 +39,12 @@ pub(super) async fn size_of(
             .into_iter()
             .collect();
         let owners: Vec<_> = view.live_owners(digest).collect();
-        if let Some(size) = ask(gateway, &view, blob, &owners, &mut failed).await {
+        if let Some(size) = query_nodes(gateway, &view, blob, &owners, &mut failed).await {
             return Ok(Some(size));
         }
         let holders = view.holders(digest);
         let others = [&holders.former[..], &holders.fallbacks].concat();
-        if let Some(size) = ask(gateway, &view, blob, &others, &mut failed).await {
+        if let Some(size) = query_nodes(gateway, &view, blob, &others, &mut failed).await {
             return Ok(Some(size));
         }
         if let Some(epoch) = newer_epoch(&failed)
@@ -61,7 +61,7 @@ pub(super) async fn size_of(
 }
 
 /// Queries the given peers concurrently, and returns the size from the first that has the blob.
-async fn ask(
+async fn query_nodes(
     gateway: &Arc<GatewayState>,
     view: &View,
     blob: BlobHash,
@@ -69,12 +69,12 @@ async fn ask(
     failed: &mut Vec<(NodeId, Error)>,
 ) -> Option<u64> {
     let others = nodes.iter().copied().filter(|node| *node != gateway.me);
-    let asking = others.map(async |node| {
+    let calls = others.map(async |node| {
         let store = gateway.store(node, view.epoch());
-        let response = gateway.ask_reader(node, store.size_of(blob)).await;
+        let response = gateway.read_from_node(node, store.size_of(blob)).await;
         (node, response)
     });
-    let mut responses: FuturesUnordered<_> = asking.collect();
+    let mut responses: FuturesUnordered<_> = calls.collect();
     while let Some((node, response)) = responses.next().await {
         match response {
             Ok(Some(size)) => return Some(size),

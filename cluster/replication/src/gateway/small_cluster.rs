@@ -47,10 +47,10 @@ pub(super) async fn put_batch(
         if !is_small_cluster(&begun) {
             return put_batch::put_batch(gateway, blobs, lease).await;
         }
-        let answers = put_batch::put_batch(gateway, blobs.clone(), lease).await;
+        let responses = put_batch::put_batch(gateway, blobs.clone(), lease).await;
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         match has_grown(gateway, &begun, &digests, lease).await {
-            Ok(false) => return answers,
+            Ok(false) => return responses,
             Ok(true) => {}
             Err(error) => return vec![Err(error); blobs.len()],
         }

@@ -24,7 +24,7 @@ const RENEWAL_DELAY: Duration = Duration::from_millis(20);
 /// Number of queued lease renewals at which they are sent immediately.
 const RENEWAL_DIGESTS: usize = 2_048;
 /// The response time that is recorded for a failed call.
-const FAILED: Duration = Duration::from_secs(1);
+const FAILED_RESPONSE_TIME: Duration = Duration::from_secs(1);
 /// A response that is slower than a peer's estimate raises it by the difference divided by this
 /// number.
 const RISE_DIVISOR: u32 = 8;
@@ -64,8 +64,8 @@ impl Spares {
             let is_other_zone = view.zone_number(*node) != own_zone;
             // Break ties so that each gateway prefers itself, and then a different peer than the
             // other gateways do.
-            let turn = node.0.wrapping_sub(me.0);
-            (time(node).as_millis(), is_other_zone, turn)
+            let tie_breaker = node.0.wrapping_sub(me.0);
+            (time(node).as_millis(), is_other_zone, tie_breaker)
         });
         let prompt = nodes.partition_point(|node| time(node) < SPARE_DELAY);
         drop(times);
@@ -97,7 +97,7 @@ impl Spares {
         let outcome = call.await;
         let took = started.elapsed();
         self.update(node, |time| match &outcome {
-            Err(_) => FAILED,
+            Err(_) => FAILED_RESPONSE_TIME,
             Ok(_) if took < time || time.is_zero() => took,
             Ok(_) => time + (took - time) / RISE_DIVISOR,
         });

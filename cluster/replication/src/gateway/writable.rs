@@ -60,7 +60,7 @@ async fn begin_upload(gateway: &Arc<GatewayState>, space: Keyspace) -> Result<()
             sleep(delay).await;
         }
         let store = gateway.store(node, view.epoch());
-        let begun = with_deadline(DEADLINE, node, gateway.ask(node, store.put(digest))).await;
+        let begun = with_deadline(DEADLINE, node, gateway.call_node(node, store.put(digest))).await;
         (node, begun.map(drop))
     });
     let mut probes: FuturesUnordered<_> = probes.collect();

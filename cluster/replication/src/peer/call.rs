@@ -36,7 +36,7 @@ use super::{
 /// The kind of traffic in a call, which determines the connection that it uses.
 #[derive(Clone, Copy)]
 pub(super) enum Traffic {
-    Questions,
+    Lookups,
     /// Calls that carry less than [`GROUP_BYTES`] of blobs.
     Small,
     /// Larger transfers, and all transfers for repair.
@@ -121,7 +121,7 @@ impl GrpcPeers {
     }
 
     /// Makes a lookup call, which the peer serves from memory, within the lookup deadline.
-    pub(super) async fn question<M: Clone, T, F>(
+    pub(super) async fn lookup_call<M: Clone, T, F>(
         &self,
         to: NodeId,
         message: M,
@@ -130,8 +130,8 @@ impl GrpcPeers {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let asked = self.call(to, Traffic::Questions, message, send);
-        with_deadline(LOOKUP_DEADLINE, to, asked).await
+        let call = self.call(to, Traffic::Lookups, message, send);
+        with_deadline(LOOKUP_DEADLINE, to, call).await
     }
 
     /// Makes one call, and returns when its response starts. The caller sets the deadline. If an
@@ -155,7 +155,7 @@ impl GrpcPeers {
             cause: "the cluster has not been initialized".into(),
         })?;
         let mut connection = match traffic {
-            Traffic::Questions => link.for_lookups(&self.dial).await?,
+            Traffic::Lookups => link.for_lookups(&self.dial).await?,
             Traffic::Small => link.for_small_blobs(&self.dial).await?,
             Traffic::Bulk => link.connection(&self.dial).await?,
         };
@@ -171,9 +171,9 @@ impl GrpcPeers {
             if is_misdirected(&status) {
                 link.misdirected(&connection, status.message()).await;
             } else if let Error::Unreachable { .. } = error
-                && let Some(another) = link.another(&self.dial, &connection).await
+                && let Some(replacement) = link.replace_broken(&self.dial, &connection).await
             {
-                connection = another?;
+                connection = replacement?;
                 continue;
             }
             return Err(error);
@@ -285,17 +285,17 @@ fn client(connection: &Connection) -> PeerClient<Channel> {
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-pub(super) fn miscounted(node: NodeId, got: usize, asked: usize) -> Error {
+pub(super) fn miscounted(node: NodeId, got: usize, requested: usize) -> Error {
     Error::Internal(format!(
-        "node {node} returned {got} results for {asked} requests"
+        "node {node} returned {got} results for {requested} requests"
     ))
 }
 
 pub(super) async fn next_of<T>(
     node: NodeId,
-    answers: &mut Streaming<T>,
+    responses: &mut Streaming<T>,
 ) -> Result<Option<T>, Error> {
-    let next = answers.message().await;
+    let next = responses.message().await;
     next.map_err(|status| error_of(node, &status))
 }
 

@@ -73,7 +73,7 @@ impl Peers for GrpcPeers {
             epoch: epoch.0,
         };
         let response = self
-            .question(to, message, |mut client, request| async move {
+            .lookup_call(to, message, |mut client, request| async move {
                 client.lacking(request).await
             })
             .await?;
@@ -108,10 +108,10 @@ impl Peers for GrpcPeers {
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error> {
         let message = action_records::codec::question(filter, after);
-        let asked = self.question(to, message, |mut client, request| async move {
+        let call = self.lookup_call(to, message, |mut client, request| async move {
             client.find_results(request).await
         });
-        action_records::codec::page_of(asked.await?)
+        action_records::codec::page_of(call.await?)
     }
 
     async fn result_events(
@@ -122,15 +122,15 @@ impl Peers for GrpcPeers {
         let message = ResultEventsRequest {
             action: action.0.to_vec().into(),
         };
-        let asked = self.question(to, message, |mut client, request| async move {
+        let call = self.lookup_call(to, message, |mut client, request| async move {
             client.result_events(request).await
         });
-        Ok(action_records::codec::events_of(asked.await?))
+        Ok(action_records::codec::events_of(call.await?))
     }
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {
         let response = self
-            .question(to, ReportRequest {}, |mut client, request| async move {
+            .lookup_call(to, ReportRequest {}, |mut client, request| async move {
                 client.report(request).await
             })
             .await?;
@@ -150,7 +150,7 @@ impl Peers for GrpcPeers {
             slots: pack_slots(slots),
         };
         let response = self
-            .question(to, message, |mut client, request| async move {
+            .lookup_call(to, message, |mut client, request| async move {
                 client.summaries(request).await
             })
             .await?;
@@ -203,7 +203,7 @@ impl Peers for GrpcPeers {
             held: pack_held(blobs),
         };
         let response = self
-            .question(to, message, |mut client, request| async move {
+            .lookup_call(to, message, |mut client, request| async move {
                 client.offer(request).await
             })
             .await?;
@@ -262,7 +262,7 @@ impl Peers for GrpcPeers {
     }
 
     async fn scrub(&self, to: NodeId) -> Result<(), Error> {
-        self.question(to, ScrubRequest {}, |mut client, request| async move {
+        self.lookup_call(to, ScrubRequest {}, |mut client, request| async move {
             client.scrub(request).await
         })
         .await

@@ -84,7 +84,7 @@ where
         if bytes > GROUP_BYTES / 2 || trace_context::is_exported(&Span::current()) {
             return send(items).await;
         }
-        let (response, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         if let Some((number, gathered)) = self.join(key, items, bytes, response) {
             let this = Arc::clone(self);
             spawn(async move {
@@ -96,12 +96,12 @@ where
                         key,
                         callers: callers.len(),
                     };
-                    hand_out(send(items), callers).await;
+                    distribute(send(items), callers).await;
                 }
             });
         }
         let lost = |_| Err(Error::Internal("the node is stopping".into()));
-        answered.await.unwrap_or_else(lost)
+        receiver.await.unwrap_or_else(lost)
     }
 
     /// Adds a call to the open group, or opens a new one. For a new group, returns its number and a
@@ -111,9 +111,9 @@ where
         key: K,
         items: Vec<I>,
         bytes: u64,
-        answer: oneshot::Sender<Responses<A>>,
+        responder: oneshot::Sender<Responses<A>>,
     ) -> Option<(u64, oneshot::Receiver<()>)> {
-        let caller = (items.len(), answer);
+        let caller = (items.len(), responder);
         let mut lanes = self.lanes.lock();
         let lane = lanes.entry(key).or_insert_with(|| Lane {
             waiting: BTreeMap::new(),
@@ -177,14 +177,14 @@ impl<K: Ord, I, A> Drop for InFlight<'_, K, I, A> {
 }
 
 /// Awaits a group's call, and gives each caller its share of the responses.
-async fn hand_out<A>(
+async fn distribute<A>(
     call: impl Future<Output = Responses<A>>,
     mut callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
 ) {
-    let all_gone = join_all(callers.iter_mut().map(|(_, caller)| caller.closed()));
+    let all_cancelled = join_all(callers.iter_mut().map(|(_, caller)| caller.closed()));
     let mut responses = tokio::select! {
         biased;
-        _ = all_gone => return,
+        _ = all_cancelled => return,
         responses = call => responses.map(Vec::into_iter),
     };
     for (count, caller) in callers {

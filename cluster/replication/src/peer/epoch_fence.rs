@@ -211,12 +211,12 @@ impl<S: BlobStore + ?Sized> BlobStore for EpochFenced<S> {
         let digests: Vec<_> = blobs.iter().map(Verified::digest).collect();
         let stored = async {
             self.fence.admit().await?;
-            let answers = self.store.put_leased(blobs, lease).await;
+            let results = self.store.put_leased(blobs, lease).await;
             self.fence.check_copies(&digests)?;
-            Ok(answers)
+            Ok(results)
         };
-        let refused = |error| vec![Err(error); digests.len()];
-        stored.await.unwrap_or_else(refused)
+        let rejected = |error| vec![Err(error); digests.len()];
+        stored.await.unwrap_or_else(rejected)
     }
 }
 
@@ -299,7 +299,7 @@ impl<S: Inventory + ?Sized> EpochFenced<S> {
     /// Lists the blobs in those parts of the slots whose summaries differ from the caller's.
     pub(crate) async fn list(&self, slots: &[SlotQuery]) -> Result<Listing, Error> {
         self.fence.reach().await?;
-        let numbers: Vec<_> = slots.iter().map(|asked| asked.slot).collect();
+        let numbers: Vec<_> = slots.iter().map(|query| query.slot).collect();
         Ok(listing::answer(slots, self.store.list(&numbers).await?))
     }
 

@@ -173,19 +173,19 @@ mod tests {
     fn only_the_node_that_is_meant_takes_a_request() {
         let (cluster, me) = (ClusterId(7), NodeId(42));
         let mut request = Request::new(());
-        let refused = |request: &Request<()>| check(request.metadata(), cluster, me).is_err();
-        assert!(refused(&request));
+        let rejected = |request: &Request<()>| check(request.metadata(), cluster, me).is_err();
+        assert!(rejected(&request));
         stamp(&mut request, cluster, NodeId(1), me);
-        assert!(!refused(&request));
+        assert!(!rejected(&request));
         stamp(&mut request, cluster, NodeId(1), NodeId(43));
-        assert!(refused(&request));
+        assert!(rejected(&request));
         stamp(&mut request, ClusterId(8), NodeId(1), me);
-        assert!(refused(&request));
+        assert!(rejected(&request));
         stamp(&mut request, cluster, NodeId(1), me);
         request
             .metadata_mut()
             .insert(NODE_KEY, "forty-two".parse().unwrap());
-        assert!(refused(&request));
+        assert!(rejected(&request));
     }
 
     #[tokio::test]
@@ -198,16 +198,16 @@ mod tests {
         };
         assert!(check_sender(Request::new(()).metadata(), &removed).is_ok());
         assert!(from(&mut request, 4).is_ok());
-        let refusal = from(&mut request, 3).unwrap_err();
-        assert!(refusal.message().contains("was removed"), "{refusal}");
-        assert!(!is_misdirected(&refusal), "it is the node that was meant");
+        let rejection = from(&mut request, 3).unwrap_err();
+        assert!(rejection.message().contains("was removed"), "{rejection}");
+        assert!(!is_misdirected(&rejection), "it is the node that was meant");
         let elsewhere = check(request.metadata(), ClusterId(7), NodeId(43)).unwrap_err();
         assert!(is_misdirected(&elsewhere));
 
         let removal_notice = RemovalNotice::default();
         removal_notice.listen(&elsewhere);
         assert!(!*removal_notice.heard.borrow());
-        removal_notice.listen(&refusal);
+        removal_notice.listen(&rejection);
         removal_notice.heard().await;
     }
 }

@@ -34,10 +34,10 @@ pub struct Link {
     node: NodeId,
     address: String,
     connections: [tokio::sync::Mutex<Option<Connection>>; SMALL_BLOBS + 1],
-    turn: AtomicUsize,
+    next_bulk: AtomicUsize,
     opened: AtomicUsize,
     // A blocking mutex: held for short synchronous sections.
-    refusal: Mutex<ConnectBackoff>,
+    failures: Mutex<ConnectBackoff>,
 }
 
 /// A connection from a peer's pool.
@@ -66,9 +66,9 @@ impl Link {
             node,
             address,
             connections: Default::default(),
-            turn: AtomicUsize::new(0),
+            next_bulk: AtomicUsize::new(0),
             opened: AtomicUsize::new(0),
-            refusal: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -78,7 +78,7 @@ impl Link {
 
     /// Returns one of the connections for bulk transfers, in round-robin order.
     pub async fn connection(&self, dial: &Dial) -> Result<Connection, Error> {
-        let place = self.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
+        let place = self.next_bulk.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
         self.connection_at(place, dial).await
     }
 
@@ -95,7 +95,7 @@ impl Link {
     /// Replaces a connection that broke during a call, and may have been dead for some time.
     /// Returns `None` if it was opened for that call or was already a replacement, which means that
     /// the peer is at fault.
-    pub(crate) async fn another(
+    pub(crate) async fn replace_broken(
         &self,
         dial: &Dial,
         broken: &Connection,
@@ -104,8 +104,8 @@ impl Link {
         if broken.is_last {
             return None;
         }
-        let another = self.connection_at(broken.place, dial).await;
-        Some(another.map(|connection| Connection {
+        let replacement = self.connection_at(broken.place, dial).await;
+        Some(replacement.map(|connection| Connection {
             is_last: true,
             ..connection
         }))
@@ -121,7 +121,7 @@ impl Link {
         self.fail_fast()?;
         let cause = match dial(self.address.clone()).await {
             Ok(channel) => {
-                *self.refusal.lock() = ConnectBackoff::default();
+                *self.failures.lock() = ConnectBackoff::default();
                 let opened = Connection {
                     channel,
                     place,
@@ -137,7 +137,7 @@ impl Link {
             Err(cause) => cause,
         };
         let cause = format!("{}: {cause}", self.address);
-        self.refused(&cause);
+        self.record_failure(&cause);
         Err(self.unreachable(cause))
     }
 
@@ -156,26 +156,26 @@ impl Link {
     /// after the same backoff as for a dead peer.
     pub async fn misdirected(&self, connection: &Connection, cause: &str) {
         self.forget(connection).await;
-        self.refused(&format!("{}: {cause}", self.address));
+        self.record_failure(&format!("{}: {cause}", self.address));
     }
 
     fn fail_fast(&self) -> Result<(), Error> {
-        let refusal = self.refusal.lock();
-        match refusal.until {
-            Some(until) if Instant::now() < until => Err(self.unreachable(refusal.cause.clone())),
+        let failures = self.failures.lock();
+        match failures.until {
+            Some(until) if Instant::now() < until => Err(self.unreachable(failures.cause.clone())),
             _ => Ok(()),
         }
     }
 
-    fn refused(&self, cause: &str) {
-        let mut refusal = self.refusal.lock();
-        let growth = 1 << refusal.times.min(8);
-        let most = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
+    fn record_failure(&self, cause: &str) {
+        let mut failures = self.failures.lock();
+        let growth = 1 << failures.times.min(8);
+        let max_delay = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
         // Add jitter, so that the nodes of a cluster do not all reconnect at the same moment.
-        let backoff = most.mul_f64(entropy::rng().random_range(0.5..1.0));
-        refusal.times = refusal.times.saturating_add(1);
-        refusal.until = Some(Instant::now() + backoff);
-        cause.clone_into(&mut refusal.cause);
+        let backoff = max_delay.mul_f64(entropy::rng().random_range(0.5..1.0));
+        failures.times = failures.times.saturating_add(1);
+        failures.until = Some(Instant::now() + backoff);
+        cause.clone_into(&mut failures.cause);
     }
 
     fn unreachable(&self, cause: String) -> Error {

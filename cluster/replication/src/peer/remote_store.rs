@@ -49,8 +49,8 @@ impl BlobStore for RemoteStore {
         let (this, key) = (self.clone(), (self.node, self.epoch, lease));
         let send = move |digests| this.look_up(digests, lease);
         let bytes = size_of_val(digests) as u64;
-        let asked = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
-        let responses = (0..).zip(asked.await?);
+        let call = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
+        let responses = (0..).zip(call.await?);
         let missing = responses.filter_map(|(index, is_missing)| is_missing.then_some(index));
         Ok(missing.collect())
     }
@@ -60,12 +60,12 @@ impl BlobStore for RemoteStore {
             blob: blob.pack().to_vec().into(),
             epoch: self.epoch.0,
         };
-        let asked = self
+        let call = self
             .peers
-            .question(self.node, message, |mut client, request| async move {
+            .lookup_call(self.node, message, |mut client, request| async move {
                 client.size_of(request).await
             });
-        Ok(asked.await?.size)
+        Ok(call.await?.size)
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
@@ -133,22 +133,22 @@ impl BlobStore for RemoteStore {
             let queue = ReceiverStream::new(queue);
             let ahead = request.map(|start| stream::once(ready(start)).chain(queue));
             let response = client.put(ahead).await?;
-            Ok(response.map(|answers| (messages, answers)))
+            Ok(response.map(|responses| (messages, responses)))
         };
         let begun = async {
             let traffic = Traffic::of_blobs(digest.size);
             let begun = self.peers.call(node, traffic, start, begin);
-            let (messages, mut answers) = begun.await?;
-            let first = next_of(node, &mut answers).await?;
+            let (messages, mut responses) = begun.await?;
+            let first = next_of(node, &mut responses).await?;
             let first = first.ok_or_else(|| cut_short(node))?;
-            Ok((first, messages, answers))
+            Ok((first, messages, responses))
         };
         Ok(match with_deadline(STEP_DEADLINE, node, begun).await? {
             (PutResponse { present: true, .. }, ..) => Put::Present,
-            (_, messages, answers) => Put::Upload(Box::new(RemoteUpload {
+            (_, messages, responses) => Put::Upload(Box::new(RemoteUpload {
                 node,
                 messages,
-                answers,
+                responses,
             })),
         })
     }
@@ -210,10 +210,10 @@ impl RemoteStore {
             retention_pass: lease.pass,
         };
         let traffic = match Traffic::of_blobs(message.digests.len() as u64) {
-            Traffic::Small => Traffic::Questions,
+            Traffic::Small => Traffic::Lookups,
             bulk => bulk,
         };
-        let asked = self.peers.call(
+        let call = self.peers.call(
             self.node,
             traffic,
             message,
@@ -221,10 +221,7 @@ impl RemoteStore {
         );
 
         let mut responses = vec![false; digests.len()];
-        for index in with_deadline(STEP_DEADLINE, self.node, asked)
-            .await?
-            .missing
-        {
+        for index in with_deadline(STEP_DEADLINE, self.node, call).await?.missing {
             let beyond = || miscounted(self.node, index as usize + 1, digests.len());
             *responses.get_mut(index as usize).ok_or_else(beyond)? = true;
         }
@@ -279,7 +276,7 @@ impl RemoteStore {
 struct RemoteUpload {
     node: NodeId,
     messages: mpsc::Sender<PutRequest>,
-    answers: Streaming<PutResponse>,
+    responses: Streaming<PutResponse>,
 }
 
 impl RemoteUpload {
@@ -287,7 +284,7 @@ impl RemoteUpload {
     async fn send(&mut self, message: PutRequest) -> Result<(), Error> {
         tokio::select! {
             biased;
-            answer = next_of(self.node, &mut self.answers) => return match answer? {
+            response = next_of(self.node, &mut self.responses) => return match response? {
                 Some(_) => Err(Error::Internal(format!(
                     "node {} responded before the end of an upload", self.node
                 ))),
@@ -298,7 +295,7 @@ impl RemoteUpload {
             }
         }
         // The stream is closed, and the peer's response contains the reason.
-        next_of(self.node, &mut self.answers).await?;
+        next_of(self.node, &mut self.responses).await?;
         Err(cut_short(self.node))
     }
 }
@@ -346,7 +343,7 @@ impl Upload for RemoteUpload {
                 ..PutRequest::default()
             };
             self.send(message).await?;
-            next_of(node, &mut self.answers).await
+            next_of(node, &mut self.responses).await
         };
         match with_deadline(STEP_DEADLINE, node, committed).await? {
             Some(PutResponse { stored: true, .. }) => Ok(()),

@@ -17,7 +17,7 @@ use super::{
         self,
         check_in::{check_in_response, start_of},
         inventory::{
-            lacking_message, pack_each, pack_held, pack_summaries, pack_verdicts, slot_query_of,
+            idle_message, pack_each, pack_held, pack_summaries, pack_verdicts, slot_query_of,
             unpack_held, unpack_slots, version_message, version_of,
         },
     },
@@ -54,13 +54,13 @@ impl PeerService {
 
     pub(super) async fn list_slots(&self, request: ListRequest) -> Result<Listing, Error> {
         if request.slots.len() > LIST_SLOTS {
-            let asked = request.slots.len();
+            let count = request.slots.len();
             return Err(Error::Invalid(format!(
-                "{asked} slots requested, the limit is {LIST_SLOTS}"
+                "{count} slots requested, the limit is {LIST_SLOTS}"
             )));
         }
-        let asked: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
-        self.store(request.epoch).list(&asked?).await
+        let queries: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
+        self.store(request.epoch).list(&queries?).await
     }
 
     pub(super) async fn idle_times(
@@ -69,7 +69,7 @@ impl PeerService {
     ) -> Result<LackingResponse, Error> {
         let digests = codec::digests(&request.digests)?;
         let idle = self.store(request.epoch).idle(&digests).await?;
-        Ok(lacking_message(&idle))
+        Ok(idle_message(&idle))
     }
 
     /// Returns a verdict on each offered blob, and queues the wanted ones for repair. Blobs that do
@@ -87,7 +87,7 @@ impl PeerService {
         })
     }
 
-    pub(super) fn answer_check_in(&self, request: CheckInRequest) -> Option<CheckInResponse> {
+    pub(super) fn handle_check_in(&self, request: CheckInRequest) -> Option<CheckInResponse> {
         let (node, start) = start_of(request);
         (self.check_in)(node, &start).map(check_in_response)
     }

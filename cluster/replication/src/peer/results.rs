@@ -105,7 +105,7 @@ impl GrpcPeers {
         let send =
             |mut client: PeerClient<_>, request| async move { client.newest_result(request).await };
         let response = if digests.is_empty() {
-            self.question(to, message, send).await?
+            self.lookup_call(to, message, send).await?
         } else {
             let traffic = Traffic::of_blobs(digests.iter().map(|digest| digest.size).sum());
             with_deadline(STEP_DEADLINE, to, self.call(to, traffic, message, send)).await?

@@ -443,7 +443,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<CheckInResponse>, Status> {
         // A removed node may check in, so that it learns of its removal.
         identity::check(request.metadata(), self.cluster, self.me)?;
-        let response = self.answer_check_in(request.into_inner());
+        let response = self.handle_check_in(request.into_inner());
         let starting = || Status::aborted("this node has just started");
         Ok(Response::new(response.ok_or_else(starting)?))
     }

@@ -342,13 +342,13 @@ mod slow {
         let stored = peers.store(NodeId(3), Epoch(3)).put_batch(blobs).await;
         assert!(stored[0].is_ok());
         // Missing blobs are only reported at the node's current epoch.
-        let asked = [digest, Digest::of(b"absent"), Digest::EMPTY];
+        let queried = [digest, Digest::of(b"absent"), Digest::EMPTY];
         for epoch in [1, 3] {
-            let told = peers.idle(NodeId(3), Epoch(epoch), &asked).await;
-            assert!(told.is_err(), "at epoch {epoch}: {told:?}");
+            let reported = peers.idle(NodeId(3), Epoch(epoch), &queried).await;
+            assert!(reported.is_err(), "at epoch {epoch}: {reported:?}");
         }
-        let told = peers.idle(NodeId(3), Epoch(2), &asked).await;
-        assert_eq!(told.unwrap(), [Some(0), None, Some(0)]);
+        let reported = peers.idle(NodeId(3), Epoch(2), &queried).await;
+        assert_eq!(reported.unwrap(), [Some(0), None, Some(0)]);
     }
 
     #[tokio::test]

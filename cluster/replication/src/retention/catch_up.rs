@@ -83,12 +83,16 @@ impl MarkCatchUp {
             let presence = self.blobs.presence(anchors_of(&selected)).await;
             let mut evaluator = RuleEvaluator::new(Arc::clone(&rules));
             let verdicts = evaluator.evaluate(&*self.consensus, &page, &presence.idle, now);
-            let mut is_kept = verdicts.await?.into_iter().map(|kept| !kept.by.is_empty());
-            page.retain(|row| is_kept.next() == Some(true) && is_missed(row));
-            let mut rest = &page[..];
-            while !rest.is_empty() {
+            let mut is_retained = verdicts
+                .await?
+                .into_iter()
+                .map(|verdict| !verdict.by.is_empty());
+            page.retain(|row| is_retained.next() == Some(true) && is_missed(row));
+            let mut remaining = &page[..];
+            while !remaining.is_empty() {
                 let batch;
-                (batch, rest) = rest.split_at(closure_batch_len(rest.iter().map(|it| &it.1)));
+                (batch, remaining) =
+                    remaining.split_at(closure_batch_len(remaining.iter().map(|it| &it.1)));
                 self.mark(batch, &presence).await?;
             }
         }
@@ -96,8 +100,8 @@ impl MarkCatchUp {
 
     async fn mark(&self, refs: &[(RefKey, Ref)], presence: &Presence) -> Result<(), Error> {
         let state = self.consensus.state().borrow().clone();
-        let kept = refs.iter().map(|(key, found)| (key, found, true));
-        let read = read_manifests(&*self.blobs, &state, kept, presence).await?;
+        let retained = refs.iter().map(|(key, found)| (key, found, true));
+        let read = read_manifests(&*self.blobs, &state, retained, presence).await?;
         let mut marks = Vec::new();
         for (key, found) in refs {
             let closure = match closure(found, &read, found.parts()) {

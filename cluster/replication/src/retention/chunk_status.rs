@@ -27,8 +27,8 @@ pub(super) async fn chunk_status(
     };
     let mut status = ChunkStatus::default();
     for page in list.chunks().chunks(PAGE_REFS) {
-        let asked: BTreeSet<_> = page.iter().copied().collect();
-        let presence = blobs.presence(asked).await;
+        let requested: BTreeSet<_> = page.iter().copied().collect();
+        let presence = blobs.presence(requested).await;
         for chunk in page {
             let is_lost = presence.lost.contains(chunk);
             status.chunks += 1;

@@ -12,7 +12,7 @@ use super::survey::key_of;
 
 /// Maximum number of blobs in the sample, which takes 70 KB. Up to this number the total is exact,
 /// and beyond it the standard error is under 3%.
-const SAMPLED: usize = 3_500;
+const MAX_SAMPLE_SIZE: usize = 3_500;
 
 /// Estimates how many bytes a set of blobs has, counting each blob once.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl DistinctBytes {
             return;
         }
         self.sizes.insert(key, blob.size);
-        while self.sizes.len() > SAMPLED && self.threshold < u64::MAX {
+        while self.sizes.len() > MAX_SAMPLE_SIZE && self.threshold < u64::MAX {
             let threshold = self.threshold.saturating_mul(2).max(1);
             self.threshold = threshold;
             self.sizes
@@ -77,7 +77,7 @@ mod tests {
 
         #[test]
         fn few_blobs_are_summed_exactly_and_many_are_estimated() {
-            for (count, tolerance) in [(SAMPLED as u64, 0.0), (100_000, 0.06)] {
+            for (count, tolerance) in [(MAX_SAMPLE_SIZE as u64, 0.0), (100_000, 0.06)] {
                 let size = |number: u64| 1 << (number % 24);
                 let mut bytes = DistinctBytes::default();
                 for number in (0..count).chain(0..count) {
@@ -89,7 +89,7 @@ mod tests {
                 let expected: u64 = (0..count).map(size).sum();
                 let error = (bytes.total() as f64 / expected as f64 - 1.0).abs();
                 assert!(error <= tolerance, "{count} blobs: {error}");
-                assert!(bytes.sizes.len() <= SAMPLED);
+                assert!(bytes.sizes.len() <= MAX_SAMPLE_SIZE);
             }
         }
     }

@@ -130,8 +130,8 @@ impl RuleEntry {
             warn("reports use this name for something else; choose another".into());
         }
         if let Some(instance) = &self.instance {
-            let meant = instance.split('*').next().unwrap_or_default();
-            let advice = match meant.trim_matches('/') {
+            let prefix = instance.split('*').next().unwrap_or_default();
+            let advice = match prefix.trim_matches('/') {
                 "" => "for all instances, leave it out".to_owned(),
                 name => format!("{name:?} matches that instance and those below it"),
             };

@@ -60,8 +60,8 @@ impl RuleEvaluator {
         for (place, (key, found)) in page.iter().enumerate() {
             let mut newer = Vec::new();
             if self.rules.most_last() > 0 {
-                let (own, rest) = (Push::of(found), &page[place..]);
-                for newest in self.newest.of(consensus, rest, &self.rules).await? {
+                let (own, remaining) = (Push::of(found), &page[place..]);
+                for newest in self.newest.of(consensus, remaining, &self.rules).await? {
                     let later = newest
                         .iter()
                         .take_while(|push| **push > own && !push.is_same(own));
@@ -139,11 +139,11 @@ impl Newest {
                 before = earlier.pop().map(|(key, _)| key);
             }
         }
-        let mut goes_on = add(refs);
+        let mut continues = add(refs);
         let mut last = refs.last().map(|(key, _)| key.clone());
-        while goes_on {
+        while continues {
             let more = consensus.applied_refs(last.as_ref(), PAGE_REFS).await?;
-            goes_on = !more.is_empty() && add(&more);
+            continues = !more.is_empty() && add(&more);
             last = more.last().map(|(key, _)| key.clone());
         }
         self.element = Some((kind, instance.to_owned(), path.to_owned()));

@@ -100,7 +100,7 @@ pub const PAGE_REFS: usize = 2_000;
 
 /// Maximum number of suspect refs in the queue. One that does not fit is reported again by the next
 /// fetch.
-const SUSPECTS_WAITING: usize = 1_024;
+const MAX_QUEUED_SUSPECTS: usize = 1_024;
 
 /// A ref that may have lost a blob.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -137,7 +137,7 @@ impl RetentionTask {
     /// runtime.
     #[must_use]
     pub fn start(parts: RetentionParts) -> Self {
-        let (suspects, suspected) = mpsc::channel(SUSPECTS_WAITING);
+        let (suspects, suspected) = mpsc::channel(MAX_QUEUED_SUSPECTS);
         let removed = Arc::<AtomicU64>::default();
         let worker = worker::Worker::new(parts, suspected, Arc::clone(&removed));
         Self {

@@ -61,7 +61,7 @@ pub(super) struct Pass {
 #[derive(Default, Debug)]
 pub(super) struct Outcome {
     /// Expired refs that should be removed, with their revisions.
-    pub(super) over: Vec<(RefKey, u64)>,
+    pub(super) expired: Vec<(RefKey, u64)>,
     /// Refs from which artifact parts should be trimmed, grouped by the bits of those parts.
     pub(super) trimmed: BTreeMap<u8, Vec<(RefKey, u64)>>,
     /// Refs that appear to be missing a blob, with their revisions and that blob.
@@ -129,13 +129,14 @@ impl Pass {
                 evaluated.push((key, found, kept));
             } else if kept.by.is_empty() && self.evaluator.rules().is_for(key, age) {
                 // An index-only ref's blobs are stored elsewhere, so only its age can remove it.
-                outcome.over.push((key.clone(), found.revision));
+                outcome.expired.push((key.clone(), found.revision));
             }
         }
-        let mut rest = &evaluated[..];
-        while !rest.is_empty() {
+        let mut remaining = &evaluated[..];
+        while !remaining.is_empty() {
             let batch;
-            (batch, rest) = rest.split_at(closure_batch_len(rest.iter().map(|it| it.1)));
+            (batch, remaining) =
+                remaining.split_at(closure_batch_len(remaining.iter().map(|it| it.1)));
             self.take_closures(blobs, batch, presence, &mut outcome)
                 .await?;
             self.count_chunks(blobs).await?;
@@ -176,21 +177,21 @@ impl Pass {
         let mut marks = BTreeSet::new();
         let mut needed = Vec::new();
         for (key, found, kept) in refs {
-            let is_kept = !kept.by.is_empty();
-            let trimmed = match is_kept {
+            let is_retained = !kept.by.is_empty();
+            let trimmed = match is_retained {
                 true => found.parts() - kept.parts,
                 false => ArtifactParts::empty(),
             };
             let parts = found.parts() - trimmed;
             let closure = match closure(found, &read, parts) {
                 Ok(closure) => closure,
-                Err(Error::NotFound(manifest)) if is_kept => {
+                Err(Error::NotFound(manifest)) if is_retained => {
                     let incomplete = ((*key).clone(), found.revision, manifest);
                     outcome.incomplete.push(incomplete);
                     marks.insert(found.value.digest);
                     continue;
                 }
-                Err(error) if is_kept => return Err(error),
+                Err(error) if is_retained => return Err(error),
                 // The ref is not retained, so skip it. A later pass counts it.
                 Err(_) => continue,
             };
@@ -198,7 +199,7 @@ impl Pass {
                 let refs = outcome.trimmed.entry(trimmed.bits()).or_default();
                 refs.push(((*key).clone(), found.revision));
             }
-            if is_kept && self.number.is_some() {
+            if is_retained && self.number.is_some() {
                 let all = closure.iter().map(|(digest, _)| *digest).collect();
                 let mut unmarked = protected(&self.begun, key, found, all);
                 unmarked.retain(|blob| self.marked.get(&cache_key(blob)).is_none());
@@ -248,7 +249,7 @@ pub(super) async fn read_manifests<'a>(
     presence: &Presence,
 ) -> Result<HashMap<Digest, Bytes>, Error> {
     let (mut manifests, mut required) = (BTreeSet::new(), BTreeSet::new());
-    for (key, found, is_kept) in refs {
+    for (key, found, is_retained) in refs {
         let Some(manifest) = found.value.manifest else {
             continue;
         };
@@ -260,7 +261,7 @@ pub(super) async fn read_manifests<'a>(
         let may_be_hidden = (was_complete || presence.may_hide_blobs)
             && !presence.lost.contains(&manifest)
             && !state.is_archived(found);
-        if is_kept && (may_be_hidden || presence.idle.contains_key(&manifest)) {
+        if is_retained && (may_be_hidden || presence.idle.contains_key(&manifest)) {
             required.insert(manifest);
         }
     }

@@ -281,8 +281,8 @@ impl Rules {
         for (index, rule) in self.rules.iter().enumerate() {
             let fits = rule.accepts(subject.found.flags) && rule.fits(subject.key, name, age);
             let newer = subject.newer.get(index).copied().unwrap_or(0);
-            if let Some(rest) = rule.time_left(subject, age, newer).filter(|_| fits) {
-                let until = now.saturating_add(rest);
+            if let Some(seconds_left) = rule.time_left(subject, age, newer).filter(|_| fits) {
+                let until = now.saturating_add(seconds_left);
                 kept.add(RuleSet(1 << index), rule.parts(age), until);
             }
         }
@@ -342,8 +342,8 @@ impl Rule {
     }
 
     fn parts(&self, age: u64) -> ArtifactParts {
-        let over = self.shorter.iter().filter(|(_, seconds)| age >= *seconds);
-        over.fold(ArtifactParts::all(), |parts, (part, _)| parts - *part)
+        let expired = self.shorter.iter().filter(|(_, seconds)| age >= *seconds);
+        expired.fold(ArtifactParts::all(), |parts, (part, _)| parts - *part)
     }
 }
 

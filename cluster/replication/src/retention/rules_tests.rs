@@ -145,7 +145,7 @@ fn a_rule_keeps_what_it_is_for_and_no_longer_than_it_says() {
 fn documents_that_mean_nothing_are_refused_by_name() {
     assert_eq!(Rules::parse(""), Ok(Rules::default()));
     let rule = |text: &str| Rules::parse(&format!("[[rule]]\nname = \"a\"\n{text}"));
-    for (text, why) in [
+    for (text, reason) in [
         ("", "expected keep, keep_last or both"),
         ("keep = \"30\"", "the unit is missing"),
         ("keep = \"always\"", ", or \"forever\""),
@@ -163,7 +163,7 @@ fn documents_that_mean_nothing_are_refused_by_name() {
         ),
     ] {
         let error = rule(text).unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(reason), "{error}");
     }
 }
 

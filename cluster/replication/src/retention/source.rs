@@ -53,12 +53,13 @@ impl RulesSource {
     pub fn lease(&self, key: &RefKey, found: Option<&Ref>) -> Lease {
         let is_pinned = found.is_some_and(Ref::has_pins);
         let flags = found.map_or(RefFlags::empty(), |found| found.flags);
-        let is_kept = is_pinned || self.rules().keep_new_with(key, flags);
+        let is_retained = is_pinned || self.rules().keep_new_with(key, flags);
         let state = self.state.borrow();
-        let is_kept = is_kept && !found.is_some_and(|found| state.relies_on_archive(key, found));
+        let is_retained =
+            is_retained && !found.is_some_and(|found| state.relies_on_archive(key, found));
         Lease {
             seconds: state.settings.lease_seconds,
-            pass: if is_kept {
+            pass: if is_retained {
                 state.retention.next_pass()
             } else {
                 0

@@ -20,7 +20,7 @@ use weir_state::{
 use super::rules::{Kept, RuleSet, Rules};
 
 /// Maximum number of blobs in one sample.
-const SAMPLED: usize = 128 << 10;
+const MAX_SAMPLE_SIZE: usize = 128 << 10;
 
 const DAY: u64 = 86_400;
 /// Number of recent days from which the growth rate is computed.
@@ -97,13 +97,13 @@ impl Survey {
             kept,
             pushed_at,
         } = *counting;
-        let is_kept = !kept.by.is_empty();
-        let rules = if is_kept { kept.by } else { RuleSet::NONE };
+        let is_retained = !kept.by.is_empty();
+        let rules = if is_retained { kept.by } else { RuleSet::NONE };
         for rule in rules.iter() {
             *self.rule_refs.entry(rule).or_default() += 1;
         }
-        let has_room = self.instances.len() + 1 < MAX_USAGE_ROWS;
-        let name = match has_room || self.instances.contains_key(instance) {
+        let has_space = self.instances.len() + 1 < MAX_USAGE_ROWS;
+        let name = match has_space || self.instances.contains_key(instance) {
             true => instance,
             false => OTHERS,
         };
@@ -117,8 +117,8 @@ impl Survey {
                 rules,
                 parts,
                 instances,
-                since: if is_kept { pushed_at } else { u64::MAX },
-                until: if is_kept { kept.until } else { 0 },
+                since: if is_retained { pushed_at } else { u64::MAX },
+                until: if is_retained { kept.until } else { 0 },
             };
             if digest.size <= SMALL_BLOB_BYTES {
                 self.small.add(digest, counted);
@@ -190,14 +190,14 @@ impl Survey {
             at: self.now,
             logical_bytes: sum(self.logical(), &|_| true),
             deduplicated_bytes: sum(self.deduplicated(), &|_| true),
-            kept_deduplicated_bytes: sum(self.deduplicated(), &Counted::is_kept),
+            kept_deduplicated_bytes: sum(self.deduplicated(), &Counted::is_retained),
         }
     }
 
     /// Returns the logical bytes of the retained refs.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
-        sum(self.logical(), &Counted::is_kept)
+        sum(self.logical(), &Counted::is_retained)
     }
 
     /// Forecasts the number of days until the deduplicated bytes of the retained refs exceed
@@ -208,7 +208,7 @@ impl Survey {
         let mut ends = vec![0_u64; DAYS + 1];
         let mut begins = vec![0_u64; DAYS + 1];
         for (blob, weight) in self.deduplicated() {
-            if !blob.is_kept() {
+            if !blob.is_retained() {
                 continue;
             }
             ends[days(blob.until.saturating_sub(self.now))] += weight;
@@ -284,7 +284,7 @@ impl Counted {
         self.instances |= other.instances;
     }
 
-    fn is_kept(&self) -> bool {
+    fn is_retained(&self) -> bool {
         self.until > 0
     }
 }
@@ -308,7 +308,7 @@ impl Sample {
             return;
         }
         self.blobs.entry(key).or_insert(counted).merge(&counted);
-        while self.blobs.len() > SAMPLED {
+        while self.blobs.len() > MAX_SAMPLE_SIZE {
             self.zeros += 1;
             let zeros = self.zeros;
             self.blobs.retain(|key, _| key.leading_zeros() >= zeros);

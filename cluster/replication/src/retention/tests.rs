@@ -117,7 +117,7 @@ impl Cluster {
             .await
         {
             Ok(Response::Done { revision }) => revision,
-            refused => panic!("{refused:?}"),
+            rejected => panic!("{rejected:?}"),
         }
     }
 
@@ -158,20 +158,20 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
     cluster.push("no target", no_target, Some(manifest)).await;
     cluster.push("no manifest", target, Some(no_manifest)).await;
     cluster.push("neither", no_target, None).await;
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await.len(), 6);
     // All refs are complete, so each owner gets exactly one message.
     assert_eq!(cluster.calls(Verb::Lacking), [0, 1, 1]);
     cluster.evict(no_target);
     cluster.evict(no_manifest);
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await, ["empty", "plain", "whole"]);
     assert_eq!(cluster.retention.removed_refs(), 3);
     assert_eq!(cluster.calls(Verb::FindMissing), [0; 3]);
 }
 
 /// A wait that is long enough for the pause after a page.
-const REST: Duration = Duration::from_secs(20);
+const PAUSE: Duration = Duration::from_secs(20);
 
 #[tokio::test(start_paused = true)]
 async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
@@ -188,12 +188,12 @@ async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
     let (_sender, now) = watch::channel(cluster.view());
     for node in others.iter().copied().filter(|id| *id != NodeId(1)) {
         cluster.peers.set(node, down());
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is down");
         cluster.peers.heal();
         // This node has seen an epoch with different owners.
         cluster.peers.set_view(node, ahead.clone());
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is ahead");
         cluster.peers.set_view(node, now.clone());
     }
@@ -201,11 +201,11 @@ async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
         put_bytes(&cluster.stores[&node], sample(1, 100))
             .await
             .unwrap();
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} holds it");
         cluster.evict(gone);
     }
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert!(cluster.refs().await.is_empty());
 }
 
@@ -234,7 +234,7 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
         .await
         .unwrap();
     assert!(cluster.stores[&fallback].remove(digest));
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.peers.calls(owner, Verb::Lacking), 2);
     assert_eq!(cluster.refs().await, ["moving"]);
 }
@@ -252,16 +252,16 @@ async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     let again = cluster.push("again", target, None).await;
     cluster.push("again", target, None).await;
     let suspects = cluster.retention.suspects();
-    let told = [suspect("old", first), suspect("again", again)];
+    let reported = [suspect("old", first), suspect("again", again)];
     // A fetch's report may be wrong, or the blob may have been uploaded again.
-    suspects.send(told[0].clone()).await.unwrap();
-    sleep(REST).await;
+    suspects.send(reported[0].clone()).await.unwrap();
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["again", "old"]);
     cluster.evict(file);
-    for suspect in told {
+    for suspect in reported {
         suspects.send(suspect).await.unwrap();
     }
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["again"]);
 }
 
@@ -321,7 +321,7 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
         .settle_rules("[[rule]]\nname = 'main'\nuri = 'main/*'\nkeep = '30d'\nbuild_trees = '7d'")
         .await;
     // The pass starts immediately, not at the next sweep.
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let retention = cluster.state().retention.clone();
     assert_eq!((retention.pass, retention.covered), (1, retention.changed));
     assert_eq!(retention.reached.len(), 4);
@@ -393,7 +393,7 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     cluster
         .settle_rules("[[rule]]\nname = 'all'\nkeep = 'forever'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.state().retention.pass, 0);
     cluster.peers.heal();
     cluster.sweep().await;
@@ -421,7 +421,7 @@ async fn a_rule_for_old_refs_takes_no_young_one_from_an_index() {
     cluster
         .settle_rules("[[rule]]\nname = 'old'\nolder_than = '30d'\nkeep = '90d'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["kept", "young"]);
 }
 
@@ -452,7 +452,7 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
     cluster
         .settle_rules("[[rule]]\nname = 'index'\nuri = 'index/*'\nkeep = '2d'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await.len(), 4);
     assert_eq!(cluster.passes(blob), [1, 1, 1], "it is pinned");
     cluster.now.fetch_add(3 * DAY, Ordering::Relaxed);
@@ -473,7 +473,7 @@ async fn the_newest_artifacts_are_the_same_after_a_restore() {
     cluster
         .settle_rules("[[rule]]\nname = 'last'\nkeep_last = 2")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let passes = [1, 2, 3].map(|day| cluster.passes(Digest::of(&sample(day, 100)))[0]);
     assert_eq!(passes, [0, 1, 1]);
 }
@@ -495,7 +495,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
     cluster
         .settle_rules("[[rule]]\nname = 'last'\nkeep_last = 3")
         .await;
-    sleep(3 * REST).await;
+    sleep(3 * PAUSE).await;
     assert_eq!(cluster.state().retention.pass, 1);
     let kept = blobs.iter().filter(|blob| cluster.passes(**blob) == [1]);
     let kept: Vec<_> = kept.copied().collect();
@@ -506,7 +506,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
 impl Cluster {
     /// Waits for the next sweep, including its pauses.
     async fn sweep(&self) {
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
     }
 }
 
@@ -530,7 +530,7 @@ mod long {
         }
         cluster.consensus.set_quorum(false);
         let begun = Instant::now();
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.calls(Verb::Lacking), [0; 3]);
         cluster.consensus.set_quorum(true);
         while cluster.refs().await.len() > kept.len() {

@@ -30,16 +30,16 @@ use super::{
 
 /// Duty cycle for the pause after each page of refs. The pause is capped, because a page that took
 /// more than a second was waiting for an unresponsive node.
-const PAGES: DutyCycle =
+const PAGE_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(10)).at_least(Duration::from_secs(1));
 /// Delay before a failed retention pass is retried.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of refs in one proposal. With the longest keys that is 2 MiB, half of the
 /// proposal limit.
 const REF_BATCH_SIZE: usize = 128;
 
 // The reasons for removing a ref, as shown to operators.
-const OVER: &str = "it expired, as set by the client that pushed it or by a rule for the index";
+const EXPIRED: &str = "it expired, as set by the client that pushed it or by a rule for the index";
 const EVICTED: &str =
     "one of its blobs was evicted to free space: no rule kept it, and it was least recently used";
 const LOST: &str = "one of its blobs was lost on all nodes, although a rule matches it";
@@ -62,7 +62,7 @@ pub(super) struct Worker {
     /// The retention pass in progress, if the current sweep is one.
     pass: Option<Pass>,
     /// The latest change of the rules for which this node has started a pass.
-    answered: u64,
+    last_rules_change: u64,
     sweep_at: Instant,
 }
 
@@ -99,7 +99,7 @@ impl Worker {
             removed,
             reached: None,
             pass: None,
-            answered: 0,
+            last_rules_change: 0,
             sweep_at: Instant::now() + parts.interval,
         }
     }
@@ -114,8 +114,8 @@ impl Worker {
                     0 => return,
                     _ => false,
                 },
-                changed = rules_changed(self.state.clone(), self.answered) => {
-                    self.answered = changed;
+                changed = rules_changed(self.state.clone(), self.last_rules_change) => {
+                    self.last_rules_change = changed;
                     self.begin();
                     true
                 }
@@ -128,7 +128,7 @@ impl Worker {
             } else if let Err(error) = task.run(self.check(suspects)).await {
                 tracing::debug!(%error, "incomplete refs wait for the next fetch");
             }
-            task.pause(PAGES).await;
+            task.pause(PAGE_DUTY_CYCLE).await;
         }
     }
 
@@ -161,12 +161,16 @@ impl Worker {
                 .state
                 .borrow()
                 .is_pass_due(self.clock.own(), PASS_SECONDS);
-            let soon = if is_pass_due { RETRY } else { self.interval };
+            let soon = if is_pass_due {
+                RETRY_DELAY
+            } else {
+                self.interval
+            };
             self.end(self.interval.min(soon));
             return Ok(());
         }
         let advanced = self.advance(&roles.voters).await;
-        advanced.inspect_err(|_| self.end(self.interval.min(RETRY)))
+        advanced.inspect_err(|_| self.end(self.interval.min(RETRY_DELAY)))
     }
 
     /// Processes the next page of refs. If a retention pass is due, starts it before the first page
@@ -201,22 +205,22 @@ impl Worker {
         let presence = self.blobs.presence(anchors_of(&page)).await;
         let state = self.state.borrow().clone();
         let is_expired = |of: &Ref| of.value.expire_at.is_some_and(|end| end <= now);
-        let (mut lost, mut over, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut lost, mut expired, mut left) = (Vec::new(), Vec::new(), Vec::new());
         for (key, of) in page {
-            let gone = of.value.anchors().find(|blob| presence.lost.contains(blob));
-            let gone = gone.filter(|_| !state.is_archived(&of));
-            lost.extend(gone.map(|blob| (key.clone(), of.clone(), blob)));
+            let missing = of.value.anchors().find(|blob| presence.lost.contains(blob));
+            let missing = missing.filter(|_| !state.is_archived(&of));
+            lost.extend(missing.map(|blob| (key.clone(), of.clone(), blob)));
             match () {
                 () if of.is_pinned_at(now) => left.push((key, of)),
-                () if gone.is_some() => {}
-                () if is_expired(&of) => over.push((key, of.revision)),
+                () if missing.is_some() => {}
+                () if is_expired(&of) => expired.push((key, of.revision)),
                 () => left.push((key, of)),
             }
         }
         if let Some(pass) = &mut self.pass {
             let taken = pass.take(&*self.blobs, &*self.consensus, left, &presence, now);
             let outcome = taken.await?;
-            over.extend(outcome.over);
+            expired.extend(outcome.expired);
             for (parts, refs) in outcome.trimmed {
                 self.trim(refs, ArtifactParts::from_bits_truncate(parts), now)
                     .await?;
@@ -230,7 +234,7 @@ impl Worker {
             self.check(suspects.collect()).await?;
         }
         self.settle_lost(lost).await?;
-        self.remove_refs(over, OVER, now).await;
+        self.remove_refs(expired, EXPIRED, now).await;
         self.reached = last;
         Ok(self.reached.is_some())
     }
@@ -270,9 +274,9 @@ impl Worker {
             }
         }
         let blobs = refs.values().flat_map(|(_, blobs)| blobs);
-        let gone = self.blobs.presence(blobs.copied().collect()).await.lost;
+        let missing = self.blobs.presence(blobs.copied().collect()).await.lost;
         let lost = refs.into_iter().filter_map(|(key, (found, blobs))| {
-            let blob = blobs.into_iter().find(|blob| gone.contains(blob))?;
+            let blob = blobs.into_iter().find(|blob| missing.contains(blob))?;
             Some((key, found, blob))
         });
         self.settle_lost(lost.collect()).await

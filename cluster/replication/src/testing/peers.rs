@@ -182,8 +182,8 @@ impl FaultyPeers {
         state.repair_bytes = 0;
     }
 
-    fn count_bytes(&self, question: usize, answer: usize) {
-        self.state.lock().repair_bytes += (question + answer) as u64;
+    fn count_bytes(&self, request: usize, response: usize) {
+        self.state.lock().repair_bytes += (request + response) as u64;
     }
 
     fn faults(&self, node: NodeId) -> Faults {
@@ -207,7 +207,7 @@ impl FaultyPeers {
             Verb::Report => Duration::ZERO,
             _ => self.faults(node).busy,
         };
-        self.suffer(node, verb, busy).await?;
+        self.apply_faults(node, verb, busy).await?;
         let view = self.state.lock().views.get(&node).cloned();
         match (self.stores.get(&node), view) {
             (Some(store), Some(view)) => Ok(EpochFenced::new(node, store, &view, epoch)),
@@ -216,7 +216,7 @@ impl FaultyPeers {
     }
 
     /// Applies the node's faults to one step of a call, and additionally sleeps for `wait`.
-    async fn suffer(&self, node: NodeId, verb: Verb, wait: Duration) -> Result<(), Error> {
+    async fn apply_faults(&self, node: NodeId, verb: Verb, wait: Duration) -> Result<(), Error> {
         let step = async {
             tokio::time::sleep(self.faults(node).delay + wait).await;
             if self.faults(node).silent {
@@ -234,7 +234,7 @@ impl FaultyPeers {
         Ok(())
     }
 
-    fn answer<T>(&self, node: NodeId, response: T) -> Result<T, Error> {
+    fn respond<T>(&self, node: NodeId, response: T) -> Result<T, Error> {
         self.alive(node)?;
         if self.faults(node).loses_answers {
             return Err(unreachable_node(node, "connection reset"));
@@ -266,12 +266,12 @@ impl BlobStore for FaultyStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let store = self.call(Verb::FindMissing).await?;
         let missing = store.find_missing(digests, lease).await?;
-        self.peers.answer(self.node, missing)
+        self.peers.respond(self.node, missing)
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
         let size = self.call(Verb::SizeOf).await?.size_of(blob).await?;
-        self.peers.answer(self.node, size)
+        self.peers.respond(self.node, size)
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
@@ -308,7 +308,7 @@ impl BlobStore for FaultyStore {
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
         let put = self.call(Verb::Put).await?.put(digest).await?;
-        Ok(match self.peers.answer(self.node, put)? {
+        Ok(match self.peers.respond(self.node, put)? {
             Put::Present => Put::Present,
             Put::Upload(inner) => Put::Upload(Box::new(FaultyUpload {
                 peers: self.peers.clone(),
@@ -331,7 +331,7 @@ impl BlobStore for FaultyStore {
                 .await?
                 .put_leased(blobs, lease)
                 .await;
-            self.peers.answer(self.node, responses)
+            self.peers.respond(self.node, responses)
         };
         let failed = |error| vec![Err(error); count];
         stored.await.unwrap_or_else(failed)
@@ -352,7 +352,7 @@ impl Peers for FaultyPeers {
         digests: &[Digest],
     ) -> Result<Vec<Option<u32>>, Error> {
         let store = self.call(to, Verb::Lacking, epoch).await?;
-        self.answer(to, store.idle(digests).await?)
+        self.respond(to, store.idle(digests).await?)
     }
 
     async fn newest_result(
@@ -363,7 +363,7 @@ impl Peers for FaultyPeers {
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
         let store = self.call(to, Verb::NewestResult, epoch).await?;
-        self.answer(to, store.newest_result(space, action).await?)
+        self.respond(to, store.newest_result(space, action).await?)
     }
 
     async fn propose_result(
@@ -374,7 +374,7 @@ impl Peers for FaultyPeers {
         record: Verified,
     ) -> Result<Option<Verified>, Error> {
         let store = self.call(to, Verb::NewestResult, epoch).await?;
-        self.answer(to, store.propose_result(action, record).await?)
+        self.respond(to, store.propose_result(action, record).await?)
     }
 
     async fn find_results(
@@ -385,11 +385,11 @@ impl Peers for FaultyPeers {
     ) -> Result<ResultPage, Error> {
         self.call(to, Verb::FindResults, Epoch::default()).await?;
         let found = action_records::find(&*self.stores[&to], filter, after).await;
-        self.answer(to, found?)
+        self.respond(to, found?)
     }
 
     async fn result_events(&self, to: NodeId, _: ActionKey) -> Result<Vec<ResultEvent>, Error> {
-        self.answer(to, Vec::new())
+        self.respond(to, Vec::new())
     }
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {
@@ -398,7 +398,7 @@ impl Peers for FaultyPeers {
             unix_seconds: self.faults(to).clock,
             ..Report::default()
         };
-        self.answer(to, report)
+        self.respond(to, report)
     }
 
     async fn summaries(
@@ -409,25 +409,25 @@ impl Peers for FaultyPeers {
         known: Option<Version>,
     ) -> Result<Option<Summaries>, Error> {
         let store = self.call(to, Verb::Summaries, epoch).await?;
-        let question = pack_slots(slots).len();
+        let request = pack_slots(slots).len();
         let Some(summaries) = store.summaries(known).await? else {
-            self.count_bytes(question, 0);
-            return self.answer(to, None);
+            self.count_bytes(request, 0);
+            return self.respond(to, None);
         };
         let (filled, each) = pack_summaries(&summaries, slots);
-        self.count_bytes(question, filled.len() + each.len());
-        let told = unpack_summaries(summaries.version, &filled, &each)?;
-        self.answer(to, Some(told))
+        self.count_bytes(request, filled.len() + each.len());
+        let decoded = unpack_summaries(summaries.version, &filled, &each)?;
+        self.respond(to, Some(decoded))
     }
 
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error> {
         let store = self.call(to, Verb::List, epoch).await?;
         let listing = store.list(slots).await?;
-        let parts = slots.iter().map(|asked| pack_each(&asked.parts).len());
+        let parts = slots.iter().map(|query| pack_each(&query.parts).len());
         let request = 3 * slots.len() + parts.sum::<usize>();
-        let answer = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
-        self.count_bytes(request, answer);
-        self.answer(to, listing)
+        let response = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
+        self.count_bytes(request, response);
+        self.respond(to, listing)
     }
 
     async fn offer(
@@ -445,7 +445,7 @@ impl Peers for FaultyPeers {
                 let _ = offers.try_send(blob.digest);
             }
         }
-        self.answer(to, verdicts)
+        self.respond(to, verdicts)
     }
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
@@ -493,7 +493,7 @@ impl FaultyPeers {
             let corrupt = |digest: &Digest| Err(Error::Corrupt(*digest));
             blobs = digests.iter().map(corrupt).collect();
         }
-        self.answer(node, blobs)
+        self.respond(node, blobs)
     }
 
     fn stream(
@@ -503,7 +503,7 @@ impl FaultyPeers {
         digest: Digest,
         inner: FrameStream,
     ) -> Result<FrameStream, Error> {
-        let inner = self.answer(node, inner)?;
+        let inner = self.respond(node, inner)?;
         if self.faults(node).corrupt {
             return Ok(stream::iter([Err(Error::Corrupt(digest))]).boxed());
         }
@@ -514,7 +514,7 @@ impl FaultyPeers {
             }
             let buffer = inner.next().await?;
             let delay = peers.faults(node).buffer_delay;
-            if let Err(error) = peers.suffer(node, verb, delay).await {
+            if let Err(error) = peers.apply_faults(node, verb, delay).await {
                 return Some((Err(error), (peers, inner, given, true)));
             }
             let faults = peers.faults(node);
@@ -552,8 +552,10 @@ struct FaultyUpload {
 impl Upload for FaultyUpload {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
         let faults = self.peers.faults(self.node);
-        let suffered = self.peers.suffer(self.node, Verb::Put, faults.buffer_delay);
-        suffered.await?;
+        let step = self
+            .peers
+            .apply_faults(self.node, Verb::Put, faults.buffer_delay);
+        step.await?;
         self.taken += buffer.len() as u64;
         if faults.breaks_after.is_some_and(|limit| self.taken > limit) {
             return Err(unreachable_node(self.node, "connection reset"));
@@ -562,10 +564,12 @@ impl Upload for FaultyUpload {
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
-        let suffered = self.peers.suffer(self.node, Verb::Put, Duration::ZERO);
-        suffered.await?;
+        let step = self
+            .peers
+            .apply_faults(self.node, Verb::Put, Duration::ZERO);
+        step.await?;
         self.inner.commit().await?;
-        self.peers.answer(self.node, ())
+        self.peers.respond(self.node, ())
     }
 }
 

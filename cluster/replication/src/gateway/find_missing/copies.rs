@@ -49,7 +49,7 @@ impl Search<'_> {
         let mut open = self.messages.iter().filter(|message| message.open);
         open.all(|message| message.to_dead)
             || hedged && self.undecided().all(|tally| tally.quorum.acks() > 0)
-            || is_late && self.undecided().all(|tally| tally.owner_answers > 0)
+            || is_late && self.undecided().all(|tally| tally.owner_responses > 0)
     }
 
     fn copies(&self) -> Copies {
@@ -61,7 +61,7 @@ impl Search<'_> {
             copies.has_scarce |= tally.quorum.acks() > 0;
             match tally.quorum.acks() {
                 0 => copies.unseen.push(index),
-                acks if acks < usize::from(tally.answers) => copies.repairable.push(index),
+                acks if acks < usize::from(tally.responses) => copies.repairable.push(index),
                 _ => {}
             }
         }

@@ -57,10 +57,10 @@ impl Search<'_> {
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let call = async move {
-            let asked = gateway.ask(node, store.find_missing(&digests, lease));
+            let call = gateway.call_node(node, store.find_missing(&digests, lease));
             match node == gateway.me {
-                true => (number, asked.await),
-                false => (number, gateway.spares.timed(node, asked).await),
+                true => (number, call.await),
+                false => (number, gateway.spares.timed(node, call).await),
             }
         };
         self.calls.push(call.in_current_span());
@@ -82,7 +82,9 @@ impl Drop for Search<'_> {
             let gateway = Arc::clone(self.gateway);
             let send = move |digests: Vec<Digest>| async move {
                 let store = gateway.store(node, gateway.view().epoch());
-                gateway.ask(node, store.find_missing(&digests, lease)).await
+                gateway
+                    .call_node(node, store.find_missing(&digests, lease))
+                    .await
             };
             let spares = &self.gateway.spares;
             spares.renew_later(node, lease, self.digests_of(*number), send);

@@ -132,8 +132,8 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
         },
     );
     let read = network.gateway(1).get_batch(&wanted).await;
-    for (answer, digest) in read[..60].iter().zip(&wanted) {
-        assert_eq!(Digest::of(answer.as_ref().unwrap()), *digest);
+    for (response, digest) in read[..60].iter().zip(&wanted) {
+        assert_eq!(Digest::of(response.as_ref().unwrap()), *digest);
     }
     // Not every owner could be queried, so absence is not proven.
     assert!(
@@ -145,7 +145,7 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
-    for (busy, most_seconds) in [(&[2, 3][..], 30), (&[3], 0)] {
+    for (busy, max_seconds) in [(&[2, 3][..], 30), (&[3], 0)] {
         let network = Network::new(&["a", "b", "c"]);
         let faults = Faults {
             busy: std::time::Duration::from_secs(3),
@@ -159,6 +159,6 @@ async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
         for responses in futures::future::join_all(burst).await {
             assert!(responses[0].is_ok(), "{busy:?} busy: {responses:?}");
         }
-        assert!(since.elapsed().as_secs() <= most_seconds, "{busy:?} busy");
+        assert!(since.elapsed().as_secs() <= max_seconds, "{busy:?} busy");
     }
 }

@@ -69,8 +69,8 @@ mod long {
                 let batch = vec![Verified::of(bytes.clone())];
                 let mut responses = network.gateway(1).put_batch(batch).await;
                 responses.push(upload(network.gateway(1), &bytes).await);
-                for answer in responses {
-                    assert!(matches!(answer, Err(Error::Exhausted(_))), "{answer:?}");
+                for response in responses {
+                    assert!(matches!(response, Err(Error::Exhausted(_))), "{response:?}");
                 }
                 for verb in [Verb::PutBatch, Verb::Put] {
                     let calls = network

@@ -438,8 +438,8 @@ mod long {
             let since = Instant::now();
             let responses = network.gateway(1).get_batch(&absent).await;
             let round_trips = since.elapsed().as_millis() / delay.as_millis();
-            let told = |response: &_| matches!(response, Err(Error::NotFound(_)));
-            assert!(responses.iter().all(told), "{responses:?}");
+            let is_miss = |response: &_| matches!(response, Err(Error::NotFound(_)));
+            assert!(responses.iter().all(is_miss), "{responses:?}");
             // One round trip for each of the three owners, and one for all other nodes.
             assert_eq!(round_trips, 4, "with {nodes} nodes");
         }

@@ -369,12 +369,12 @@ async fn a_node_that_has_just_started_waits_for_its_first_view() {
     let gateway = Replicated::new(node(1), local, peers, seen);
     let bytes = sample(16, 3000);
     let digest = Digest::of(&bytes);
-    let asked = async {
+    let queried = async {
         upload(&gateway, &bytes).await.unwrap();
         let missing = gateway.find_missing(&[digest], Lease::SHORT).await;
         assert!(missing.unwrap().is_empty());
     };
-    tokio::join!(asked, async {
+    tokio::join!(queried, async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         views.send_replace(view(&network.state));
     });
@@ -477,9 +477,9 @@ mod slow {
                     let gateway = network.gateway(1 + seed % 2);
                     upload(gateway, &bytes).await.unwrap();
                     let small = Verified::of(sample(100 + seed, 900));
-                    let asked = [Digest::of(&bytes), small.digest()];
+                    let queried = [Digest::of(&bytes), small.digest()];
                     assert!(gateway.put_batch(vec![small]).await[0].is_ok());
-                    let missing = gateway.find_missing(&asked, Lease::SHORT).await.unwrap();
+                    let missing = gateway.find_missing(&queried, Lease::SHORT).await.unwrap();
                     assert!(missing.is_empty(), "{zones:?} {silent} {seed}: {missing:?}");
                     let limit = if seed < 2 { 20_000 } else { 100 };
                     let took = since.elapsed().as_millis();
@@ -495,8 +495,11 @@ mod slow {
                 tokio::time::sleep(Duration::from_secs(7)).await;
                 let (old, new) = (Digest::of(&sample(0, 3 << 20)), sample(500, 3 << 20));
                 upload(network.gateway(1), &new).await.unwrap();
-                let asked = [old, Digest::of(&new)];
-                let missing = network.gateway(1).find_missing(&asked, Lease::SHORT).await;
+                let queried = [old, Digest::of(&new)];
+                let missing = network
+                    .gateway(1)
+                    .find_missing(&queried, Lease::SHORT)
+                    .await;
                 assert_eq!(missing.unwrap(), [0], "{zones:?} {silent}");
             }
         }

@@ -25,8 +25,8 @@ pub(crate) fn start_of(request: CheckInRequest) -> (NodeId, Start) {
     (NodeId(request.node_id), start)
 }
 
-pub(crate) fn check_in_response(answer: CheckIn) -> CheckInResponse {
-    match answer {
+pub(crate) fn check_in_response(response: CheckIn) -> CheckInResponse {
+    match response {
         CheckIn::Welcome { by_leader, version } => CheckInResponse {
             by_leader,
             cluster_version: version.0,
@@ -43,17 +43,17 @@ pub(crate) fn check_in_response(answer: CheckIn) -> CheckInResponse {
     }
 }
 
-pub fn check_in_answer(answer: CheckInResponse) -> CheckIn {
-    if answer.removed {
+pub fn check_in_answer(response: CheckInResponse) -> CheckIn {
+    if response.removed {
         CheckIn::Removed
-    } else if !answer.outdated.is_empty() {
+    } else if !response.outdated.is_empty() {
         CheckIn::Outdated {
-            why: answer.outdated,
+            why: response.outdated,
         }
     } else {
         CheckIn::Welcome {
-            by_leader: answer.by_leader,
-            version: ClusterVersion(answer.cluster_version),
+            by_leader: response.by_leader,
+            version: ClusterVersion(response.cluster_version),
         }
     }
 }

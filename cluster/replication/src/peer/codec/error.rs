@@ -60,8 +60,8 @@ pub fn error_of(node: NodeId, status: &Status) -> Error {
 
 /// Returns the gRPC code for one result in a batch, which is zero on success.
 #[must_use]
-pub(crate) fn item_code<T>(answer: &Result<T, Error>) -> u32 {
-    match answer {
+pub(crate) fn item_code<T>(result: &Result<T, Error>) -> u32 {
+    match result {
         Ok(_) => 0,
         Err(error) => code_of(error) as u32,
     }
@@ -110,7 +110,7 @@ fn to_wire(error: &Error) -> WireError {
         Error::OutOfRange { digest, offset } => WireError::OutOfRange(*digest, *offset),
         Error::Exhausted(what) => WireError::Exhausted(what.clone()),
         Error::Corrupt(digest) => WireError::Corrupt(*digest),
-        Error::Fenced(why) => WireError::Fenced(why.clone()),
+        Error::Fenced(reason) => WireError::Fenced(reason.clone()),
         Error::StaleEpoch { theirs, ours } => WireError::StaleEpoch(*theirs, *ours),
         Error::Io { doing, source } => WireError::Io(doing.clone(), source.to_string()),
         // A peer only serves its local store, which never calls other nodes.
@@ -135,7 +135,7 @@ fn from_wire(error: WireError) -> Error {
         WireError::OutOfRange(digest, offset) => Error::OutOfRange { digest, offset },
         WireError::Exhausted(what) => Error::Exhausted(what),
         WireError::Corrupt(digest) => Error::Corrupt(digest),
-        WireError::Fenced(why) => Error::Fenced(why),
+        WireError::Fenced(reason) => Error::Fenced(reason),
         WireError::StaleEpoch(theirs, ours) => Error::StaleEpoch { theirs, ours },
         WireError::Io(doing, source) => Error::Io {
             doing,

@@ -68,22 +68,22 @@ pub fn unpack_held(packed: Option<&proto::Held>) -> Result<Vec<Held>, Error> {
 }
 
 /// Builds the response that reports each blob as missing, or with the seconds since its last use.
-pub(crate) fn lacking_message(idle: &[Option<u32>]) -> LackingResponse {
+pub(crate) fn idle_message(idle: &[Option<u32>]) -> LackingResponse {
     let numbered = (0..).zip(idle);
-    let lacking = numbered.filter(|(_, idle)| idle.is_none());
+    let missing = numbered.filter(|(_, idle)| idle.is_none());
     LackingResponse {
-        lacking: lacking.map(|(index, _)| index).collect(),
+        lacking: missing.map(|(index, _)| index).collect(),
         idle_seconds: idle.iter().flatten().copied().collect(),
     }
 }
 
 /// Returns the seconds since the last use of each of `blobs` requested blobs, or `None` for those
 /// that the node does not have. If the node sent no idle times, they are taken to be zero.
-pub(crate) fn idle_of(answer: &LackingResponse, blobs: usize) -> Vec<Option<u32>> {
-    let mut lacking = answer.lacking.iter().peekable();
-    let mut idle = answer.idle_seconds.iter().copied();
+pub(crate) fn idle_of(response: &LackingResponse, blobs: usize) -> Vec<Option<u32>> {
+    let mut missing = response.lacking.iter().peekable();
+    let mut idle = response.idle_seconds.iter().copied();
     let blobs = 0..u32::try_from(blobs).unwrap_or(u32::MAX);
-    let each = blobs.map(|index| match lacking.next_if_eq(&&index) {
+    let each = blobs.map(|index| match missing.next_if_eq(&&index) {
         Some(_) => None,
         None => Some(idle.next().unwrap_or(0)),
     });
@@ -167,12 +167,12 @@ pub fn unpack_summaries(version: Version, filled: &[u8], each: &[u8]) -> Result<
     Ok(summaries)
 }
 
-pub fn slot_queries_message(asked: &[SlotQuery]) -> Vec<list_request::Asked> {
-    let message = |asked: &SlotQuery| list_request::Asked {
-        slot: asked.slot.index() as u32,
-        parts: pack_each(&asked.parts),
+pub fn slot_queries_message(queries: &[SlotQuery]) -> Vec<list_request::Asked> {
+    let message = |query: &SlotQuery| list_request::Asked {
+        slot: query.slot.index() as u32,
+        parts: pack_each(&query.parts),
     };
-    asked.iter().map(message).collect()
+    queries.iter().map(message).collect()
 }
 
 pub fn slot_query_of(message: &list_request::Asked) -> Result<SlotQuery, Error> {
@@ -274,7 +274,7 @@ mod tests {
         );
         assert!(unpack_verdicts(&[3]).is_err());
         for idle in [vec![], vec![None, Some(3), Some(0), None], vec![Some(9)]] {
-            assert_eq!(idle_of(&lacking_message(&idle), idle.len()), idle);
+            assert_eq!(idle_of(&idle_message(&idle), idle.len()), idle);
         }
         let older = LackingResponse {
             lacking: vec![1],
@@ -365,13 +365,13 @@ mod tests {
         let mut summary = Summary::default();
         summary.add(&Digest::of(b"blob"));
         let slot = Slot::from_index(7).unwrap();
-        let mut asked = vec![SlotQuery {
+        let mut queries = vec![SlotQuery {
             slot,
             parts: vec![summary; PARTS],
         }];
-        let message = slot_queries_message(&asked);
-        assert_eq!(slot_query_of(&message[0]).unwrap(), asked[0]);
-        asked[0].parts.pop();
-        assert!(slot_query_of(&slot_queries_message(&asked)[0]).is_err());
+        let message = slot_queries_message(&queries);
+        assert_eq!(slot_query_of(&message[0]).unwrap(), queries[0]);
+        queries[0].parts.pop();
+        assert!(slot_query_of(&slot_queries_message(&queries)[0]).is_err());
     }
 }

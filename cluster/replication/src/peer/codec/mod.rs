@@ -54,9 +54,9 @@ pub(super) fn blob_hash(packed: &[u8]) -> Result<BlobHash, Error> {
 }
 
 /// Unpacks the record keyspace and the action key in a `NewestResult` request.
-pub(super) fn action(asked: &NewestResultRequest) -> Result<(Keyspace, ActionKey), Error> {
-    let action = action_key(&asked.action)?;
-    let space: Result<[u8; KEYSPACE_BYTES], _> = (&*asked.keyspace).try_into();
+pub(super) fn action(request: &NewestResultRequest) -> Result<(Keyspace, ActionKey), Error> {
+    let action = action_key(&request.action)?;
+    let space: Result<[u8; KEYSPACE_BYTES], _> = (&*request.keyspace).try_into();
     let space = space
         .map_err(|_| Error::Invalid(format!("expected a keyspace of {KEYSPACE_BYTES} bytes")))?;
     Ok((Keyspace::try_from(space)?, action))

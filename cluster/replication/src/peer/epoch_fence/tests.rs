@@ -110,9 +110,9 @@ async fn no_copy_counts_that_a_new_epoch_has_overtaken() {
         let missing = fenced().find_missing(&[digest], Lease::SHORT).await;
         outcomes.push(missing.map(drop));
         for outcome in outcomes {
-            let is_refused = matches!(outcome, Err(Error::StaleEpoch { .. }));
-            assert_eq!(is_refused, owner == 2, "{outcome:?}");
-            assert!(is_refused || outcome.is_ok(), "{outcome:?}");
+            let is_rejected = matches!(outcome, Err(Error::StaleEpoch { .. }));
+            assert_eq!(is_rejected, owner == 2, "{outcome:?}");
+            assert!(is_rejected || outcome.is_ok(), "{outcome:?}");
         }
     }
 }

@@ -24,8 +24,8 @@ async fn calls_for_results(record_bytes: usize) -> u64 {
     let records = (0..10).filter_map(record).collect();
     nodes[&2].store.put_batch(records).await;
     let peers = &nodes[&1].peers;
-    let ask = |key| peers.newest_result(NodeId(2), Epoch(1), space, ActionKey([key; 16]));
-    for (key, found) in (0..).zip(join_all((0..10).map(ask)).await) {
+    let look_up = |key| peers.newest_result(NodeId(2), Epoch(1), space, ActionKey([key; 16]));
+    for (key, found) in (0..).zip(join_all((0..10).map(look_up)).await) {
         let digest = |record: Verified| record.digest();
         assert_eq!(found.unwrap().map(digest), record(key).map(digest));
     }

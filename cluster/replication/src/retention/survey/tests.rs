@@ -170,7 +170,7 @@ mod long {
             };
             survey.add(&counting, closure(first..first + 20_000));
         }
-        assert!(survey.small.blobs.len() <= SAMPLED);
+        assert!(survey.small.blobs.len() <= MAX_SAMPLE_SIZE);
         let (found, expected) = (survey.kept_bytes() as f64, 1_010_000_000.0);
         assert!((found / expected - 1.0).abs() < 0.02, "{found}");
         let usage = survey.usage(&Rules::default(), 0);

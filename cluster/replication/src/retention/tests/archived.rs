@@ -35,14 +35,14 @@ async fn only_the_manifest_and_the_target_are_marked_until_the_archive_is_remove
     cluster.push_archived(artifact.files, &artifact).await;
     let rules = "[[rule]]\nname = 'all'\nkeep = 'forever'";
     cluster.settle_rules(rules).await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let blobs = [artifact.manifest, artifact.files, artifact.build_tree];
     let passes = || blobs.map(|blob| cluster.passes(blob)[0]);
     assert_eq!(passes(), [1, 1, 0]);
 
     let step = ArchiveStep::Remove { pass: None };
     cluster.agree(Command::ChangeArchive { step }).await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(passes(), [2, 2, 2]);
 }
 
@@ -60,6 +60,6 @@ async fn it_is_not_removed_for_missing_blobs() {
         blobs,
     };
     cluster.retention.suspects().send(suspect).await.unwrap();
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await, ["a"]);
 }

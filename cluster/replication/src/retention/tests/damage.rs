@@ -29,7 +29,7 @@ impl Cluster {
 
     async fn run_pass(&self) {
         self.consensus.propose(Command::RequestPass).await.unwrap();
-        sleep(REST).await;
+        sleep(PAUSE).await;
     }
 
     /// Runs the mark catch-up on node 1.
@@ -65,7 +65,7 @@ async fn a_pinned_ref_with_a_lost_blob_is_reported_and_keeps_its_other_blobs() {
         };
         cluster.evict(lost);
         cluster.run_pass().await;
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["release"]);
         assert_eq!(
             cluster.state().retention.damaged.refs[&key("release")].blob,
@@ -87,7 +87,7 @@ async fn the_manifest_of_a_pin_holds_up_passes_until_its_loss_is_confirmed() {
     cluster.catch_up(ALL).await.unwrap_err();
 
     cluster.peers.heal();
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert!(!cluster.state().retention.is_pass_pending());
     cluster.peers.set(NodeId(3), down());
     cluster.catch_up(ALL).await.unwrap();
@@ -99,7 +99,7 @@ async fn a_node_marks_its_own_copies_of_the_pins_and_pushes_that_it_has_missed()
     cluster
         .settle_rules("[[rule]]\nname = 'kept'\nuri = 'kept/*'\nkeep = 'forever'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let (old_pin, old_push) = (cluster.pinned("old", 10).await, cluster.blob(1).await);
     let position = cluster.push("kept/old", old_push, None).await;
     let (pin, push, other) = (

@@ -48,9 +48,13 @@ impl Layer {
         blobs.iter().flat_map(|it| self.stored_as(*it)).collect()
     }
 
-    /// Returns the blobs that have a part in `gone`.
-    fn incomplete(&self, mut blobs: Vec<Digest>, gone: &[Digest]) -> Vec<Digest> {
-        blobs.retain(|blob| self.stored_as(*blob).iter().any(|part| gone.contains(part)));
+    /// Returns the blobs that have a part in `missing`.
+    fn incomplete(&self, mut blobs: Vec<Digest>, missing: &[Digest]) -> Vec<Digest> {
+        blobs.retain(|blob| {
+            self.stored_as(*blob)
+                .iter()
+                .any(|part| missing.contains(part))
+        });
         blobs
     }
 }

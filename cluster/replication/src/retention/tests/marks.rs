@@ -14,7 +14,7 @@ async fn refs_that_a_rule_is_not_for_displace_none_of_its_newest() {
     let rules = "[[rule]]\nname = 'app'\nuri = 'dir/app-*'\nkeep_last = 1\n\
                  [[rule]]\nname = 'any'\nkeep_last = 1";
     cluster.settle_rules(rules).await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let passes: Vec<_> = blobs.iter().map(|blob| cluster.passes(*blob)[0]).collect();
     assert_eq!(passes, [0, 1, 0, 1]);
 }
