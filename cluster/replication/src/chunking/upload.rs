@@ -273,7 +273,7 @@ impl Drop for ChunkedUpload {
 }
 
 fn ended() -> Error {
-    Error::Internal("an upload went on after its end".into())
+    Error::Internal("the upload has already failed or finished".into())
 }
 
 #[async_trait]

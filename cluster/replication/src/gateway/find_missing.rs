@@ -294,7 +294,7 @@ impl<'a> Search<'a> {
             }
             Err(stale @ Error::StaleEpoch { .. }) => return Err(stale),
             Err(error) => {
-                tracing::debug!(%node, %error, "presence unknown");
+                tracing::debug!(%node, %error, "cannot query a node for missing blobs");
                 self.gateway.latencies.failed(node);
                 self.causes.push((node, error));
                 for index in &digests {

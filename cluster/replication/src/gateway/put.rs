@@ -230,7 +230,7 @@ impl Tee {
             self.tasks[index].abort();
             let node = self.replicas.lock().copies[index].node;
             let cause = format!("fell more than {BEHIND_LIMIT} bytes behind");
-            tracing::debug!(%node, digest = ?self.digest, "straggler dropped");
+            tracing::debug!(%node, digest = ?self.digest, "dropping a replica that fell behind");
             self.gateway.latencies.failed(node);
             self.gateway.note_missing(node, self.digest);
             self.replicas
@@ -278,7 +278,7 @@ impl Tee {
         };
         let held = self.digest.size.min((BEHIND_LIMIT + REPLAY_BYTES) as u64) as u32;
         let Ok(permit) = Arc::clone(&self.gateway.finishing).try_acquire_many_owned(held) else {
-            tracing::debug!(digest = ?self.digest, "too many uploads are finishing: left to repair");
+            tracing::debug!(digest = ?self.digest, "too many unfinished uploads; leaving copies to repair");
             leave_to_repair();
             return;
         };

@@ -81,7 +81,14 @@ pub(super) async fn put_batch(
         caller,
     };
     spawn(batch.run(decided).in_current_span());
-    let lost = |_| vec![Err(Error::Internal("a batch has failed".into())); count];
+    let lost = |_| {
+        vec![
+            Err(Error::Internal(
+                "a batch write ended without a result".into()
+            ));
+            count
+        ]
+    };
     response.await.unwrap_or_else(lost)
 }
 
@@ -219,7 +226,7 @@ impl Batch {
             Ok(results) => results,
             Err(error) => {
                 if !retry_same_node {
-                    tracing::debug!(%node, blobs = blobs.len(), %error, "batch failed");
+                    tracing::debug!(%node, blobs = blobs.len(), %error, "batch write failed");
                     self.gateway.latencies.failed(node);
                 }
                 vec![Err(error); blobs.len()]

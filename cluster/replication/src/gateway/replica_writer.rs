@@ -310,7 +310,7 @@ impl ReplicaWriter {
                     continue;
                 }
             }
-            tracing::debug!(node = %self.node, digest = ?self.digest, %error, "copy failed");
+            tracing::debug!(node = %self.node, digest = ?self.digest, %error, "replica write failed");
             if error.is_about_the_node() {
                 self.gateway.latencies.failed(self.node);
                 self.gateway.note_missing(self.node, self.digest);

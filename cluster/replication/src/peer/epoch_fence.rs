@@ -119,7 +119,7 @@ impl Fence {
     async fn admit(&self) -> Result<(), Error> {
         self.check_epoch()?;
         if !self.is_reached().await {
-            tracing::debug!(epoch = %self.epoch, "served under an epoch not seen here yet");
+            tracing::debug!(epoch = %self.epoch, "serving a request from an epoch that this node has not reached");
         }
         Ok(())
     }

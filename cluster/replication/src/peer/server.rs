@@ -150,7 +150,8 @@ impl PeerService {
 
     async fn begin(&self, start: Option<PutRequest>) -> Result<(Digest, Put), Error> {
         let start = start.and_then(|message| message.start);
-        let start = start.ok_or_else(|| Error::Invalid("an upload begins with start".into()))?;
+        let start = start
+            .ok_or_else(|| Error::Invalid("the first upload message must set start".into()))?;
         let digest = codec::digest(&start.digest)?;
         self.foreground.bump();
         Ok((digest, self.store(start.epoch).put(digest).await?))

@@ -211,7 +211,7 @@ async fn bytes_that_do_not_match_are_refused_by_the_owner() {
         }
     };
     let rejected = tokio::time::timeout(Duration::from_secs(60), rejected).await;
-    let error = rejected.expect("an endless upload is refused");
+    let error = rejected.expect("an endless upload is rejected");
     assert!(matches!(error, Error::Mismatch { .. }), "{error}");
     assert!(nodes[&2].store.digests().is_empty());
 }

@@ -220,8 +220,8 @@ impl Pass {
         let marked = blobs.mark(&marks, pass).await?;
         for (node, error) in &marked.unreached {
             if self.reached.remove(node) {
-                tracing::info!(%node, %error, "a retention pass cannot reach a node, which keeps \
-                                               everything it kept before");
+                tracing::info!(%node, %error, "a retention pass cannot reach a node; its previous \
+                                               retention marks stay in effect");
             }
         }
         let absent: HashSet<_> = marked.absent.into_iter().collect();

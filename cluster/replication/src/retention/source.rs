@@ -38,7 +38,7 @@ impl RulesSource {
         let mut read = self.read.lock();
         if read.0 != *document {
             let rules = Rules::parse(&document.text).unwrap_or_else(|error| {
-                tracing::error!(%error, "the retention rules cannot be read; everything is kept");
+                tracing::error!(%error, "the retention rules cannot be read; all refs are retained");
                 Rules::keeping_all()
             });
             *read = (document.clone(), Arc::new(rules));

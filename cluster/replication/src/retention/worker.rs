@@ -126,7 +126,7 @@ impl Worker {
                     tracing::warn!(%error, "a sweep of refs has failed; will retry");
                 }
             } else if let Err(error) = task.run(self.check(suspects)).await {
-                tracing::debug!(%error, "incomplete refs wait for the next fetch");
+                tracing::debug!(%error, "cannot check incomplete refs; the next fetch reports them again");
             }
             task.pause(PAGE_DUTY_CYCLE).await;
         }
@@ -246,7 +246,7 @@ impl Worker {
         }
         match self.consensus.propose(pass.end(now)).await {
             Ok(Response::Done { .. }) => tracing::info!("a retention pass has ended"),
-            outcome => tracing::info!(?outcome, "a retention pass has ended without a result"),
+            outcome => tracing::info!(?outcome, "the result of a retention pass was not committed"),
         }
     }
 

@@ -109,7 +109,7 @@ mod tests {
             |liveness: &LeaderLiveness| liveness.live_leader(&metrics, LIMIT) == Some(NodeId(2));
         assert!(!follows(&liveness), "it was heard in an earlier life");
         record(&liveness, 5, 2, u64::MAX);
-        assert!(!follows(&liveness), "no majority has answered it");
+        assert!(!follows(&liveness), "no majority has acknowledged it");
         record(&liveness, 5, 2, 100);
         assert!(follows(&liveness));
         tokio::time::advance(Duration::from_millis(1_000)).await;
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(
             liveness.live_leader(&follower_of(2), LIMIT),
             None,
-            "it asks for votes"
+            "it is only a candidate"
         );
     }
 }

@@ -222,7 +222,7 @@ mod long {
             for (copy, expected) in [(early, "has started since"), (late, "on disk before")] {
                 let process = cluster.start_copy(victim, copy).await;
                 let process = process.expect("the copy can be read");
-                until("it is refused", async || process.barred().is_some()).await;
+                until("it is rejected", async || process.barred().is_some()).await;
                 let reason = process.barred().expect("it is").to_string();
                 assert!(
                     reason.contains(expected) && reason.contains("weir join"),
@@ -249,7 +249,7 @@ mod long {
             let apart = Recorder::new();
             let process = node::start(&identity, copy, &cluster.network, &apart).await;
             let process = process.expect("the copy can be read");
-            until("it is refused", async || process.barred().is_some()).await;
+            until("it is rejected", async || process.barred().is_some()).await;
             let reason = process.barred().expect("it is");
             assert!(matches!(reason, Barred::Outdated { .. }), "{reason}");
             assert!(reason.to_string().contains("is unknown to it"), "{reason}");

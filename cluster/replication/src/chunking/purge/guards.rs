@@ -51,7 +51,7 @@ impl Chunked {
             return Ok(latest);
         }
         Err(Error::NoQuorum(QuorumError {
-            doing: "keep the chunks of an upload that a purge has overtaken",
+            doing: "store the chunks of an upload during a purge",
             needed: 1,
             got: 0,
             causes: Vec::new(),
