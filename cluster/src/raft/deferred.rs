@@ -25,7 +25,7 @@ use crate::raft::{
     transport::{DeferredService, into_server},
 };
 
-/// Consensus that is available before Raft has started on this node.
+/// A `Consensus` handle that can be used before Raft has started on this node.
 pub struct DeferredConsensus {
     me: NodeId,
     state_cache: StateCache,

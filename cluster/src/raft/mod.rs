@@ -58,5 +58,5 @@ pub use transport::{Located, Reply, locate};
 pub use weir_core::clock::WallClock;
 pub use weir_state::consensus::{Consensus, RemovedRefs, RemovedRefsSink, Roles};
 
-/// openraft with Weir's types and state machine.
+/// An openraft instance with Weir's types and state machine.
 type Raft = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;

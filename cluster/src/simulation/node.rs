@@ -164,7 +164,7 @@ pub(super) struct Process {
     _retention: Arc<RetentionTask>,
 }
 
-/// Starts a process on a volume. An error says why the volume cannot be used.
+/// Starts a node's process on a volume. Fails with a message if the volume cannot be used.
 pub(super) async fn start(
     identity: &Identity,
     mut volume: Volume,

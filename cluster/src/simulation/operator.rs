@@ -14,7 +14,7 @@ use super::cluster::{Cluster, pause, within};
 const MAX_MEMBERS: usize = 7;
 /// Minimum number of members. A smaller cluster cannot survive the loss of a node.
 const MIN_MEMBERS: usize = 3;
-/// Time for which the operator waits for a drain before doing something else.
+/// How long the operator waits for a drain before moving on to another change.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Deadline for a membership change to finish once all faults are healed.

@@ -103,7 +103,8 @@ impl Drop for Interruption {
     }
 }
 
-/// Records the progress of one upload, once it has a name.
+/// Stores the progress of one chunked upload as sections and tails. It does nothing until the
+/// upload has been given a name.
 pub(super) struct ProgressRecorder {
     layer: Chunked,
     blob: Digest,

@@ -25,7 +25,7 @@ const BATCHES_AHEAD: usize = 8;
 /// many ranges does not repeat it for each.
 const RECHECK_SECONDS: u32 = 10;
 
-/// The form in which chunks are fetched.
+/// Selects whether chunks are fetched as plain bytes or as their stored frames.
 #[derive(Clone, Copy)]
 pub(super) enum Fetch {
     Plain(Access),

@@ -185,7 +185,7 @@ async fn collect_chunks(
 struct ChunkedUpload {
     layer: Chunked,
     blob: Digest,
-    /// The name under which progress is recorded.
+    /// The name under which the upload's progress is recorded, if it is resumable.
     name: Arc<OnceLock<String>>,
     /// The blob's hash state, which resolves once the previous window's task has passed it on.
     /// `None` after an error.

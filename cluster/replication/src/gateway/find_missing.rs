@@ -93,7 +93,7 @@ async fn find_slice<T>(
 /// The number of copies that a search tries to confirm.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
-    /// A write quorum of copies.
+    /// The search must confirm a write quorum of copies.
     Quorum,
     /// A write quorum while nodes respond promptly, and otherwise a single copy.
     AnyCopy,

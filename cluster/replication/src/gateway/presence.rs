@@ -134,7 +134,7 @@ impl Search<'_> {
     }
 }
 
-/// Queries a node for the idle times of blobs, at the epoch of `view`.
+/// Queries a node for the seconds since each blob was last used, at the epoch of `view`.
 async fn idle_on(
     gateway: &GatewayState,
     view: &View,

@@ -16,7 +16,7 @@ pub(super) trait Content: Clone + Send + Sync + 'static {
     fn checked_len(&self) -> Option<u64>;
 }
 
-/// An item of a streamed read.
+/// One item of a streamed read: a buffer of plain bytes, or a stored frame.
 pub(super) trait Piece: Content {
     fn get(
         store: &dyn BlobStore,
@@ -25,7 +25,7 @@ pub(super) trait Piece: Content {
     ) -> BoxFuture<'_, Result<Pieces<Self>, Error>>;
 }
 
-/// A whole blob in a batch read.
+/// A whole blob in a batch read, as plain bytes or as its stored frames.
 pub(super) trait WholeBlob: Content {
     fn get_batch<'a>(
         store: &'a dyn BlobStore,

@@ -49,7 +49,7 @@ struct Group<I, A> {
     bytes: u64,
     /// Each caller's number of items, and the channel for its responses.
     callers: Vec<(usize, oneshot::Sender<Responses<A>>)>,
-    /// Dropped to end the wait for more calls.
+    /// Dropping this sender ends the group's wait for more calls, so that it is sent.
     gathering: Option<oneshot::Sender<()>>,
 }
 

@@ -11,7 +11,7 @@ use std::sync::{
 pub struct Foreground(Arc<AtomicU64>);
 
 impl Foreground {
-    /// Counts one request.
+    /// Counts one client request.
     pub fn bump(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }

@@ -104,7 +104,7 @@ impl Worker {
         }
     }
 
-    /// Runs until the node stops.
+    /// Runs the retention loop until the node stops.
     pub(super) async fn run(mut self, task: Task) {
         loop {
             let mut suspects = Vec::new();

@@ -122,7 +122,7 @@ impl LogStore {
         })
     }
 
-    /// `true` if the log has neither an entry nor a vote.
+    /// Returns `true` if the log has neither an entry nor a vote.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         let index = self.inner.index();

@@ -40,7 +40,7 @@ pub(crate) struct History {
     pub(crate) confirm: bool,
 }
 
-/// Response to a [`History`].
+/// The result of comparing a node's [`History`] with the responder's own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Comparison {
     /// The leader found no difference between the histories.

@@ -26,7 +26,7 @@ pub(crate) struct BeforeImages {
     /// Id of the build, which prevents a cancelled build from taking or clearing its successor's
     /// before-images.
     pub(crate) builder: u64,
-    /// The last key that the builder has passed.
+    /// The last key that the snapshot builder has processed.
     pub(crate) passed: Option<RowKey>,
     pub(crate) rows: BTreeMap<RowKey, Option<Row>>,
 }

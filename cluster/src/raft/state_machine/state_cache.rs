@@ -113,7 +113,7 @@ impl StateCache {
         self.state.send_replace(Arc::clone(state));
     }
 
-    /// Writes the newest state to the file. Blocks.
+    /// Writes the newest published state to the cache file. Blocks.
     pub(crate) fn persist(&self, disk: &dyn Disk) {
         let published = self.published.lock();
         if published.is_superseded {

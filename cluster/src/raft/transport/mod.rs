@@ -26,10 +26,10 @@ pub(crate) const MESSAGE_LIMIT_BYTES: usize = 64 << 20;
 /// milliseconds since a majority acknowledged the leader, or [`u64::MAX`] if none ever has.
 pub(crate) const QUORUM_KEY: &str = "weir-quorum-ms";
 
-/// Metadata key of heartbeats: the leader's peer address.
+/// Metadata key on heartbeats. The value is the leader's peer address.
 const ADDRESS_KEY: &str = "weir-address";
 
-/// Metadata key of all responses: the responder's wall clock, in Unix seconds.
+/// Metadata key on all responses. The value is the responder's wall clock, in Unix seconds.
 const CLOCK_KEY: &str = "weir-clock";
 
 /// Metadata key that a follower sets on `AppendEntries` responses if it cannot call the leader.

@@ -23,7 +23,7 @@ use weir_state::{Command, placement::NODE_LIMIT};
 
 use crate::raft::types::TypeConfig;
 
-/// Clusters with at most this many learners do not pace them: it would save little.
+/// Maximum number of learners in a cluster that does not pace them, because that would save little.
 pub(super) const UNPACED_LEARNERS: usize = 2;
 /// Maximum time that a message is held, if no heartbeat is due earlier.
 const MAX_HOLD: Duration = Duration::from_millis(200);

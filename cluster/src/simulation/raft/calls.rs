@@ -1,4 +1,4 @@
-//! Proposals and read barriers: without faults, during elections, over slow links, and
+//! Tests of proposals and read barriers: without faults, during elections, over slow links, and
 //! without a majority.
 
 use std::time::Duration;

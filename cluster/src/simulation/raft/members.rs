@@ -1,4 +1,4 @@
-//! Members that leave, are replaced, or come back as an older copy of themselves.
+//! Tests of members that leave, are replaced, or return as an older copy of themselves.
 
 use std::{
     sync::{

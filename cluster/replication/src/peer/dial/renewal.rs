@@ -43,7 +43,7 @@ pub(super) type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, Stri
 pub struct Renewal(Arc<Mutex<Vec<Weak<Slot>>>>);
 
 struct Slot {
-    /// Scheme and authority of requests.
+    /// The scheme and authority for the URIs of all requests on the channel.
     origin: Uri,
     connect: Connect,
     // A blocking mutex: held to copy or replace the connection.
@@ -54,7 +54,7 @@ struct Slot {
 
 #[derive(Default)]
 struct Current {
-    /// Number of renewals so far.
+    /// Number of times that the channel has been renewed.
     generation: u64,
     client: Option<Client>,
     /// The error of the last failed connection attempt, and the number of failed attempts.
