@@ -1,4 +1,5 @@
-//! [`BlobStore`] of the chunking layer: decides in which form to look for a blob.
+//! The chunking layer's implementation of [`BlobStore`], which decides whether to look for a blob
+//! whole or as chunks.
 
 use std::time::Duration;
 
@@ -13,17 +14,18 @@ use weir_core::{
     },
 };
 
-use super::{Chunked, ListRecord, lists::Access, read::about};
+use super::{Chunked, ListRecord, lists::Access, read::for_blob};
 
-/// Time after which the less likely form is tried as well. A hung owner delays the proof that one
-/// form is absent, and must not delay the read of the other.
+/// Delay after which the less likely form of a blob (whole or chunked) is also tried. A hung owner
+/// delays the proof that one form is absent, and must not delay reading the other.
 const HEDGE: Duration = Duration::from_millis(100);
 
 type Attempt<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// The first success of two attempts. [`Error::NotFound`] only if both end with it.
+/// Returns the first success of two hedged attempts. Fails with [`Error::NotFound`] only if both
+/// do.
 async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Result<T, Error> {
-    let (first, rest) = match timeout(HEDGE, &mut likely).await {
+    let (first, second) = match timeout(HEDGE, &mut likely).await {
         Ok(first) => (first, other),
         Err(_) => match select(likely, other).await {
             Either::Left(done) | Either::Right(done) => done,
@@ -31,24 +33,24 @@ async fn either<'a, T>(mut likely: Attempt<'a, T>, other: Attempt<'a, T>) -> Res
     };
     match first {
         Ok(found) => Ok(found),
-        Err(Error::NotFound(_)) => rest.await,
-        Err(doubt) => rest.await.or(Err(doubt)),
+        Err(Error::NotFound(_)) => second.await,
+        Err(indeterminate) => second.await.or(Err(indeterminate)),
     }
 }
 
 impl Chunked {
-    /// Opens a blob in the form in which it is stored.
+    /// Opens a blob whether it is stored whole or chunked, trying the more likely form first.
     pub(super) async fn open<'a, T>(
         &self,
         blob: Digest,
         whole: Attempt<'a, T>,
         chunked: Attempt<'a, T>,
     ) -> Result<T, Error> {
-        let opened = match self.cuts(blob) || self.shared.lists.get(blob).is_some() {
+        let opened = match self.should_chunk(blob) || self.shared.lists.get(blob).is_some() {
             true => either(chunked, whole).await,
             false => either(whole, chunked).await,
         };
-        opened.map_err(|error| about(blob, error))
+        opened.map_err(|error| for_blob(blob, error))
     }
 
     /// Retries the failed reads of a batch as chunked blobs.
@@ -72,7 +74,8 @@ impl Chunked {
 
     async fn size_in_record(&self, blob: BlobHash) -> Result<u64, Error> {
         let key = ListRecord::key(blob);
-        // Most lookups that get here are misses, for which this is much faster than a read.
+        // Most lookups that reach this point are misses, which `size_of` detects much faster than a
+        // read.
         let size = self.inner.size_of(key.into()).await?;
         size.ok_or(Error::NotFound(key))?;
         let record = self.record(blob, Access::Use).await?;
@@ -148,7 +151,7 @@ impl BlobStore for Chunked {
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
-        match self.cuts(digest) {
+        match self.should_chunk(digest) {
             true => Box::pin(self.put_large(digest)).await,
             false => self.inner.put(digest).await,
         }

@@ -1,16 +1,15 @@
-//! `get_batch` and `get_frames_batch` over the cluster: whole small blobs, each from the
+//! Cluster-wide `get_batch` and `get_frames_batch`, which read whole small blobs, each from the
 //! nearest node that has it.
 //!
-//! This node's own store is asked first for all of them. The rest is grouped
-//! by the nearest owner of each, one message for each of those nodes; what a
-//! node lacks or fails to give goes on, again in groups, to the next owner, and
-//! after the last owner to everybody else that may have it at once. So a blob
-//! that does not exist costs as many round trips as it has owners and one more,
-//! however many nodes there are.
+//! All blobs are first looked up in the local store. The remaining ones are grouped by their
+//! nearest owner, with one message for each node. Blobs that a node does not return are regrouped
+//! and requested from the next owner, and after the last owner from all other possible holders
+//! concurrently. A blob that does not exist therefore costs one round trip per owner plus one,
+//! regardless of the cluster's size.
 //!
-//! - stragglers: dropped when every digest is answered.
-//! - on failure, or after [`HEDGE`] of silence: the next candidates.
-//! - on cancel: all messages are dropped.
+//! - Stragglers: dropped once every digest is decided.
+//! - On failure, or after [`HEDGE`] without a response: the next candidates are queried.
+//! - On cancellation: all calls are dropped.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -30,19 +29,20 @@ use super::{
     read_form::WholeBlob,
 };
 
-/// Digests in one message; bounds what a peer answers beside the blobs.
+/// Maximum number of digests in one message, which bounds the per-item overhead of the response.
 const MESSAGE_DIGESTS: usize = 10_000;
 
-/// Silence after which the next candidates are asked as well.
+/// Time without a response after which the next candidates are also queried.
 const HEDGE: Duration = Duration::from_millis(500);
-/// The same for the own store. Longer, or a disk that is only busy would double the reads.
+/// Time without a response from the local store after which other nodes are also queried. It is
+/// longer than for peers, or a disk that is merely busy would double the reads.
 const OWN_HEDGE: Duration = Duration::from_secs(2);
-/// The same while the own store has just lost such a race: its disk may hang.
+/// Hedge delay for the local store after it has recently been slower than the other nodes, which
+/// suggests a hung disk.
 const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
 
-/// Delay before the blobs that some nodes lack are asked for elsewhere, so that
-/// they go in one message to each of the next nodes. Without it each answer would
-/// begin as many messages as there are nodes.
+/// Delay before missing blobs are requested from the next nodes, so that they are batched into one
+/// message per node. Without it, each response could trigger a message to every node.
 const GATHER: Duration = Duration::from_millis(5);
 
 pub(super) async fn get_batch<B: WholeBlob>(
@@ -63,7 +63,7 @@ pub(super) async fn get_batch<B: WholeBlob>(
     }
 }
 
-/// Also returns a newer epoch, if one is the reason why a miss is uncertain.
+/// Reads the blobs using one view. Also returns a newer epoch, if that is why a miss is uncertain.
 async fn read_with<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
@@ -75,16 +75,17 @@ async fn read_with<B: WholeBlob>(
     let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
     let own = tokio::select! {
         biased;
-        own = gateway.ask(gateway.me, own) => own,
-        Some(responses) = without_own(gateway, view, digests) => return (responses, None),
+        own = gateway.call_node(gateway.me, own) => own,
+        Some(responses) = hedge_local_read(gateway, view, digests) => return (responses, None),
     };
     let mut responses = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
-    let newer = elsewhere(gateway, view, digests, &mut responses).await;
+    let newer = read_from_peers(gateway, view, digests, &mut responses).await;
     (responses, newer)
 }
 
-/// Reads all blobs from other nodes if the own store is silent; none unless they have all.
-async fn without_own<B: WholeBlob>(
+/// Waits for the hedge delay, and then reads all blobs from other nodes. Returns `None` unless all
+/// were found.
+async fn hedge_local_read<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
@@ -95,7 +96,7 @@ async fn without_own<B: WholeBlob>(
     }
     let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
     let mut responses = vec![Err(Error::Unreachable { node, cause }); digests.len()];
-    elsewhere(gateway, view, digests, &mut responses).await;
+    read_from_peers(gateway, view, digests, &mut responses).await;
     if !responses.iter().all(Result::is_ok) {
         return None;
     }
@@ -103,12 +104,13 @@ async fn without_own<B: WholeBlob>(
     Some(responses)
 }
 
-/// Asks other nodes for the blobs that this node could not read. Returns [`Batch::newer_epoch`].
-async fn elsewhere<B: WholeBlob>(
+/// Queries other nodes for the blobs that could not be read locally, and updates their results.
+/// Returns [`Batch::newer_epoch`].
+async fn read_from_peers<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
-    answers: &mut [Result<B, Error>],
+    responses: &mut [Result<B, Error>],
 ) -> Option<Epoch> {
     let mut batch = Batch {
         gateway,
@@ -117,19 +119,19 @@ async fn elsewhere<B: WholeBlob>(
         reads: Vec::with_capacity(digests.len()),
         undecided: 0,
         messages: BTreeMap::new(),
-        going_on: Vec::new(),
-        go_on_at: None,
+        next_round: Vec::new(),
+        next_round_at: None,
         sent: 0,
         newer_epoch: None,
         tasks: JoinSet::new(),
     };
     let mut wanted = Vec::new();
-    for (index, answer) in (0..).zip(answers.iter()) {
+    for (index, response) in (0..).zip(responses.iter()) {
         let mut read = Read::new();
-        match answer {
+        match response {
             Ok(bytes) => read.decided = Some(Ok(bytes.clone())),
             Err(error) => {
-                read.asked.push(gateway.me);
+                read.queried.push(gateway.me);
                 read.note(gateway.me, error.clone());
                 batch.undecided += 1;
                 wanted.push(index);
@@ -142,21 +144,21 @@ async fn elsewhere<B: WholeBlob>(
     }
     batch.query_next(wanted);
     batch.run().await;
-    for (answer, read) in answers.iter_mut().zip(batch.reads) {
+    for (response, read) in responses.iter_mut().zip(batch.reads) {
         let left = || Err(Error::Internal("a read was left undecided".into()));
-        *answer = read.decided.unwrap_or_else(left);
+        *response = read.decided.unwrap_or_else(left);
     }
     batch.newer_epoch
 }
 
-/// State of the read of one blob.
+/// The state of the read of one blob in a batch.
 struct Read<B> {
-    asked: Vec<NodeId>,
-    /// Messages under way that may still bring it.
+    queried: Vec<NodeId>,
+    /// Number of messages in flight that may still return the blob.
     open: usize,
-    lacking: Vec<NodeId>,
+    missing_on: Vec<NodeId>,
     failed: Vec<(NodeId, Error)>,
-    /// All nodes that may hold the blob, once they were needed.
+    /// All nodes that may hold the blob, computed once the owners are exhausted.
     holders: Option<Holders>,
     decided: Option<Result<B, Error>>,
 }
@@ -164,9 +166,9 @@ struct Read<B> {
 impl<B> Read<B> {
     fn new() -> Self {
         Self {
-            asked: Vec::new(),
+            queried: Vec::new(),
             open: 0,
-            lacking: Vec::new(),
+            missing_on: Vec::new(),
             failed: Vec::new(),
             holders: None,
             decided: None,
@@ -175,7 +177,7 @@ impl<B> Read<B> {
 
     fn note(&mut self, node: NodeId, error: Error) {
         if matches!(error, Error::NotFound(_) | Error::Corrupt(_)) {
-            self.lacking.push(node);
+            self.missing_on.push(node);
         }
         if !matches!(error, Error::NotFound(_)) {
             self.failed.push((node, error));
@@ -183,10 +185,10 @@ impl<B> Read<B> {
     }
 }
 
-/// A question to one node.
+/// A batch read request to one node.
 struct Message {
     digests: Vec<u32>,
-    /// Time to ask the next candidates as well; none if that was done.
+    /// The time at which the next candidates are also queried, or `None` if that has happened.
     hedge_at: Option<Instant>,
 }
 
@@ -202,15 +204,15 @@ struct Batch<'a, B> {
     digests: &'a [Digest],
     reads: Vec<Read<B>>,
     undecided: usize,
-    /// Messages under way.
+    /// The messages in flight, by number.
     messages: BTreeMap<usize, Message>,
-    /// Digests to ask the next candidates for, and the time for it.
-    going_on: Vec<u32>,
-    go_on_at: Option<Instant>,
+    /// Indices of the digests that will be requested from their next candidates at `next_round_at`.
+    next_round: Vec<u32>,
+    next_round_at: Option<Instant>,
     sent: usize,
-    /// The newest epoch that a node named for a blob that was not found.
+    /// The newest epoch that a node reported for a blob that was not found.
     newer_epoch: Option<Epoch>,
-    /// Aborted when dropped.
+    /// The calls in flight, which are aborted when the batch is dropped.
     tasks: JoinSet<NodeResponse<B>>,
 }
 
@@ -219,12 +221,12 @@ impl<B: WholeBlob> Batch<'_, B> {
         while self.undecided > 0 {
             let hedge_at = self.messages.values().filter_map(|m| m.hedge_at).min();
             let silence: OptionFuture<_> = hedge_at.map(sleep_until).into();
-            let gathered: OptionFuture<_> = self.go_on_at.map(sleep_until).into();
+            let gathered: OptionFuture<_> = self.next_round_at.map(sleep_until).into();
             tokio::select! {
-                Some(()) = gathered => self.go_on(),
+                Some(()) = gathered => self.start_next_round(),
                 response = self.tasks.join_next() => match response {
                     Some(Ok(response)) => self.take(response),
-                    // A task panicked, or none is left: what is open stays so.
+                    // If a task panicked or none is left, the affected reads remain undecided.
                     Some(Err(_)) => {}
                     None => return,
                 },
@@ -244,12 +246,12 @@ impl<B: WholeBlob> Batch<'_, B> {
         self.query_next(silent);
     }
 
-    fn take(&mut self, answer: NodeResponse<B>) {
-        let node = answer.node;
-        let Some(Message { digests, .. }) = self.messages.remove(&answer.message) else {
+    fn take(&mut self, response: NodeResponse<B>) {
+        let node = response.node;
+        let Some(Message { digests, .. }) = self.messages.remove(&response.message) else {
             return;
         };
-        let results = answer.outcome.unwrap_or_else(|error| {
+        let results = response.outcome.unwrap_or_else(|error| {
             tracing::debug!(%node, digests = digests.len(), %error, "batch read failed");
             self.gateway.latencies.failed(node);
             vec![Err(error); digests.len()]
@@ -263,8 +265,8 @@ impl<B: WholeBlob> Batch<'_, B> {
             }
             match result {
                 Ok(bytes) if bytes.checked_len() == Some(digest.size) => {
-                    for lacking in mem::take(&mut read.lacking) {
-                        self.gateway.note_missing(lacking, digest);
+                    for owner in mem::take(&mut read.missing_on) {
+                        self.gateway.note_missing(owner, digest);
                     }
                     read.decided = Some(Ok(bytes));
                     self.undecided -= 1;
@@ -278,29 +280,30 @@ impl<B: WholeBlob> Batch<'_, B> {
                 }
                 Err(error) => read.note(node, error),
             }
-            // While others may still bring it, only an owner has a successor.
+            // While other calls may still return the blob, only an owner's failure triggers another
+            // query.
             if read.open == 0 || read.holders.is_none() {
-                self.going_on.push(index);
+                self.next_round.push(index);
             }
         }
         if self.messages.is_empty() {
-            self.go_on();
-        } else if !self.going_on.is_empty() {
-            self.go_on_at.get_or_insert(Instant::now() + GATHER);
+            self.start_next_round();
+        } else if !self.next_round.is_empty() {
+            self.next_round_at.get_or_insert(Instant::now() + GATHER);
         }
     }
 
-    fn go_on(&mut self) {
-        self.go_on_at = None;
-        let mut indices = mem::take(&mut self.going_on);
-        // Two nodes may have answered for the same blob.
+    fn start_next_round(&mut self) {
+        self.next_round_at = None;
+        let mut indices = mem::take(&mut self.next_round);
+        // Two nodes may have responded for the same blob.
         indices.sort_unstable();
         indices.dedup();
         self.query_next(indices);
     }
 
-    /// Asks the next candidates for each of these blobs; one without any, and with
-    /// nothing under way, is decided.
+    /// Queries the next candidates for each of the given blobs. A blob with no candidates left and
+    /// no calls in flight gets its final error.
     fn query_next(&mut self, indices: Vec<u32>) {
         let mut plan: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
         for index in indices {
@@ -312,7 +315,7 @@ impl<B: WholeBlob> Batch<'_, B> {
             let next = next_readers(self.gateway, self.view, digest, read);
             read.open += next.len();
             for node in next {
-                read.asked.push(node);
+                read.queried.push(node);
                 plan.entry(node).or_default().push(index);
             }
             if read.open == 0 {
@@ -329,7 +332,7 @@ impl<B: WholeBlob> Batch<'_, B> {
         }
     }
 
-    /// Asks one node, in messages of bounded size.
+    /// Requests blobs from one node, in messages of bounded size.
     fn send(&mut self, node: NodeId, indices: Vec<u32>) {
         let mut message = Vec::new();
         let mut bytes = 0;
@@ -354,7 +357,7 @@ impl<B: WholeBlob> Batch<'_, B> {
         self.messages.insert(message, Message { digests, hedge_at });
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
-        let ask = async move {
+        let call = async move {
             let read = async {
                 let blobs = B::get_batch(&*store, &wanted).await;
                 match blobs.first() {
@@ -362,22 +365,22 @@ impl<B: WholeBlob> Batch<'_, B> {
                     _ => Ok(blobs),
                 }
             };
-            let outcome = gateway.ask_reader(node, read).await;
+            let outcome = gateway.read_from_node(node, read).await;
             NodeResponse {
                 message,
                 node,
                 outcome,
             }
         };
-        self.tasks.spawn(ask.in_current_span());
+        self.tasks.spawn(call.in_current_span());
     }
 }
 
-/// Chooses the nodes to ask next: the nearest owner not asked yet, and when all
-/// were, everybody else, of whom there are at most [`REACH`] for each live epoch.
+/// Chooses the nodes to query next: the nearest owner that has not been queried, or after the last
+/// owner all other possible holders. There are at most [`REACH`] of those for each live epoch.
 ///
-/// Of those hardly anybody has the blob. The tempting way, to go on one by one,
-/// made each reference that was never uploaded cost 32 round trips.
+/// Those nodes rarely have the blob. The tempting alternative, querying them one by one, made every
+/// reference to a blob that was never uploaded cost 32 round trips.
 ///
 /// [`REACH`]: weir_state::placement::REACH
 fn next_readers<B>(
@@ -390,7 +393,7 @@ fn next_readers<B>(
         return Vec::new();
     }
     let distance = |node: &NodeId| gateway.latencies.distance(view, *node);
-    let is_new = |node: &NodeId| !read.asked.contains(node);
+    let is_new = |node: &NodeId| !read.queried.contains(node);
     let nearest = view.live_owners(digest).filter(is_new).min_by_key(distance);
     if let Some(nearest) = nearest {
         return vec![nearest];

@@ -1,12 +1,12 @@
-//! `size_of` over the cluster: finds the size of a blob of which only the hash is known.
+//! Cluster-wide `size_of`, which finds the size of a blob from its hash.
 //!
-//! Owners follow from the hash alone, so the same nodes are asked as for a read: first this
-//! one, which costs nothing, then all owners at once, then everybody else that may hold the
-//! blob. The first that has it wins. That a blob is absent is said by the rule of reads
-//! ([`absence`]): while nodes that may hold it do not answer, it is an error.
+//! The owners depend only on the hash, so the same nodes are queried as for a read: first this
+//! node, then all owners concurrently, then all other possible holders. The first node that has the
+//! blob wins. Absence is decided as for reads ([`absence`]), so the lookup fails while possible
+//! holders are unresponsive.
 //!
-//! The tempting alternative, to read from owners by the hash at once, would spare a round
-//! trip, and need a second kind of stream whose size comes with its first buffer.
+//! The tempting alternative is to read the blob directly by its hash. That would save a round trip,
+//! but would need a second kind of stream, whose size arrives with its first buffer.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) async fn size_of(
     gateway: &Arc<GatewayState>,
     blob: BlobHash,
 ) -> Result<Option<u64>, Error> {
-    // The size matters to nobody that is asked where a blob belongs.
+    // Placement does not depend on the size.
     let digest = blob.with_size(0);
     let mut view = gateway.ready_view().await;
     let mut retry = EpochRetry::default();
@@ -39,12 +39,12 @@ pub(super) async fn size_of(
             .into_iter()
             .collect();
         let owners: Vec<_> = view.live_owners(digest).collect();
-        if let Some(size) = ask(gateway, &view, blob, &owners, &mut failed).await {
+        if let Some(size) = query_nodes(gateway, &view, blob, &owners, &mut failed).await {
             return Ok(Some(size));
         }
         let holders = view.holders(digest);
         let others = [&holders.former[..], &holders.fallbacks].concat();
-        if let Some(size) = ask(gateway, &view, blob, &others, &mut failed).await {
+        if let Some(size) = query_nodes(gateway, &view, blob, &others, &mut failed).await {
             return Ok(Some(size));
         }
         if let Some(epoch) = newer_epoch(&failed)
@@ -60,8 +60,8 @@ pub(super) async fn size_of(
     }
 }
 
-/// Asks other nodes at once, until one has the blob.
-async fn ask(
+/// Queries the given peers concurrently, and returns the size from the first that has the blob.
+async fn query_nodes(
     gateway: &Arc<GatewayState>,
     view: &View,
     blob: BlobHash,
@@ -69,12 +69,12 @@ async fn ask(
     failed: &mut Vec<(NodeId, Error)>,
 ) -> Option<u64> {
     let others = nodes.iter().copied().filter(|node| *node != gateway.me);
-    let asking = others.map(async |node| {
+    let calls = others.map(async |node| {
         let store = gateway.store(node, view.epoch());
-        let response = gateway.ask_reader(node, store.size_of(blob)).await;
+        let response = gateway.read_from_node(node, store.size_of(blob)).await;
         (node, response)
     });
-    let mut responses: FuturesUnordered<_> = asking.collect();
+    let mut responses: FuturesUnordered<_> = calls.collect();
     while let Some((node, response)) = responses.next().await {
         match response {
             Ok(Some(size)) => return Some(size),

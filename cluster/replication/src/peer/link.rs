@@ -1,8 +1,8 @@
 //! Connection pool of one peer, with backoff while the peer is unreachable.
 //!
-//! Connections are opened when first needed, and again after one broke. Calls to a
-//! peer that could not be reached fail fast for a short, growing time, so that a
-//! node that is down costs its callers nothing.
+//! Connections are opened on first use, and reopened after they break. After a failed attempt,
+//! calls to the peer fail immediately for a short, increasing period, so that a node that is down
+//! does not delay its callers.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -16,42 +16,43 @@ use weir_core::{Error, NodeId, entropy};
 
 use super::dial::{Channel, Dial};
 
-/// Connections to each peer for bulk transfers: one does not fill a long link.
+/// Number of connections to each peer for bulk transfers. A single one cannot saturate a
+/// high-latency link.
 const CONNECTIONS: usize = 2;
-/// Index of one more connection, for questions, which must not queue behind any blob.
+/// Index of the connection for lookups, which must not queue behind any blob.
 const LOOKUP_CONNECTION: usize = CONNECTIONS;
 /// Index of the connection for small blobs, which must not queue behind bulk transfers.
 const SMALL_BLOBS: usize = LOOKUP_CONNECTION + 1;
 
-/// Backoff after a failed connection, at first and at most: until it is over, calls
-/// fail at once. The most bounds how long a peer that is back goes unnoticed.
+/// Initial backoff after a failed connection attempt, during which calls fail immediately. It grows
+/// up to `MAX_BACKOFF`, which bounds how long a recovered peer goes unnoticed.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The connections to one peer.
+/// The pool of connections to one peer.
 pub struct Link {
     node: NodeId,
     address: String,
     connections: [tokio::sync::Mutex<Option<Connection>>; SMALL_BLOBS + 1],
-    turn: AtomicUsize,
+    next_bulk: AtomicUsize,
     opened: AtomicUsize,
     // A blocking mutex: held for short synchronous sections.
-    refusal: Mutex<ConnectBackoff>,
+    failures: Mutex<ConnectBackoff>,
 }
 
-/// A connection out of the pool.
+/// A connection from a peer's pool.
 #[derive(Clone)]
 pub struct Connection {
     pub channel: Channel,
     place: usize,
-    /// Number among the connections that this pool has opened.
+    /// Sequence number among the connections that this pool has opened.
     number: usize,
-    /// `true` if the call that got it gets no other: it was opened for that call,
-    /// or replaced one that broke under it.
+    /// `true` if the call that uses this connection must not be retried on another, because the
+    /// connection was opened for that call or replaced one that broke during it.
     is_last: bool,
 }
 
-/// Failed attempts to connect, and when the next one is allowed.
+/// The number of failed connection attempts, and the time at which the next one is allowed.
 #[derive(Default)]
 struct ConnectBackoff {
     times: u32,
@@ -65,9 +66,9 @@ impl Link {
             node,
             address,
             connections: Default::default(),
-            turn: AtomicUsize::new(0),
+            next_bulk: AtomicUsize::new(0),
             opened: AtomicUsize::new(0),
-            refusal: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -75,13 +76,13 @@ impl Link {
         &self.address
     }
 
-    /// Returns a connection for bulk transfers, in turn.
+    /// Returns one of the connections for bulk transfers, in round-robin order.
     pub async fn connection(&self, dial: &Dial) -> Result<Connection, Error> {
-        let place = self.turn.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
+        let place = self.next_bulk.fetch_add(1, Ordering::Relaxed) % CONNECTIONS;
         self.connection_at(place, dial).await
     }
 
-    /// Returns the connection that never carries blobs.
+    /// Returns the connection for lookups, which never carries blobs.
     pub(crate) async fn for_lookups(&self, dial: &Dial) -> Result<Connection, Error> {
         self.connection_at(LOOKUP_CONNECTION, dial).await
     }
@@ -91,10 +92,10 @@ impl Link {
         self.connection_at(SMALL_BLOBS, dial).await
     }
 
-    /// Replaces a connection that broke under a call and may have been dead for
-    /// long. None if it was opened for that call, or had replaced another: then the
-    /// peer is at fault.
-    pub(crate) async fn another(
+    /// Replaces a connection that broke during a call, and may have been dead for some time.
+    /// Returns `None` if it was opened for that call or was already a replacement, which means that
+    /// the peer is at fault.
+    pub(crate) async fn replace_broken(
         &self,
         dial: &Dial,
         broken: &Connection,
@@ -103,8 +104,8 @@ impl Link {
         if broken.is_last {
             return None;
         }
-        let another = self.connection_at(broken.place, dial).await;
-        Some(another.map(|connection| Connection {
+        let replacement = self.connection_at(broken.place, dial).await;
+        Some(replacement.map(|connection| Connection {
             is_last: true,
             ..connection
         }))
@@ -112,7 +113,7 @@ impl Link {
 
     async fn connection_at(&self, place: usize, dial: &Dial) -> Result<Connection, Error> {
         self.fail_fast()?;
-        // Whoever else needs this connection waits for the same attempt.
+        // Other calls that need this connection wait for the same attempt.
         let mut connection = self.connections[place].lock().await;
         if let Some(connection) = &*connection {
             return Ok(connection.clone());
@@ -120,7 +121,7 @@ impl Link {
         self.fail_fast()?;
         let cause = match dial(self.address.clone()).await {
             Ok(channel) => {
-                *self.refusal.lock() = ConnectBackoff::default();
+                *self.failures.lock() = ConnectBackoff::default();
                 let opened = Connection {
                     channel,
                     place,
@@ -136,11 +137,11 @@ impl Link {
             Err(cause) => cause,
         };
         let cause = format!("{}: {cause}", self.address);
-        self.refused(&cause);
+        self.record_failure(&cause);
         Err(self.unreachable(cause))
     }
 
-    /// Forgets a connection that broke, if nobody has yet.
+    /// Removes a broken connection from the pool, unless it has already been replaced.
     pub async fn forget(&self, broken: &Connection) {
         let mut connection = self.connections[broken.place].lock().await;
         if connection
@@ -151,30 +152,30 @@ impl Link {
         }
     }
 
-    /// Forgets a connection that leads to another node than was meant: the next
-    /// call looks the name up again, after the pause that a dead peer gets.
+    /// Removes a connection that leads to the wrong node. The next call resolves the name again,
+    /// after the same backoff as for a dead peer.
     pub async fn misdirected(&self, connection: &Connection, cause: &str) {
         self.forget(connection).await;
-        self.refused(&format!("{}: {cause}", self.address));
+        self.record_failure(&format!("{}: {cause}", self.address));
     }
 
     fn fail_fast(&self) -> Result<(), Error> {
-        let refusal = self.refusal.lock();
-        match refusal.until {
-            Some(until) if Instant::now() < until => Err(self.unreachable(refusal.cause.clone())),
+        let failures = self.failures.lock();
+        match failures.until {
+            Some(until) if Instant::now() < until => Err(self.unreachable(failures.cause.clone())),
             _ => Ok(()),
         }
     }
 
-    fn refused(&self, cause: &str) {
-        let mut refusal = self.refusal.lock();
-        let growth = 1 << refusal.times.min(8);
-        let most = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
-        // Jitter, so that the nodes of a cluster do not all return at once.
-        let backoff = most.mul_f64(entropy::rng().random_range(0.5..1.0));
-        refusal.times = refusal.times.saturating_add(1);
-        refusal.until = Some(Instant::now() + backoff);
-        cause.clone_into(&mut refusal.cause);
+    fn record_failure(&self, cause: &str) {
+        let mut failures = self.failures.lock();
+        let growth = 1 << failures.times.min(8);
+        let max_delay = (MIN_BACKOFF * growth).min(MAX_BACKOFF);
+        // Add jitter, so that the nodes of a cluster do not all reconnect at the same moment.
+        let backoff = max_delay.mul_f64(entropy::rng().random_range(0.5..1.0));
+        failures.times = failures.times.saturating_add(1);
+        failures.until = Some(Instant::now() + backoff);
+        cause.clone_into(&mut failures.cause);
     }
 
     fn unreachable(&self, cause: String) -> Error {

@@ -1,4 +1,4 @@
-//! Blob store of a peer over gRPC.
+//! A peer's blob store, accessed over gRPC.
 
 use std::future::ready;
 
@@ -31,11 +31,11 @@ use super::{
     dial::Channel,
 };
 
-/// Messages of an upload that wait to be written to the socket.
+/// Maximum number of upload messages that are queued for the socket.
 const MESSAGES_AHEAD: usize = 4;
 
-/// The store of a node under an epoch. Each verb is one call, which small ones share
-/// ([`super::coalesce`]).
+/// A peer's store, for requests under one epoch. Each operation is one call, and small concurrent
+/// operations share a call ([`super::coalesce`]).
 #[derive(Clone)]
 pub(super) struct RemoteStore {
     pub(super) peers: GrpcPeers,
@@ -49,8 +49,8 @@ impl BlobStore for RemoteStore {
         let (this, key) = (self.clone(), (self.node, self.epoch, lease));
         let send = move |digests| this.look_up(digests, lease);
         let bytes = size_of_val(digests) as u64;
-        let asked = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
-        let responses = (0..).zip(asked.await?);
+        let call = self.peers.lookups.call(key, digests.to_vec(), bytes, send);
+        let responses = (0..).zip(call.await?);
         let missing = responses.filter_map(|(index, is_missing)| is_missing.then_some(index));
         Ok(missing.collect())
     }
@@ -60,12 +60,12 @@ impl BlobStore for RemoteStore {
             blob: blob.pack().to_vec().into(),
             epoch: self.epoch.0,
         };
-        let asked = self
+        let call = self
             .peers
-            .question(self.node, message, |mut client, request| async move {
+            .lookup_call(self.node, message, |mut client, request| async move {
                 client.size_of(request).await
             });
-        Ok(asked.await?.size)
+        Ok(call.await?.size)
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
@@ -83,7 +83,7 @@ impl BlobStore for RemoteStore {
             .peers
             .stream(self.node, STEP_DEADLINE, traffic, message);
         let frames = opened.await?;
-        // All of them are plain.
+        // The request did not enable `frames`, so every frame is uncompressed.
         Ok(frames.map_ok(|frame| frame_fields(frame).0).boxed())
     }
 
@@ -133,22 +133,22 @@ impl BlobStore for RemoteStore {
             let queue = ReceiverStream::new(queue);
             let ahead = request.map(|start| stream::once(ready(start)).chain(queue));
             let response = client.put(ahead).await?;
-            Ok(response.map(|answers| (messages, answers)))
+            Ok(response.map(|responses| (messages, responses)))
         };
         let begun = async {
             let traffic = Traffic::of_blobs(digest.size);
             let begun = self.peers.call(node, traffic, start, begin);
-            let (messages, mut answers) = begun.await?;
-            let first = next_of(node, &mut answers).await?;
+            let (messages, mut responses) = begun.await?;
+            let first = next_of(node, &mut responses).await?;
             let first = first.ok_or_else(|| cut_short(node))?;
-            Ok((first, messages, answers))
+            Ok((first, messages, responses))
         };
         Ok(match with_deadline(STEP_DEADLINE, node, begun).await? {
             (PutResponse { present: true, .. }, ..) => Put::Present,
-            (_, messages, answers) => Put::Upload(Box::new(RemoteUpload {
+            (_, messages, responses) => Put::Upload(Box::new(RemoteUpload {
                 node,
                 messages,
-                answers,
+                responses,
             })),
         })
     }
@@ -174,7 +174,8 @@ impl RemoteStore {
         }
     }
 
-    /// Stores blobs. Those that have frames are sent as these.
+    /// Stores blobs, sharing the call with concurrent small writes. A blob that has compressed
+    /// frames is sent as frames.
     pub(super) async fn put_coalesced(
         &self,
         blobs: Vec<(Verified, Vec<Frame>)>,
@@ -200,7 +201,7 @@ impl RemoteStore {
             .unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    /// One call of FindMissing; `true` for each blob that is missing.
+    /// Makes one `FindMissing` call, and returns `true` for each blob that is missing.
     async fn look_up(self, digests: Vec<Digest>, lease: Lease) -> Result<Vec<bool>, Error> {
         let message = FindMissingRequest {
             digests: pack(&digests).into(),
@@ -209,10 +210,10 @@ impl RemoteStore {
             retention_pass: lease.pass,
         };
         let traffic = match Traffic::of_blobs(message.digests.len() as u64) {
-            Traffic::Small => Traffic::Questions,
+            Traffic::Small => Traffic::Lookups,
             bulk => bulk,
         };
-        let asked = self.peers.call(
+        let call = self.peers.call(
             self.node,
             traffic,
             message,
@@ -220,17 +221,14 @@ impl RemoteStore {
         );
 
         let mut responses = vec![false; digests.len()];
-        for index in with_deadline(STEP_DEADLINE, self.node, asked)
-            .await?
-            .missing
-        {
+        for index in with_deadline(STEP_DEADLINE, self.node, call).await?.missing {
             let beyond = || miscounted(self.node, index as usize + 1, digests.len());
             *responses.get_mut(index as usize).ok_or_else(beyond)? = true;
         }
         Ok(responses)
     }
 
-    /// One call of PutBatch.
+    /// Makes one `PutBatch` call, and returns a result for each blob.
     async fn write(
         self,
         blobs: Vec<(Verified, Vec<Frame>)>,
@@ -273,19 +271,20 @@ impl RemoteStore {
     }
 }
 
-/// Dropping it ends the stream without `commit`, and the peer forgets it.
+/// A streamed upload to a peer. Dropping it ends the stream without a commit, and the peer discards
+/// the data.
 struct RemoteUpload {
     node: NodeId,
     messages: mpsc::Sender<PutRequest>,
-    answers: Streaming<PutResponse>,
+    responses: Streaming<PutResponse>,
 }
 
 impl RemoteUpload {
-    /// Hands a message to the socket, unless the peer has ended the upload.
+    /// Queues a message for the socket. Fails if the peer has ended the upload.
     async fn send(&mut self, message: PutRequest) -> Result<(), Error> {
         tokio::select! {
             biased;
-            answer = next_of(self.node, &mut self.answers) => return match answer? {
+            response = next_of(self.node, &mut self.responses) => return match response? {
                 Some(_) => Err(Error::Internal(format!(
                     "node {} responded before the end of an upload", self.node
                 ))),
@@ -295,8 +294,8 @@ impl RemoteUpload {
                 return Ok(());
             }
         }
-        // The stream is closed: the peer says why.
-        next_of(self.node, &mut self.answers).await?;
+        // The stream is closed, and the peer's response contains the reason.
+        next_of(self.node, &mut self.responses).await?;
         Err(cut_short(self.node))
     }
 }
@@ -344,7 +343,7 @@ impl Upload for RemoteUpload {
                 ..PutRequest::default()
             };
             self.send(message).await?;
-            next_of(node, &mut self.answers).await
+            next_of(node, &mut self.responses).await
         };
         match with_deadline(STEP_DEADLINE, node, committed).await? {
             Some(PutResponse { stored: true, .. }) => Ok(()),

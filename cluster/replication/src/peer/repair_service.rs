@@ -1,8 +1,7 @@
-//! Server side of repair: summaries, lists, offers, and check-ins of nodes that
-//! start.
+//! Server side of repair (summaries, lists and offers), and of the check-ins of starting nodes.
 //!
-//! All that this node says of its blobs, it says through the epoch fence
-//! (`epoch_fence`): nothing slips in behind the answer.
+//! Every response about this node's blobs goes through the epoch fence (`epoch_fence`), so that no
+//! write under an older epoch can be acknowledged after it.
 
 use weir_core::{
     Error,
@@ -18,16 +17,16 @@ use super::{
         self,
         check_in::{check_in_response, start_of},
         inventory::{
-            lacking_message, pack_each, pack_held, pack_summaries, pack_verdicts, slot_query_of,
+            idle_message, pack_each, pack_held, pack_summaries, pack_verdicts, slot_query_of,
             unpack_held, unpack_slots, version_message, version_of,
         },
     },
     server::PeerService,
 };
 
-/// Blobs in one message of a list: 3 MiB.
+/// Maximum number of blobs in one message of a listing, which then takes 3 MiB.
 const PAGE_BLOBS: usize = 64 << 10;
-/// Slots that one request may list.
+/// Maximum number of slots that one request may list.
 const LIST_SLOTS: usize = 1_024;
 
 impl PeerService {
@@ -55,13 +54,13 @@ impl PeerService {
 
     pub(super) async fn list_slots(&self, request: ListRequest) -> Result<Listing, Error> {
         if request.slots.len() > LIST_SLOTS {
-            let asked = request.slots.len();
+            let count = request.slots.len();
             return Err(Error::Invalid(format!(
-                "{asked} slots requested, the limit is {LIST_SLOTS}"
+                "{count} slots requested, the limit is {LIST_SLOTS}"
             )));
         }
-        let asked: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
-        self.store(request.epoch).list(&asked?).await
+        let queries: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
+        self.store(request.epoch).list(&queries?).await
     }
 
     pub(super) async fn idle_times(
@@ -70,11 +69,11 @@ impl PeerService {
     ) -> Result<LackingResponse, Error> {
         let digests = codec::digests(&request.digests)?;
         let idle = self.store(request.epoch).idle(&digests).await?;
-        Ok(lacking_message(&idle))
+        Ok(idle_message(&idle))
     }
 
-    /// Gives a verdict on each offered blob, and queues those that are wanted for
-    /// repair. What finds no room in the queue is offered again.
+    /// Returns a verdict on each offered blob, and queues the wanted ones for repair. Blobs that do
+    /// not fit in the queue will be offered again.
     pub(super) async fn handle_offer(&self, request: OfferRequest) -> Result<OfferResponse, Error> {
         let blobs = unpack_held(request.held.as_ref())?;
         let verdicts = self.store(request.epoch).check_offer(&blobs).await?;
@@ -88,13 +87,13 @@ impl PeerService {
         })
     }
 
-    pub(super) fn answer_check_in(&self, request: CheckInRequest) -> Option<CheckInResponse> {
+    pub(super) fn handle_check_in(&self, request: CheckInRequest) -> Option<CheckInResponse> {
         let (node, start) = start_of(request);
         (self.check_in)(node, &start).map(check_in_response)
     }
 }
 
-/// Splits a listing into messages of bounded size, one at least.
+/// Splits a listing into one or more messages of bounded size.
 pub(super) fn pages_of(listing: &Listing) -> Vec<ListResponse> {
     let (first, rest) = listing.blobs.split_at(listing.blobs.len().min(PAGE_BLOBS));
     let first = ListResponse {

@@ -32,13 +32,13 @@ use crate::{
 
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// Some nodes, of which node 1 leads and runs retention.
+/// A test cluster in which node 1 is the leader and runs retention.
 struct Cluster {
     nodes: TestCluster,
     blobs: Arc<dyn ClusterBlobs>,
     retention: RetentionTask,
     view: watch::Receiver<Arc<View>>,
-    /// Unix second.
+    /// The current Unix time of the test's clock.
     now: Arc<AtomicU64>,
 }
 
@@ -82,7 +82,7 @@ impl Cluster {
         self.view.borrow().clone()
     }
 
-    /// A blob on all of its owners.
+    /// Stores a blob on all of its owners, and returns its digest.
     async fn blob(&self, seed: u64) -> Digest {
         self.store(sample(seed, 100)).await
     }
@@ -96,7 +96,7 @@ impl Cluster {
         digest
     }
 
-    /// Its revision.
+    /// Pushes a ref, and returns its revision.
     async fn push(&self, name: &str, digest: Digest, manifest: Option<Digest>) -> u64 {
         let value = RefValue {
             digest,
@@ -117,7 +117,7 @@ impl Cluster {
             .await
         {
             Ok(Response::Done { revision }) => revision,
-            refused => panic!("{refused:?}"),
+            rejected => panic!("{rejected:?}"),
         }
     }
 
@@ -158,20 +158,20 @@ async fn refs_go_when_target_or_manifest_is_gone_and_nothing_is_used_for_it() {
     cluster.push("no target", no_target, Some(manifest)).await;
     cluster.push("no manifest", target, Some(no_manifest)).await;
     cluster.push("neither", no_target, None).await;
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await.len(), 6);
-    // All are whole: one message to each owner, and no more.
+    // All refs are complete, so each owner gets exactly one message.
     assert_eq!(cluster.calls(Verb::Lacking), [0, 1, 1]);
     cluster.evict(no_target);
     cluster.evict(no_manifest);
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert_eq!(cluster.refs().await, ["empty", "plain", "whole"]);
     assert_eq!(cluster.retention.removed_refs(), 3);
     assert_eq!(cluster.calls(Verb::FindMissing), [0; 3]);
 }
 
-/// Enough for what follows a page.
-const REST: Duration = Duration::from_secs(20);
+/// A wait that is long enough for the pause after a page.
+const PAUSE: Duration = Duration::from_secs(20);
 
 #[tokio::test(start_paused = true)]
 async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
@@ -188,12 +188,12 @@ async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
     let (_sender, now) = watch::channel(cluster.view());
     for node in others.iter().copied().filter(|id| *id != NodeId(1)) {
         cluster.peers.set(node, down());
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is down");
         cluster.peers.heal();
-        // It has seen an epoch with other owners.
+        // This node has seen an epoch with different owners.
         cluster.peers.set_view(node, ahead.clone());
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} is ahead");
         cluster.peers.set_view(node, now.clone());
     }
@@ -201,11 +201,11 @@ async fn a_ref_stays_unless_every_node_reports_its_blob_missing() {
         put_bytes(&cluster.stores[&node], sample(1, 100))
             .await
             .unwrap();
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.refs().await, ["gone"], "{node} holds it");
         cluster.evict(gone);
     }
-    sleep(SWEEP + REST).await;
+    sleep(SWEEP + PAUSE).await;
     assert!(cluster.refs().await.is_empty());
 }
 
@@ -227,14 +227,14 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_are_asked_is_found() {
         ..Faults::default()
     };
     cluster.peers.set(fallback, slow);
-    // Owners have said by now that they lack it, and the fallback replica has not answered.
+    // By now the owners have reported the blob missing, and the fallback replica has not responded.
     sleep(SWEEP + delay / 2).await;
     assert_eq!(cluster.peers.calls(fallback, Verb::Lacking), 1);
     put_bytes(&cluster.stores[&owner], sample(1, 100))
         .await
         .unwrap();
     assert!(cluster.stores[&fallback].remove(digest));
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.peers.calls(owner, Verb::Lacking), 2);
     assert_eq!(cluster.refs().await, ["moving"]);
 }
@@ -252,20 +252,20 @@ async fn what_a_fetch_tells_goes_soon_and_a_newer_push_stays() {
     let again = cluster.push("again", target, None).await;
     cluster.push("again", target, None).await;
     let suspects = cluster.retention.suspects();
-    let told = [suspect("old", first), suspect("again", again)];
-    // A fetch may be wrong, or the blob be back.
-    suspects.send(told[0].clone()).await.unwrap();
-    sleep(REST).await;
+    let reported = [suspect("old", first), suspect("again", again)];
+    // A fetch's report may be wrong, or the blob may have been uploaded again.
+    suspects.send(reported[0].clone()).await.unwrap();
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["again", "old"]);
     cluster.evict(file);
-    for suspect in told {
+    for suspect in reported {
         suspects.send(suspect).await.unwrap();
     }
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["again"]);
 }
 
-/// Parts of an artifact, each a blob of its own, and the manifest that lists them.
+/// The parts of an artifact, each a separate blob, and the manifest that lists them.
 struct Artifact {
     files: Digest,
     build_tree: Digest,
@@ -296,7 +296,7 @@ impl Cluster {
         assert!(matches!(done, Response::Done { .. }), "{done:?}");
     }
 
-    /// Retention pass that keeps a blob on each of its owners.
+    /// Returns the retention pass that has marked a blob on each of its owners.
     fn passes(&self, blob: Digest) -> Vec<u32> {
         let owners: Vec<_> = self.view().owners(blob).collect();
         let passes = owners.iter().map(|owner| self.stores[owner].pass_of(blob));
@@ -320,8 +320,8 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     cluster
         .settle_rules("[[rule]]\nname = 'main'\nuri = 'main/*'\nkeep = '30d'\nbuild_trees = '7d'")
         .await;
-    // At once, and not at the next sweep.
-    sleep(REST).await;
+    // The pass starts immediately, not at the next sweep.
+    sleep(PAUSE).await;
     let retention = cluster.state().retention.clone();
     assert_eq!((retention.pass, retention.covered), (1, retention.changed));
     assert_eq!(retention.reached.len(), 4);
@@ -336,7 +336,7 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     assert_eq!(rows[1].name, "no rule");
     assert_eq!((rows[0].refs, rows[1].refs), (1, 1));
 
-    // A node that does not answer keeps what it kept before.
+    // A node that does not respond keeps its previous marks.
     cluster.now.fetch_add(8 * DAY, Ordering::Relaxed);
     let down_node = cluster.view().owners(kept.files).next().unwrap();
     cluster.peers.set(down_node, down());
@@ -345,13 +345,13 @@ async fn a_pass_keeps_what_rules_say_on_every_owner_and_ends_for_those_it_reache
     assert_eq!(retention.pass, 2);
     let expected = if down_node == NodeId(1) { 2 } else { 1 };
     assert_eq!(retention.reached[&down_node], expected);
-    // The build tree went earlier, from the ref first and then from the marks.
+    // The build tree expired earlier. It was first trimmed from the ref, and then no longer marked.
     let found = cluster.consensus.applied_ref(&key("main/app/1")).unwrap();
     assert_eq!(found.unwrap().without, ArtifactParts::BUILD_TREE);
     assert!(cluster.passes(kept.build_tree).iter().all(|pass| *pass < 2));
     assert!(cluster.passes(kept.files).contains(&2));
 
-    // The rule is over, and no use has been noted.
+    // The rule's period has ended, and the ref has not been used.
     cluster.peers.heal();
     cluster.now.fetch_add(23 * DAY, Ordering::Relaxed);
     cluster.sweep().await;
@@ -378,7 +378,7 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     let owner = view.owners(manifest).next().unwrap();
     let bytes = cluster.stores[&owner].read(manifest).await.unwrap();
     let bytes = collect(bytes).await.unwrap();
-    // A copy that is on its way to its owners.
+    // Place the only copy on a node that has not yet passed it to the owners.
     cluster.evict(manifest);
     let mut fallbacks = view.fallbacks(manifest).into_iter();
     let fallback = fallbacks.find(|id| *id != NodeId(1)).unwrap();
@@ -393,7 +393,7 @@ async fn a_pass_ends_only_with_the_manifests_that_some_node_holds() {
     cluster
         .settle_rules("[[rule]]\nname = 'all'\nkeep = 'forever'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.state().retention.pass, 0);
     cluster.peers.heal();
     cluster.sweep().await;
@@ -421,7 +421,7 @@ async fn a_rule_for_old_refs_takes_no_young_one_from_an_index() {
     cluster
         .settle_rules("[[rule]]\nname = 'old'\nolder_than = '30d'\nkeep = '90d'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await, ["kept", "young"]);
 }
 
@@ -452,7 +452,7 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
     cluster
         .settle_rules("[[rule]]\nname = 'index'\nuri = 'index/*'\nkeep = '2d'")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     assert_eq!(cluster.refs().await.len(), 4);
     assert_eq!(cluster.passes(blob), [1, 1, 1], "it is pinned");
     cluster.now.fetch_add(3 * DAY, Ordering::Relaxed);
@@ -463,7 +463,7 @@ async fn refs_go_when_their_time_is_over_and_pins_hold_them() {
 #[tokio::test(start_paused = true)]
 async fn the_newest_artifacts_are_the_same_after_a_restore() {
     let cluster = Cluster::start(1);
-    // A restore sets refs one by one, in the order of their keys. An artifact has several.
+    // A restore sets refs one by one, in key order. One artifact has several refs.
     for (number, day) in [3, 2, 3, 1].into_iter().enumerate() {
         cluster.now.store(day * DAY, Ordering::Relaxed);
         let blob = cluster.blob(day).await;
@@ -473,7 +473,7 @@ async fn the_newest_artifacts_are_the_same_after_a_restore() {
     cluster
         .settle_rules("[[rule]]\nname = 'last'\nkeep_last = 2")
         .await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let passes = [1, 2, 3].map(|day| cluster.passes(Digest::of(&sample(day, 100)))[0]);
     assert_eq!(passes, [0, 1, 1]);
 }
@@ -485,7 +485,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
     let mut blobs = Vec::new();
     for number in 0..count {
         let blob = cluster.blob(number as u64).await;
-        // Their names say nothing about their age.
+        // The order of the names is unrelated to the order of the pushes.
         let name = format!("p/a/{:06}", number * 7_919 % count);
         cluster.push(&name, blob, None).await;
         blobs.push(blob);
@@ -495,7 +495,7 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
     cluster
         .settle_rules("[[rule]]\nname = 'last'\nkeep_last = 3")
         .await;
-    sleep(3 * REST).await;
+    sleep(3 * PAUSE).await;
     assert_eq!(cluster.state().retention.pass, 1);
     let kept = blobs.iter().filter(|blob| cluster.passes(**blob) == [1]);
     let kept: Vec<_> = kept.copied().collect();
@@ -504,9 +504,9 @@ async fn the_newest_artifacts_of_an_element_are_kept_across_pages() {
 }
 
 impl Cluster {
-    /// Waits for the next sweep and its rests.
+    /// Waits for the next sweep, including its pauses.
     async fn sweep(&self) {
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
     }
 }
 
@@ -530,7 +530,7 @@ mod long {
         }
         cluster.consensus.set_quorum(false);
         let begun = Instant::now();
-        sleep(SWEEP + REST).await;
+        sleep(SWEEP + PAUSE).await;
         assert_eq!(cluster.calls(Verb::Lacking), [0; 3]);
         cluster.consensus.set_quorum(true);
         while cluster.refs().await.len() > kept.len() {
@@ -538,7 +538,7 @@ mod long {
             sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(cluster.refs().await, kept.into_iter().collect::<Vec<_>>());
-        // Each page was followed by a rest.
+        // Each page was followed by a pause.
         assert!(begun.elapsed() >= 2 * SWEEP + Duration::from_secs(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Test double of [`Peers`] in one process, with faults on demand.
+//! An in-process test double of [`Peers`], with fault injection.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,33 +29,32 @@ use crate::peer::{
     deadline::{LOOKUP_DEADLINE, REPAIR_DEADLINE, STEP_DEADLINE, with_deadline},
 };
 
-/// Faults of a node. All of them hold at once.
+/// The faults injected into one node. They all apply simultaneously.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Faults {
-    /// Rejects every call at once.
+    /// The node rejects every call immediately.
     pub down: bool,
-    /// Never answers.
+    /// The node never responds.
     pub silent: bool,
-    /// Answers late.
+    /// Delay added to each response of the node.
     pub delay: Duration,
-    /// Makes callers that bring or want blobs wait so long; reports are answered at
-    /// once.
+    /// Additional delay of every call except status reports, as on a busy node.
     pub busy: Duration,
-    /// Takes or gives each buffer late.
+    /// Delay before the node accepts or returns each buffer of a stream.
     pub buffer_delay: Duration,
-    /// Breaks a stream, in either direction, after that many bytes.
+    /// Number of bytes after which a stream breaks, in either direction.
     pub breaks_after: Option<u64>,
-    /// Ends a read after that many bytes as if that were all.
+    /// Number of bytes after which a read ends early, without an error.
     pub ends_after: Option<u64>,
-    /// Finds its copy damaged when it is read.
+    /// The node reports its copy as damaged whenever it is read.
     pub corrupt: bool,
-    /// Does what is asked and loses the answer.
+    /// The node executes each request, but the response is lost.
     pub loses_answers: bool,
-    /// Reports this Unix second as its time.
+    /// The Unix time that the node reports as its clock.
     pub clock: u64,
 }
 
-/// Calls between nodes, by name, so that tests can count them.
+/// The kinds of calls between nodes, which tests can count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verb {
     FindMissing,
@@ -76,7 +75,7 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// The deadline that a real peer's client keeps.
+    /// Returns the deadline that the real peer client applies to this kind of call.
     fn deadline(self) -> Duration {
         match self {
             Self::FindMissing | Self::Get | Self::GetBatch | Self::Put | Self::PutBatch => {
@@ -94,8 +93,8 @@ impl Verb {
     }
 }
 
-/// Direct access to the stores of other nodes, each behind its epoch fence. Clones share
-/// everything.
+/// Peers that access other nodes' stores directly, each behind its epoch fence. Clones share all
+/// state.
 #[derive(Clone)]
 pub struct FaultyPeers {
     stores: Arc<BTreeMap<NodeId, Arc<dyn Inventory>>>,
@@ -113,7 +112,7 @@ struct State {
 }
 
 impl FaultyPeers {
-    /// Peers without faults, with these stores, all of which see this view.
+    /// Creates fault-free peers with the given stores, all of which use `view`.
     #[must_use]
     pub fn new(stores: &BTreeMap<NodeId, MemoryStore>, view: &watch::Receiver<Arc<View>>) -> Self {
         let shared = |(id, store): (&NodeId, &MemoryStore)| {
@@ -122,7 +121,7 @@ impl FaultyPeers {
         Self::over(stores.iter().map(shared).collect(), view)
     }
 
-    /// As [`Self::new`], with any stores.
+    /// Like [`Self::new`], but accepts any store implementation.
     #[must_use]
     pub fn over(
         stores: BTreeMap<NodeId, Arc<dyn Inventory>>,
@@ -138,27 +137,27 @@ impl FaultyPeers {
         }
     }
 
-    /// Replaces a node's faults; streams under way have them from now on.
+    /// Replaces a node's faults. The change also affects streams in progress.
     pub fn set(&self, node: NodeId, faults: Faults) {
         self.state.lock().faults.insert(node, faults);
     }
 
-    /// Gives a node a view of its own.
+    /// Gives a node its own view.
     pub fn set_view(&self, node: NodeId, view: watch::Receiver<Arc<View>>) {
         self.state.lock().views.insert(node, view);
     }
 
-    /// Sets the channel on which a node's repair learns what others hold for it.
+    /// Sets the channel on which a node's repair receives the blobs that others offer it.
     pub fn set_offers(&self, node: NodeId, offers: mpsc::Sender<Digest>) {
         self.state.lock().offers.insert(node, offers);
     }
 
-    /// Heals every node.
+    /// Clears the faults of every node.
     pub fn heal(&self) {
         self.state.lock().faults.clear();
     }
 
-    /// Number of calls of a verb to a node since the start or the last
+    /// Returns the number of `verb` calls to `node` since creation or the last
     /// [`Self::reset_calls`].
     #[must_use]
     pub fn calls(&self, node: NodeId, verb: Verb) -> u64 {
@@ -170,8 +169,8 @@ impl FaultyPeers {
             .unwrap_or(0)
     }
 
-    /// Bytes of summaries, lists and offers between nodes, as encoded, since the
-    /// start or the last [`Self::reset_calls`].
+    /// Returns the encoded size of all summaries, lists and offers since creation or the last
+    /// [`Self::reset_calls`].
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
         self.state.lock().repair_bytes
@@ -183,8 +182,8 @@ impl FaultyPeers {
         state.repair_bytes = 0;
     }
 
-    fn count_bytes(&self, question: usize, answer: usize) {
-        self.state.lock().repair_bytes += (question + answer) as u64;
+    fn count_bytes(&self, request: usize, response: usize) {
+        self.state.lock().repair_bytes += (request + response) as u64;
     }
 
     fn faults(&self, node: NodeId) -> Faults {
@@ -208,7 +207,7 @@ impl FaultyPeers {
             Verb::Report => Duration::ZERO,
             _ => self.faults(node).busy,
         };
-        self.suffer(node, verb, busy).await?;
+        self.apply_faults(node, verb, busy).await?;
         let view = self.state.lock().views.get(&node).cloned();
         match (self.stores.get(&node), view) {
             (Some(store), Some(view)) => Ok(EpochFenced::new(node, store, &view, epoch)),
@@ -216,8 +215,8 @@ impl FaultyPeers {
         }
     }
 
-    /// Applies the faults to one step of a call, which takes so long besides.
-    async fn suffer(&self, node: NodeId, verb: Verb, wait: Duration) -> Result<(), Error> {
+    /// Applies the node's faults to one step of a call, and additionally sleeps for `wait`.
+    async fn apply_faults(&self, node: NodeId, verb: Verb, wait: Duration) -> Result<(), Error> {
         let step = async {
             tokio::time::sleep(self.faults(node).delay + wait).await;
             if self.faults(node).silent {
@@ -235,7 +234,7 @@ impl FaultyPeers {
         Ok(())
     }
 
-    fn answer<T>(&self, node: NodeId, response: T) -> Result<T, Error> {
+    fn respond<T>(&self, node: NodeId, response: T) -> Result<T, Error> {
         self.alive(node)?;
         if self.faults(node).loses_answers {
             return Err(unreachable_node(node, "connection reset"));
@@ -249,7 +248,7 @@ fn unreachable_node(node: NodeId, cause: &str) -> Error {
     Error::Unreachable { node, cause }
 }
 
-/// The store of a node under an epoch.
+/// A node's store for requests under one epoch, with that node's faults applied.
 struct FaultyStore {
     peers: FaultyPeers,
     node: NodeId,
@@ -267,12 +266,12 @@ impl BlobStore for FaultyStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let store = self.call(Verb::FindMissing).await?;
         let missing = store.find_missing(digests, lease).await?;
-        self.peers.answer(self.node, missing)
+        self.peers.respond(self.node, missing)
     }
 
     async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
         let size = self.call(Verb::SizeOf).await?.size_of(blob).await?;
-        self.peers.answer(self.node, size)
+        self.peers.respond(self.node, size)
     }
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
@@ -309,7 +308,7 @@ impl BlobStore for FaultyStore {
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {
         let put = self.call(Verb::Put).await?.put(digest).await?;
-        Ok(match self.peers.answer(self.node, put)? {
+        Ok(match self.peers.respond(self.node, put)? {
             Put::Present => Put::Present,
             Put::Upload(inner) => Put::Upload(Box::new(FaultyUpload {
                 peers: self.peers.clone(),
@@ -332,7 +331,7 @@ impl BlobStore for FaultyStore {
                 .await?
                 .put_leased(blobs, lease)
                 .await;
-            self.peers.answer(self.node, responses)
+            self.peers.respond(self.node, responses)
         };
         let failed = |error| vec![Err(error); count];
         stored.await.unwrap_or_else(failed)
@@ -353,7 +352,7 @@ impl Peers for FaultyPeers {
         digests: &[Digest],
     ) -> Result<Vec<Option<u32>>, Error> {
         let store = self.call(to, Verb::Lacking, epoch).await?;
-        self.answer(to, store.idle(digests).await?)
+        self.respond(to, store.idle(digests).await?)
     }
 
     async fn newest_result(
@@ -364,7 +363,7 @@ impl Peers for FaultyPeers {
         action: ActionKey,
     ) -> Result<Option<Verified>, Error> {
         let store = self.call(to, Verb::NewestResult, epoch).await?;
-        self.answer(to, store.newest_result(space, action).await?)
+        self.respond(to, store.newest_result(space, action).await?)
     }
 
     async fn propose_result(
@@ -375,7 +374,7 @@ impl Peers for FaultyPeers {
         record: Verified,
     ) -> Result<Option<Verified>, Error> {
         let store = self.call(to, Verb::NewestResult, epoch).await?;
-        self.answer(to, store.propose_result(action, record).await?)
+        self.respond(to, store.propose_result(action, record).await?)
     }
 
     async fn find_results(
@@ -386,11 +385,11 @@ impl Peers for FaultyPeers {
     ) -> Result<ResultPage, Error> {
         self.call(to, Verb::FindResults, Epoch::default()).await?;
         let found = action_records::find(&*self.stores[&to], filter, after).await;
-        self.answer(to, found?)
+        self.respond(to, found?)
     }
 
     async fn result_events(&self, to: NodeId, _: ActionKey) -> Result<Vec<ResultEvent>, Error> {
-        self.answer(to, Vec::new())
+        self.respond(to, Vec::new())
     }
 
     async fn report(&self, to: NodeId) -> Result<Report, Error> {
@@ -399,7 +398,7 @@ impl Peers for FaultyPeers {
             unix_seconds: self.faults(to).clock,
             ..Report::default()
         };
-        self.answer(to, report)
+        self.respond(to, report)
     }
 
     async fn summaries(
@@ -410,25 +409,25 @@ impl Peers for FaultyPeers {
         known: Option<Version>,
     ) -> Result<Option<Summaries>, Error> {
         let store = self.call(to, Verb::Summaries, epoch).await?;
-        let question = pack_slots(slots).len();
+        let request = pack_slots(slots).len();
         let Some(summaries) = store.summaries(known).await? else {
-            self.count_bytes(question, 0);
-            return self.answer(to, None);
+            self.count_bytes(request, 0);
+            return self.respond(to, None);
         };
         let (filled, each) = pack_summaries(&summaries, slots);
-        self.count_bytes(question, filled.len() + each.len());
-        let told = unpack_summaries(summaries.version, &filled, &each)?;
-        self.answer(to, Some(told))
+        self.count_bytes(request, filled.len() + each.len());
+        let decoded = unpack_summaries(summaries.version, &filled, &each)?;
+        self.respond(to, Some(decoded))
     }
 
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error> {
         let store = self.call(to, Verb::List, epoch).await?;
         let listing = store.list(slots).await?;
-        let parts = slots.iter().map(|asked| pack_each(&asked.parts).len());
+        let parts = slots.iter().map(|query| pack_each(&query.parts).len());
         let request = 3 * slots.len() + parts.sum::<usize>();
-        let answer = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
-        self.count_bytes(request, answer);
-        self.answer(to, listing)
+        let response = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
+        self.count_bytes(request, response);
+        self.respond(to, listing)
     }
 
     async fn offer(
@@ -446,7 +445,7 @@ impl Peers for FaultyPeers {
                 let _ = offers.try_send(blob.digest);
             }
         }
-        self.answer(to, verdicts)
+        self.respond(to, verdicts)
     }
 
     async fn read(&self, to: NodeId, digest: Digest) -> Result<BlobStream, Error> {
@@ -482,7 +481,7 @@ impl Peers for FaultyPeers {
     }
 }
 
-/// Reads with the faults of their node.
+/// Helpers that apply a node's faults to reads.
 impl FaultyPeers {
     fn batch<T>(
         &self,
@@ -494,7 +493,7 @@ impl FaultyPeers {
             let corrupt = |digest: &Digest| Err(Error::Corrupt(*digest));
             blobs = digests.iter().map(corrupt).collect();
         }
-        self.answer(node, blobs)
+        self.respond(node, blobs)
     }
 
     fn stream(
@@ -504,7 +503,7 @@ impl FaultyPeers {
         digest: Digest,
         inner: FrameStream,
     ) -> Result<FrameStream, Error> {
-        let inner = self.answer(node, inner)?;
+        let inner = self.respond(node, inner)?;
         if self.faults(node).corrupt {
             return Ok(stream::iter([Err(Error::Corrupt(digest))]).boxed());
         }
@@ -515,7 +514,7 @@ impl FaultyPeers {
             }
             let buffer = inner.next().await?;
             let delay = peers.faults(node).buffer_delay;
-            if let Err(error) = peers.suffer(node, verb, delay).await {
+            if let Err(error) = peers.apply_faults(node, verb, delay).await {
                 return Some((Err(error), (peers, inner, given, true)));
             }
             let faults = peers.faults(node);
@@ -553,8 +552,10 @@ struct FaultyUpload {
 impl Upload for FaultyUpload {
     async fn write(&mut self, buffer: Bytes) -> Result<(), Error> {
         let faults = self.peers.faults(self.node);
-        let suffered = self.peers.suffer(self.node, Verb::Put, faults.buffer_delay);
-        suffered.await?;
+        let step = self
+            .peers
+            .apply_faults(self.node, Verb::Put, faults.buffer_delay);
+        step.await?;
         self.taken += buffer.len() as u64;
         if faults.breaks_after.is_some_and(|limit| self.taken > limit) {
             return Err(unreachable_node(self.node, "connection reset"));
@@ -563,14 +564,16 @@ impl Upload for FaultyUpload {
     }
 
     async fn commit(self: Box<Self>) -> Result<(), Error> {
-        let suffered = self.peers.suffer(self.node, Verb::Put, Duration::ZERO);
-        suffered.await?;
+        let step = self
+            .peers
+            .apply_faults(self.node, Verb::Put, Duration::ZERO);
+        step.await?;
         self.inner.commit().await?;
-        self.peers.answer(self.node, ())
+        self.peers.respond(self.node, ())
     }
 }
 
-/// Bytes of a list of blobs on the network.
+/// Returns the encoded size of a list of blobs.
 fn held_bytes(blobs: &[Held]) -> usize {
     pack_held(blobs).map_or(0, |held| held.blobs.len() + held.passes.len())
 }

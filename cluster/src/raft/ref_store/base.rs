@@ -1,7 +1,8 @@
-//! Base of the rows: the refs of one snapshot, in a sorted table.
+//! The base layer of the ref store: the refs of one snapshot, in a sorted table.
 //!
-//! The file is written under a temporary name, synced and renamed. Unlike sled it can be
-//! trusted after a power cut, and it has all that rows need to begin again at its position.
+//! The file is written under a temporary name, synced and renamed. Unlike sled, it can be trusted
+//! after a power failure, and it contains everything needed to restore the ref store at its log
+//! position.
 
 use std::{
     io,
@@ -25,12 +26,12 @@ use crate::raft::{
     snapshot::SnapshotHeader,
 };
 
-/// Name of the file, in the directory of its database.
+/// File name of the base table, within the directory of its database.
 pub(super) const NAME: &str = "refs.table";
-/// Its name while it is written; such a file may be gone at any time.
+/// File name of the base table while it is being written. Such a file may be removed at any time.
 pub(super) const TEMPORARY: &str = "refs.temporary";
 
-/// The refs as of one log index; by default none, as of the beginning.
+/// An immutable table of the refs as of one log index. The default is empty, at index 0.
 #[derive(Default)]
 pub(super) struct Base {
     table: Option<Table>,
@@ -38,25 +39,26 @@ pub(super) struct Base {
     is_damaged: AtomicBool,
 }
 
-/// The inner error of a read that has met damage in the base, which compaction mends.
+/// The inner error of a read that found damage in the base table. Compaction repairs such damage.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) struct DamagedBase(io::Error);
 
-/// Writer of a base. Dropped before it is finished, it leaves nothing.
+/// Writes a new base table. If it is dropped before it is finished, the partial file is removed.
 pub(super) struct BaseWriter {
     table: TableWriter,
-    folder: Scratch,
+    directory: TemporaryFileGuard,
 }
 
-/// Directory whose temporary file is removed with this value.
-struct Scratch(RealDisk);
+/// A database directory whose temporary file is removed when this value is dropped.
+struct TemporaryFileGuard(RealDisk);
 
 impl Base {
-    /// Opens the base in a directory, with the header of its snapshot; none if there is no file.
+    /// Opens the base table in `dir`, and returns it with the header of its snapshot. Returns
+    /// `None` if the file does not exist.
     pub(super) fn open(dir: &Path) -> io::Result<Option<(Self, SnapshotHeader)>> {
         // A crash may have left a temporary file.
-        let directory = Scratch(RealDisk::new(dir));
+        let directory = TemporaryFileGuard(RealDisk::new(dir));
         let table = match directory.0.open(Path::new(NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => Table::open(file?)?,
@@ -73,7 +75,7 @@ impl Base {
         }
     }
 
-    /// `true` once a read has failed.
+    /// Returns `true` if a read of the table has failed.
     pub(super) fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -87,10 +89,11 @@ impl Base {
         Ok(found)
     }
 
-    /// Visits encoded keys and refs from `least` on, for as long as `visit` returns `true`.
+    /// Calls `visit` with each encoded key and row, starting at the key `start_key`, until it
+    /// returns `false`.
     pub(super) fn scan(
         &self,
-        least: &[u8],
+        start_key: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
     ) -> io::Result<()> {
         let Some(table) = &self.table else {
@@ -100,14 +103,14 @@ impl Base {
             self.is_damaged.store(true, Ordering::Relaxed);
             io::Error::new(error.kind(), DamagedBase(error))
         };
-        let mut cursor = table.seek(least).map_err(note)?;
+        let mut cursor = table.seek(start_key).map_err(note)?;
         while let Some((key, row)) = cursor.next().map_err(note)?
             && visit(key, row)?
         {}
         Ok(())
     }
 
-    /// Reads all refs, slowly, to find damage before a client does.
+    /// Reads the whole table at a throttled pace, to detect damage before a client does.
     pub(super) fn verify(&self) -> io::Result<()> {
         let mut throttle = Throttle::start();
         self.scan(&[], |_, _| {
@@ -119,12 +122,12 @@ impl Base {
 
 impl BaseWriter {
     pub(super) fn create(dir: &Path) -> io::Result<Self> {
-        let folder = Scratch(RealDisk::new(dir));
-        let table = TableWriter::new(folder.0.create(Path::new(TEMPORARY))?);
-        Ok(Self { table, folder })
+        let directory = TemporaryFileGuard(RealDisk::new(dir));
+        let table = TableWriter::new(directory.0.create(Path::new(TEMPORARY))?);
+        Ok(Self { table, directory })
     }
 
-    /// Adds rows, which have to come in the order of their keys.
+    /// Appends rows, which must be in ascending key order.
     pub(super) fn extend(&mut self, rows: &[(RowKey, Row)]) -> io::Result<()> {
         rows.iter().try_for_each(|(key, row)| {
             let key = match key {
@@ -139,19 +142,20 @@ impl BaseWriter {
         })
     }
 
-    /// Makes the file the base of its directory, durably.
+    /// Finishes the file, and durably installs it as the base table of its directory.
     pub(super) fn finish(self, head: &SnapshotHeader) -> io::Result<Base> {
         let table = self.table.finish(&codec::encode(head))?;
-        let folder = &self.folder.0;
-        folder.rename(Path::new(TEMPORARY), Path::new(NAME))?;
-        folder.sync_dir(Path::new(""))?;
+        let directory = &self.directory.0;
+        directory.rename(Path::new(TEMPORARY), Path::new(NAME))?;
+        directory.sync_dir(Path::new(""))?;
         Ok(Base::of(table, head))
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TemporaryFileGuard {
     fn drop(&mut self) {
-        // Mostly there is none. One that stays is removed by the next writer or start.
+        // Usually the file does not exist. If the removal fails, the next writer or restart retries
+        // it.
         let _ = self.0.remove(Path::new(TEMPORARY));
     }
 }

@@ -1,9 +1,9 @@
-//! Directory of the applied state: the current database, and others beside it.
+//! The directory of the applied state, which holds the current database and any temporary ones.
 //!
 //! ```text
 //!   current        names the current database, and how it was closed
 //!   rows-8f3a…/    a database: its table of refs, and sled's files
-//!   rows-02bc…/    another, that is being filled or removed
+//!   rows-02bc…/    another database, which is being filled or removed
 //! ```
 
 use std::{
@@ -25,7 +25,7 @@ pub(crate) struct RefStoreDirectory {
     marker: CleanMarker,
 }
 
-/// Directory of one database. Removed when it is dropped, unless it is the current one.
+/// The directory of one database. Dropping it removes the directory, unless it is the current one.
 pub(super) struct DatabaseDir {
     dir: PathBuf,
     name: String,
@@ -33,12 +33,12 @@ pub(super) struct DatabaseDir {
 }
 
 impl RefStoreDirectory {
-    /// Creates the directory if it is missing, and removes all databases in it but the
-    /// current one.
+    /// Creates the directory if it is missing, and removes every database in it except the current
+    /// one.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let marker = CleanMarker::new(dir);
-        let current = marker.read()?.map(|state| state.folder);
+        let current = marker.read()?.map(|state| state.dir_name);
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name.starts_with(PREFIX) && Some(&name) != current.as_ref() {
@@ -49,19 +49,18 @@ impl RefStoreDirectory {
         Ok(Self { dir, marker })
     }
 
-    /// Opens the current rows; `None` if there are none, or if they cannot be read
-    /// or not be trusted.
+    /// Opens the current database. Returns `None` if it is missing, unreadable or untrusted.
     pub(super) fn open_trusted(&self) -> io::Result<Option<SledRefStore>> {
         let Some(state) = self.marker.read()? else {
             return Ok(None);
         };
-        let folder = self.folder(state.folder.clone());
-        if !folder.path().exists() {
+        let database_dir = self.database_dir(state.dir_name.clone());
+        if !database_dir.path().exists() {
             return Ok(None);
         }
         if let Some(distrust) = state.distrust {
             tracing::warn!(
-                dir = %folder.path().display(),
+                dir = %database_dir.path().display(),
                 distrust,
                 "applied state cannot be trusted; rebuilding it"
             );
@@ -69,8 +68,8 @@ impl RefStoreDirectory {
         }
         // sled may panic on a damaged file, which ends the process. The next start sees this marker.
         self.marker.set_opening(&state)?;
-        let dir = folder.path();
-        match SledRefStore::open(folder) {
+        let dir = database_dir.path();
+        match SledRefStore::open(database_dir) {
             Ok(rows) => {
                 rows.make_current()?;
                 Ok(Some(rows))
@@ -88,18 +87,18 @@ impl RefStoreDirectory {
 
     pub(super) fn create_current(&self) -> io::Result<SledRefStore> {
         if let Some(state) = self.marker.read()? {
-            remove(&self.folder(state.folder).path())?;
+            remove(&self.database_dir(state.dir_name).path())?;
         }
         let rows = self.create_empty()?;
         rows.make_current()?;
         Ok(rows)
     }
 
-    /// Replaces the current rows by new ones that begin at the same base, which takes the same
-    /// time however many refs that has. Fails if there is no base that can be read.
+    /// Replaces the current database with a new one that reuses its base table. This takes constant
+    /// time, regardless of the number of refs. Fails if there is no readable base table.
     fn create_over_base(&self) -> io::Result<SledRefStore> {
         let state = self.marker.read()?.ok_or(io::ErrorKind::NotFound)?;
-        let (old, new) = (self.dir.join(state.folder), self.new_directory());
+        let (old, new) = (self.dir.join(state.dir_name), self.new_directory());
         fs::create_dir(new.path())?;
         fs::rename(old.join(base::NAME), new.path().join(base::NAME))?;
         File::open(new.path())?.sync_all()?;
@@ -114,10 +113,10 @@ impl RefStoreDirectory {
     }
 
     fn new_directory(&self) -> DatabaseDir {
-        self.folder(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
+        self.database_dir(format!("{PREFIX}{:016x}", entropy::random::<u64>()))
     }
 
-    fn folder(&self, name: String) -> DatabaseDir {
+    fn database_dir(&self, name: String) -> DatabaseDir {
         DatabaseDir {
             dir: self.dir.clone(),
             name,
@@ -132,7 +131,7 @@ impl RowStores for RefStoreDirectory {
         match trusted.map_or_else(|| self.create_over_base(), Ok) {
             Ok(rows) => Ok(Arc::new(rows)),
             Err(error) => {
-                tracing::debug!(%error, "applied state begins without a table of refs");
+                tracing::debug!(%error, "no usable ref table; starting with an empty applied state");
                 self.recreate()
             }
         }
@@ -156,7 +155,7 @@ impl DatabaseDir {
         self.marker.set_open(&self.name)
     }
 
-    /// Makes all files durable, which sled does not, and marks them closed.
+    /// Syncs all files of the database, which sled does not do, and marks it as closed.
     pub(super) fn close(&self) -> io::Result<()> {
         sync_directory(&self.path())?;
         self.marker.set_closed(&self.name)
@@ -165,18 +164,18 @@ impl DatabaseDir {
 
 impl Drop for DatabaseDir {
     fn drop(&mut self) {
-        // If the marker cannot be read, the next start decides.
+        // If the marker cannot be read, leave the decision to the next start.
         if let Ok(Some(state)) = self.marker.read()
-            && state.folder != self.name
+            && state.dir_name != self.name
             && let Err(error) = remove(&self.path())
         {
-            tracing::warn!(%error, "old applied state stays until the next start");
+            tracing::warn!(%error, "cannot remove old applied state; the next start will retry");
         }
     }
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    // Twice, since a compaction may name its file meanwhile.
+    // Try twice, because a concurrent compaction may rename its file during the first attempt.
     match fs::remove_dir_all(dir).or_else(|_| fs::remove_dir_all(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Sender of snapshots to other nodes, as a stream of blocks.
+//! Sends snapshots to other nodes, as a stream of blocks.
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -27,31 +27,31 @@ use crate::raft::{
     types::{TypeConfig, Vote},
 };
 
-/// Deadline of a receiver for the next block of a snapshot, and in the end for making
-/// it durable. It fills its rows while blocks come: what is on the way, in
-/// the windows of the connection, is some seconds of that.
+/// Time allowed for the receiver to accept the next block of a snapshot, and finally to make it
+/// durable. The receiver fills its database as blocks arrive, and the data buffered in the
+/// connection's flow-control windows takes several seconds to process.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Most blocks between the file and the socket.
+/// Maximum number of blocks buffered between the file and the socket.
 const BLOCKS_AHEAD: usize = 4;
 
 impl Peer {
-    /// Sends a snapshot of this node's own as a stream of blocks.
+    /// Sends a locally built snapshot as a stream of blocks.
     pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let SnapshotData::Own(kept) = snapshot.snapshot else {
+        let SnapshotData::Own(stored) = snapshot.snapshot else {
             let error = io::Error::other("only a snapshot that this node made can be sent");
             return Err(StreamingError::Network(NetworkError::new(&error)));
         };
         let (blocks, to_send) = mpsc::channel(BLOCKS_AHEAD);
         let snapshots = &self.network.shared.nodes.snapshots;
-        let len = kept.len;
+        let len = stored.len;
         let opening = snapshots.clone();
-        let file = blocking::run(move || opening.open_file(&kept))
+        let file = blocking::run(move || opening.open_file(&stored))
             .await
             .map_err(io::Error::other)
             .flatten()
@@ -60,7 +60,7 @@ impl Peer {
             vote,
             meta: snapshot.meta,
         });
-        // Bounded by the pace at which blocks are taken.
+        // The call has no overall deadline. Each block has its own timeout instead.
         let sending = self.network.send_raft(
             self.to,
             &self.first_address,
@@ -82,11 +82,11 @@ impl Peer {
             if read.is_ok() {
                 tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             }
-            let why = io::Error::new(
+            let timeout_error = io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the receiver stopped accepting the snapshot",
             );
-            read.err().unwrap_or(why)
+            read.err().unwrap_or(timeout_error)
         };
         let response = tokio::select! {
             biased;
@@ -103,7 +103,8 @@ impl Peer {
     }
 }
 
-/// Reads a snapshot file in blocks, after its header, until nobody takes them.
+/// Sends the stream header and then the file's blocks to `blocks`, until the file ends or the
+/// channel is closed.
 async fn read_blocks(
     file: Arc<dyn DiskFile>,
     len: u64,
@@ -114,9 +115,9 @@ async fn read_blocks(
         head: head.into(),
         ..SnapshotChunk::default()
     };
-    let mut is_taken = is_taken_in_time(&blocks, first).await?;
+    let mut is_sent = send_block(&blocks, first).await?;
     let mut offset = 0;
-    while is_taken && offset < len {
+    while is_sent && offset < len {
         let file = Arc::clone(&file);
         let want = STREAM_BUFFER_BYTES.min((len - offset) as usize);
         let reading = move || read_exact_at(&*file, want, offset);
@@ -126,14 +127,14 @@ async fn read_blocks(
             data: data.into(),
             ..SnapshotChunk::default()
         };
-        is_taken = is_taken_in_time(&blocks, block).await?;
+        is_sent = send_block(&blocks, block).await?;
     }
     Ok(())
 }
 
-/// Passes a block to the connection; `false` if the call has ended, which returns the
-/// reason itself.
-async fn is_taken_in_time(
+/// Passes a block to the connection. Returns `false` if the call has ended, in which case the call
+/// itself reports the reason.
+async fn send_block(
     blocks: &mpsc::Sender<SnapshotChunk>,
     block: SnapshotChunk,
 ) -> io::Result<bool> {

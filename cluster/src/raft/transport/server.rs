@@ -1,4 +1,4 @@
-//! Raft's gRPC service: answers the messages of other nodes.
+//! Raft's gRPC service, which handles messages from other nodes.
 //!
 //! [`super::admission`] decides which of them reach Raft.
 
@@ -46,14 +46,13 @@ use crate::raft::{
     types::{Proposal, TypeConfig},
 };
 
-/// Deadline of the sender of a snapshot for the next block.
+/// Maximum time to wait for the next block of an incoming snapshot.
 const BLOCK_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Most proposals in one forwarded message; a node sends fewer.
+/// Maximum number of proposals accepted in one forwarded message. Nodes send smaller batches.
 const FORWARDED_LIMIT: usize = 4_096;
 
-/// Raft's service for the peer listener; made by
-/// [`crate::raft::RaftConsensus::service`].
+/// Raft's gRPC service for the peer listener, created by [`crate::raft::RaftConsensus::service`].
 #[derive(Clone)]
 pub struct Service {
     pub(crate) cluster: ClusterId,
@@ -85,16 +84,16 @@ impl Service {
         decode(request)
     }
 
-    fn answer<A: Codec>(&self, answer: &A) -> Result<Response<Message>, Status> {
-        let data = codec::encode(answer).into();
+    fn respond<A: Codec>(&self, message: &A) -> Result<Response<Message>, Status> {
+        let data = codec::encode(message).into();
         let mut response = Response::new(Message { data });
         let clock = self.clocks.own().into();
         response.metadata_mut().insert(CLOCK_KEY, clock);
         Ok(response)
     }
 
-    /// Runs a request after which its sender waits to apply entries. They are sent to it at once,
-    /// also if the request itself took long.
+    /// Runs a request whose sender then waits to apply entries. Pacing of the sender is suspended
+    /// both before and after the request, in case it takes long.
     async fn expedited<T>(&self, sender: Option<NodeId>, request: impl Future<Output = T>) -> T {
         let expedite = || sender.inspect(|node| self.pacing.expedite(node.0));
         expedite();
@@ -115,18 +114,19 @@ impl Service {
 }
 
 fn decode<M: Codec>(request: Request<Message>) -> Result<M, Status> {
-    codec::decode(&request.into_inner().data).map_err(not_read)
+    codec::decode(&request.into_inner().data).map_err(decode_error)
 }
 
-/// Error of a message that cannot be read, perhaps of a newer version.
-fn not_read(error: Error) -> Status {
+/// Returns the status for a message that cannot be decoded, possibly because it is from a newer
+/// version.
+fn decode_error(error: Error) -> Status {
     match error {
         Error::Unsupported(what) => Status::unimplemented(what),
         error => Status::invalid_argument(error.to_string()),
     }
 }
 
-/// Error of a node on which Raft has stopped, or cannot go on.
+/// Returns the status that reports that Raft has stopped on this node.
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("raft on this node has stopped: {error}"))
 }
@@ -135,12 +135,12 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 impl RaftApi for Service {
     async fn vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let request = self.read_vote_request(request)?;
-        self.answer(&self.raft.vote(request).await.map_err(stopped)?)
+        self.respond(&self.raft.vote(request).await.map_err(stopped)?)
     }
 
     async fn pre_vote(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let request = self.read_vote_request(request)?;
-        self.answer(&self.raft.pre_vote(request).await.map_err(stopped)?)
+        self.respond(&self.raft.pre_vote(request).await.map_err(stopped)?)
     }
 
     async fn append_entries(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -152,15 +152,15 @@ impl RaftApi for Service {
         }
         self.admit_voter(&metadata)?;
         let request: AppendEntriesRequest<TypeConfig> =
-            codec::decode(&message.data).map_err(not_read)?;
+            codec::decode(&message.data).map_err(decode_error)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.admit_leader(&request.vote, entries.chain(request.prev_log_id))?;
-        // Absent from versions that do not send it: they are trusted.
+        // Older versions do not send this key, and are assumed to have a majority.
         let age_ms = identity::value(&metadata, QUORUM_KEY).unwrap_or(0);
         self.liveness
             .record(&request.vote, Duration::from_millis(age_ms));
         let appended = self.raft.append_entries(request).await.map_err(stopped)?;
-        let mut response = self.answer(&AppendResponse::from(appended))?;
+        let mut response = self.respond(&AppendResponse::from(appended))?;
         let fault = leader.and_then(|leader| self.contact.fault_with(leader));
         if fault == Some(FollowerFault::CannotCall) {
             response.metadata_mut().insert(CANNOT_CALL_KEY, 1.into());
@@ -178,7 +178,7 @@ impl RaftApi for Service {
         outcome
             .map_err(stopped)?
             .map_err(|error| Status::aborted(error.to_string()))?;
-        self.answer(&Empty::new())
+        self.respond(&Empty::new())
     }
 
     async fn install_snapshot(
@@ -190,12 +190,12 @@ impl RaftApi for Service {
         let mut blocks = request.into_inner();
         let first = next_block(&mut blocks).await?;
         let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
-        let head: StreamHeader = codec::decode(&first.head).map_err(not_read)?;
-        let turn = self.receiving.acquire().await.map_err(stopped)?;
+        let head: StreamHeader = codec::decode(&first.head).map_err(decode_error)?;
+        let permit = self.receiving.acquire().await.map_err(stopped)?;
         let machine = self.machine.clone();
         let mut receiving = blocking(move || machine.receive())
             .await?
-            .map_err(not_taken)?;
+            .map_err(receive_error)?;
         while let Some(block) = next_block(&mut blocks).await? {
             let taken;
             (receiving, taken) = blocking(move || {
@@ -203,13 +203,13 @@ impl RaftApi for Service {
                 (receiving, taken)
             })
             .await?;
-            taken.map_err(not_taken)?;
+            taken.map_err(receive_error)?;
         }
         let last = head.meta.last_log_id;
         let received = blocking(move || receiving.into_inner().finish(last))
             .await?
-            .map_err(not_taken)?;
-        drop(turn);
+            .map_err(receive_error)?;
+        drop(permit);
         self.admit_voter(&metadata)?;
         self.admit_leader(&head.vote, last)?;
         let snapshot = Snapshot {
@@ -217,7 +217,7 @@ impl RaftApi for Service {
             snapshot: received,
         };
         let installed = self.raft.install_full_snapshot(head.vote, snapshot).await;
-        self.answer(&installed.map_err(stopped)?)
+        self.respond(&installed.map_err(stopped)?)
     }
 
     async fn forward(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -232,24 +232,24 @@ impl RaftApi for Service {
         let (raft, clocks) = (self.raft.clone(), self.clocks.clone());
         let writing = |proposals| async move { propose_as_leader(&raft, &clocks, proposals).await };
         let written = self.in_flight.write(proposals, writing);
-        self.answer(&self.expedited(sender, written).await)
+        self.respond(&self.expedited(sender, written).await)
     }
 
     async fn read_index(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let sender = identity::sender(request.metadata());
         let _nothing: Empty = self.read(request)?;
         let index = read_index_as_leader(&self.raft);
-        self.answer(&self.expedited(sender, index).await)
+        self.respond(&self.expedited(sender, index).await)
     }
 
     async fn compare(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let history: History = self.read(request)?;
-        self.answer(&self.compare_history(&history).await)
+        self.respond(&self.compare_history(&history).await)
     }
 
     async fn locate(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let metadata = request.metadata().clone();
-        self.answer(&self.describe(&metadata, decode(request)?)?)
+        self.respond(&self.describe(&metadata, decode(request)?)?)
     }
 
     async fn agreed_state(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
@@ -258,14 +258,13 @@ impl RaftApi for Service {
         let machine = self.machine.clone();
         let agreed = blocking(move || machine.agreed()).await?;
         let agreed = agreed.ok_or_else(|| Status::aborted("applied state is being rebuilt"))?;
-        self.answer(&agreed)
+        self.respond(&agreed)
     }
 }
 
-/// Error of a snapshot that is rejected. openraft takes one that cannot be
-/// installed for a broken disk and stops for good: none that is damaged must come
-/// that far.
-fn not_taken(error: io::Error) -> Status {
+/// Returns the status for a snapshot that could not be received. A damaged snapshot must never
+/// reach openraft, which treats a failed installation as a broken disk and stops permanently.
+fn receive_error(error: io::Error) -> Status {
     match error.kind() {
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             Status::data_loss(format!("the snapshot is damaged: {error}"))

@@ -1,4 +1,5 @@
-//! Leaders that cannot be called, cannot hand over, or have a wrong clock; and their log's size.
+//! Tests of leaders that are unreachable, cannot transfer leadership or have a wrong clock, and of
+//! the size of their log.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -56,7 +57,7 @@ mod long {
             assert!(
                 follower
                     .trouble()
-                    .is_some_and(|why| why.contains("cannot call"))
+                    .is_some_and(|reason| reason.contains("cannot call"))
             );
             cluster.network.heal();
             until("it follows again", async || follower.trouble().is_none()).await;

@@ -1,4 +1,4 @@
-//! Members that leave, are replaced, or come back as an older copy of themselves.
+//! Tests of members that leave, are replaced, or return as an older copy of themselves.
 
 use std::{
     sync::{
@@ -19,7 +19,7 @@ use crate::{
     simulation::{cluster::Cluster, network::address, node, operator, recorder::Recorder},
 };
 
-/// A new node takes the place of a dead one; returns its number.
+/// Replaces a dead node with a new one, and returns the new node's number.
 async fn replace(cluster: &Cluster, dead: usize) -> usize {
     let number = cluster.add(None);
     let old = id_of(cluster, dead);
@@ -55,7 +55,7 @@ mod long {
             let once = "one election, called by the old leader";
             assert_eq!(roles.term, term + 1, "{once}");
             assert_eq!(roles.voters.len(), 3, "nobody can vote in its place");
-            // A fourth comes, and votes in its place.
+            // A fourth node joins and replaces it as a voter.
             operator::join(&cluster).await;
             until("the new node votes and the old one does not", async || {
                 let roles = other.roles();
@@ -81,7 +81,7 @@ mod long {
     #[test]
     fn a_leader_that_is_removed_leaves_voters_behind() {
         check(|cluster| async move {
-            // Two nodes: the one that votes alone is taken out.
+            // In a cluster of two nodes, remove the sole voter.
             cluster.begin(2).await;
             let leader = leader(&cluster);
             let (id, other) = (id_of(&cluster, leader), 1 - leader);
@@ -119,7 +119,7 @@ mod long {
             })
             .await;
             let roles = raft_of(&cluster, leader).roles();
-            // The dead one comes back with the data it had.
+            // The dead node restarts with its old data.
             cluster.start(dead).await;
             assert_eq!(barred(&cluster, dead).await, Barred::Removed { node: id });
             cluster.agree(set_ref("after", 1).1).await;
@@ -130,7 +130,7 @@ mod long {
 
     #[test]
     fn spreading_voters_over_zones_never_costs_the_majority() {
-        // Seconds since two voters died.
+        // `silence` is the number of seconds since two voters died.
         for silence in [0, 12] {
             check(|cluster| async move {
                 cluster.begin(5).await;
@@ -140,7 +140,7 @@ mod long {
                 cluster.end(2, false);
                 cluster.end(4, false);
                 sleep(Duration::from_secs(silence)).await;
-                // Now those that live are in one zone, and each of the dead is alone in its own.
+                // Now the live nodes share one zone, and each dead node is alone in its zone.
                 let relabel = Command::Relabel {
                     id: id_of(&cluster, 1),
                     zone: "z0".into(),
@@ -186,12 +186,12 @@ mod long {
             cluster.agree(Command::Remove { id, force: true }).await;
             let removed = Barred::Removed { node: id };
             assert_eq!(barred(&cluster, follower).await, removed);
-            // What it asks of the others tells it the same.
+            // Its calls to the other nodes also report that it was removed.
             let removal_notice = RemovalNotice::default();
             let dial = cluster.network.dial(follower, CancellationToken::new());
             let peers = GrpcPeers::new(id, states, dial).listening(removal_notice.clone());
             let leader = id_of(&cluster, leader);
-            until("another node refuses it", async || {
+            until("another node rejects it", async || {
                 let response = peers.report(leader).await;
                 response.is_err_and(|error| error.to_string().contains("was removed"))
             })
@@ -208,7 +208,7 @@ mod long {
             let victim = (leader + 1) % 3;
             let copy = || cluster.process(victim).expect("it runs").copy_volume();
             let early = copy();
-            // A copy from before a start that was announced.
+            // Use a copy from before a start that the node announced.
             cluster.end(victim, false);
             cluster.start(victim).await;
             cluster.converge().await;
@@ -222,9 +222,12 @@ mod long {
             for (copy, expected) in [(early, "has started since"), (late, "on disk before")] {
                 let process = cluster.start_copy(victim, copy).await;
                 let process = process.expect("the copy can be read");
-                until("it is refused", async || process.barred().is_some()).await;
-                let why = process.barred().expect("it is").to_string();
-                assert!(why.contains(expected) && why.contains("weir join"), "{why}");
+                until("it is rejected", async || process.barred().is_some()).await;
+                let reason = process.barred().expect("it is").to_string();
+                assert!(
+                    reason.contains(expected) && reason.contains("weir join"),
+                    "{reason}"
+                );
                 process.end(false);
             }
             let after = raft_of(&cluster, leader).roles();
@@ -241,15 +244,15 @@ mod long {
             operator::join(&cluster).await;
             cluster.converge().await;
             cluster.end(0, false);
-            // It leads itself until then, which is no part of the cluster's record.
+            // Until then the copy is its own leader, which must not enter the cluster's record.
             let identity = Arc::clone(&cluster.nodes()[&0].identity);
             let apart = Recorder::new();
             let process = node::start(&identity, copy, &cluster.network, &apart).await;
             let process = process.expect("the copy can be read");
-            until("it is refused", async || process.barred().is_some()).await;
-            let why = process.barred().expect("it is");
-            assert!(matches!(why, Barred::Outdated { .. }), "{why}");
-            assert!(why.to_string().contains("is unknown to it"), "{why}");
+            until("it is rejected", async || process.barred().is_some()).await;
+            let reason = process.barred().expect("it is");
+            assert!(matches!(reason, Barred::Outdated { .. }), "{reason}");
+            assert!(reason.to_string().contains("is unknown to it"), "{reason}");
             process.end(false);
             cluster.network.close(0);
             cluster.agree(set_ref("after", 1).1).await;
@@ -273,14 +276,14 @@ mod long {
             };
             let term = raft_of(&cluster, 0).roles().term;
             let dials = cluster.network.dials();
-            until("it has asked several times", async || {
+            until("it has checked in several times", async || {
                 cluster.network.dials() > dials + 6
             })
             .await;
             assert!(!has_announced(0));
             let now = raft_of(&cluster, 0).roles().term;
             assert_eq!(now, term, "it called no election");
-            // Two are a majority: they check in with each other, and go on.
+            // Two nodes are a majority, so they check in with each other and continue.
             cluster.start(1).await;
             until("both go on", async || has_announced(0) && has_announced(1)).await;
             assert!(raft_of(&cluster, 0).applied_ref(&key).unwrap().is_some());
@@ -317,7 +320,7 @@ mod long {
             let dial = cluster.network.dial(0, CancellationToken::new());
             let looked_up = Arc::new(AtomicUsize::new(0));
             let count = Arc::clone(&looked_up);
-            // The name leads elsewhere until it is looked up a third time.
+            // The name resolves to the wrong node until the third lookup.
             let misled: Dial = Arc::new(move |_| {
                 let time = count.fetch_add(1, Ordering::Relaxed);
                 dial(address(usize::from(time >= 2)))
@@ -326,7 +329,7 @@ mod long {
             let peers = GrpcPeers::new(me, raft_of(&cluster, 0).state(), misled);
             let error = peers.report(to).await.unwrap_err().to_string();
             assert!(error.contains("this is node"), "{error}");
-            until("the right node answers", async || {
+            until("the right node responds", async || {
                 peers.report(to).await.is_ok()
             })
             .await;

@@ -1,4 +1,5 @@
-//! When the messages of a search are sent: at once, on demand, or later as lease renewals.
+//! Decides when the messages of a search are sent: immediately, on demand, or later as lease
+//! renewals.
 
 use std::{mem, sync::Arc};
 
@@ -10,13 +11,13 @@ use super::Search;
 impl Search<'_> {
     /// Sends the messages that could decide every digest, and defers the others.
     pub(super) fn send_first(&mut self) {
-        // Retention marks go to every owner at once.
+        // Retention marks, and searches that involve a dead node, go to every owner immediately.
         if self.lease.pass > 0 || self.messages.iter().any(|message| message.to_dead) {
             (0..self.messages.len()).for_each(|number| self.send(number));
             return;
         }
         let (view, messages) = (self.view, &self.messages);
-        // The first messages are in the order of their nodes.
+        // The initial messages are sorted by node id.
         let number_of = |node| messages.partition_point(|message| message.node < node);
         let mut best_case: Vec<_> = self.tallies.iter().map(|tally| tally.quorum).collect();
         let nodes = messages.iter().map(|message| message.node).collect();
@@ -41,7 +42,7 @@ impl Search<'_> {
         }
     }
 
-    /// Makes later searches avoid the peers that have not responded yet.
+    /// Records the peers that have not responded yet as slow, so that later searches avoid them.
     pub(super) fn note_late_nodes(&self) {
         for (number, message) in self.messages.iter().enumerate() {
             if message.open && message.node != self.gateway.me && !self.deferred.contains(&number) {
@@ -56,10 +57,10 @@ impl Search<'_> {
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let call = async move {
-            let asked = gateway.ask(node, store.find_missing(&digests, lease));
+            let call = gateway.call_node(node, store.find_missing(&digests, lease));
             match node == gateway.me {
-                true => (number, asked.await),
-                false => (number, gateway.spares.timed(node, asked).await),
+                true => (number, call.await),
+                false => (number, gateway.spares.timed(node, call).await),
             }
         };
         self.calls.push(call.in_current_span());
@@ -81,7 +82,9 @@ impl Drop for Search<'_> {
             let gateway = Arc::clone(self.gateway);
             let send = move |digests: Vec<Digest>| async move {
                 let store = gateway.store(node, gateway.view().epoch());
-                gateway.ask(node, store.find_missing(&digests, lease)).await
+                gateway
+                    .call_node(node, store.find_missing(&digests, lease))
+                    .await
             };
             let spares = &self.gateway.spares;
             spares.renew_later(node, lease, self.digests_of(*number), send);

@@ -58,7 +58,7 @@ async fn what_owners_cannot_take_goes_to_fallbacks_in_one_message_each() {
         network.held_by(digest, 3).await;
     }
     for id in [4, 5] {
-        // Its own, and once for each owner that was down.
+        // A node gets its own batch, and one more for each owner that was down.
         assert!(network.peers.calls(node(id), Verb::PutBatch) <= 5);
     }
     let read = network.gateway(4).get_batch(&digests(&batch)).await;
@@ -132,10 +132,10 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
         },
     );
     let read = network.gateway(1).get_batch(&wanted).await;
-    for (answer, digest) in read[..60].iter().zip(&wanted) {
-        assert_eq!(Digest::of(answer.as_ref().unwrap()), *digest);
+    for (response, digest) in read[..60].iter().zip(&wanted) {
+        assert_eq!(Digest::of(response.as_ref().unwrap()), *digest);
     }
-    // Not every owner could be asked: absence is not proven.
+    // Not every owner could be queried, so absence is not proven.
     assert!(
         matches!(read[60], Err(Error::NoQuorum(_))),
         "{:?}",
@@ -145,20 +145,20 @@ async fn reads_are_grouped_and_go_on_where_a_node_lacks_or_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_waits_for_the_owners_that_it_needs_and_for_no_other() {
-    for (busy, most_seconds) in [(&[2, 3][..], 30), (&[3], 0)] {
+    for (busy, max_seconds) in [(&[2, 3][..], 30), (&[3], 0)] {
         let network = Network::new(&["a", "b", "c"]);
         let faults = Faults {
             busy: std::time::Duration::from_secs(3),
             ..Faults::default()
         };
         busy.iter().for_each(|id| network.fault(node(*id), faults));
-        // More than may be under way to one node.
+        // Send more bytes than may be in flight to one node.
         let batch = blobs(0, 1, 1 << 20);
         let burst = (0..100).map(|_| network.gateway(1).put_batch(batch.clone()));
         let since = tokio::time::Instant::now();
         for responses in futures::future::join_all(burst).await {
             assert!(responses[0].is_ok(), "{busy:?} busy: {responses:?}");
         }
-        assert!(since.elapsed().as_secs() <= most_seconds, "{busy:?} busy");
+        assert!(since.elapsed().as_secs() <= max_seconds, "{busy:?} busy");
     }
 }

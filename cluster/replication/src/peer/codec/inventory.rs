@@ -1,5 +1,5 @@
-//! Packed encodings of what repair compares: slots, summaries, lists of blobs and
-//! verdicts on offers.
+//! Packed encodings of the data that repair exchanges: slots, summaries, blob lists and verdicts on
+//! offers.
 
 use bytes::Bytes;
 use weir_core::{
@@ -9,14 +9,15 @@ use weir_core::{
 };
 use weir_proto::cluster::{self as proto, LackingResponse, list_request};
 
-/// Bytes of a listed blob: packed digest, seconds idle, seconds leased.
+/// Encoded size of a listed blob: its packed digest, idle seconds and lease seconds.
 const HELD_BYTES: usize = PACKED_BYTES + 8;
-/// Bytes of a summary: number of blobs, sum of fingerprints.
+/// Encoded size of a slot summary: the number of blobs and the sum of their fingerprints.
 const SUMMARY_BYTES: usize = 12;
-/// Bytes of a set of slots with a bit for each.
+/// Encoded size of a slot set as a bitmap, with one bit per slot.
 const SET_BYTES: usize = SLOTS / 8;
 
-/// Packs blobs that a node holds, with their retention passes if there are any.
+/// Packs a list of the blobs that a node holds. Retention pass numbers are only included if any
+/// blob has one.
 pub fn pack_held(blobs: &[Held]) -> Option<proto::Held> {
     if blobs.is_empty() {
         return None;
@@ -66,23 +67,23 @@ pub fn unpack_held(packed: Option<&proto::Held>) -> Result<Vec<Held>, Error> {
     held.collect()
 }
 
-/// The answer on the seconds since the last use of each blob.
-pub(crate) fn lacking_message(idle: &[Option<u32>]) -> LackingResponse {
+/// Builds the response that reports each blob as missing, or with the seconds since its last use.
+pub(crate) fn idle_message(idle: &[Option<u32>]) -> LackingResponse {
     let numbered = (0..).zip(idle);
-    let lacking = numbered.filter(|(_, idle)| idle.is_none());
+    let missing = numbered.filter(|(_, idle)| idle.is_none());
     LackingResponse {
-        lacking: lacking.map(|(index, _)| index).collect(),
+        lacking: missing.map(|(index, _)| index).collect(),
         idle_seconds: idle.iter().flatten().copied().collect(),
     }
 }
 
-/// Seconds since the last use of each of so many blobs; none for those that are lacking there.
-/// A node that does not tell them has used all just now.
-pub(crate) fn idle_of(answer: &LackingResponse, blobs: usize) -> Vec<Option<u32>> {
-    let mut lacking = answer.lacking.iter().peekable();
-    let mut idle = answer.idle_seconds.iter().copied();
+/// Returns the seconds since the last use of each of `blobs` requested blobs, or `None` for those
+/// that the node does not have. If the node sent no idle times, they are taken to be zero.
+pub(crate) fn idle_of(response: &LackingResponse, blobs: usize) -> Vec<Option<u32>> {
+    let mut missing = response.lacking.iter().peekable();
+    let mut idle = response.idle_seconds.iter().copied();
     let blobs = 0..u32::try_from(blobs).unwrap_or(u32::MAX);
-    let each = blobs.map(|index| match lacking.next_if_eq(&&index) {
+    let each = blobs.map(|index| match missing.next_if_eq(&&index) {
         Some(_) => None,
         None => Some(idle.next().unwrap_or(0)),
     });
@@ -113,8 +114,8 @@ pub fn unpack_each(packed: &[u8]) -> Result<Vec<Summary>, Error> {
     Ok(summaries.collect())
 }
 
-/// Packs a set of slots into 2 KiB at most: a number for each or, if there are
-/// many, a bit.
+/// Packs a set of slots into at most 2 KiB: as a list of slot numbers or, for large sets, as a
+/// bitmap.
 pub(crate) fn pack_slots(slots: &SlotSet) -> Bytes {
     if 2 * slots.count() < SET_BYTES {
         let numbers = slots.iter().map(|slot| slot.index() as u16);
@@ -143,7 +144,7 @@ pub(crate) fn unpack_slots(packed: &[u8]) -> Result<SlotSet, Error> {
     numbers.map(|number| slot_of(number.into())).collect()
 }
 
-/// Packs the slots that hold anything, out of those asked for, and their summaries.
+/// Packs the non-empty slots among `slots`, and their summaries.
 pub(crate) fn pack_summaries(summaries: &Summaries, slots: &SlotSet) -> (Bytes, Bytes) {
     let filled = slots.iter().filter(|slot| summaries.of(*slot).blobs > 0);
     let filled: SlotSet = filled.collect();
@@ -166,12 +167,12 @@ pub fn unpack_summaries(version: Version, filled: &[u8], each: &[u8]) -> Result<
     Ok(summaries)
 }
 
-pub fn slot_queries_message(asked: &[SlotQuery]) -> Vec<list_request::Asked> {
-    let message = |asked: &SlotQuery| list_request::Asked {
-        slot: asked.slot.index() as u32,
-        parts: pack_each(&asked.parts),
+pub fn slot_queries_message(queries: &[SlotQuery]) -> Vec<list_request::Asked> {
+    let message = |query: &SlotQuery| list_request::Asked {
+        slot: query.slot.index() as u32,
+        parts: pack_each(&query.parts),
     };
-    asked.iter().map(message).collect()
+    queries.iter().map(message).collect()
 }
 
 pub fn slot_query_of(message: &list_request::Asked) -> Result<SlotQuery, Error> {
@@ -273,7 +274,7 @@ mod tests {
         );
         assert!(unpack_verdicts(&[3]).is_err());
         for idle in [vec![], vec![None, Some(3), Some(0), None], vec![Some(9)]] {
-            assert_eq!(idle_of(&lacking_message(&idle), idle.len()), idle);
+            assert_eq!(idle_of(&idle_message(&idle), idle.len()), idle);
         }
         let older = LackingResponse {
             lacking: vec![1],
@@ -283,7 +284,7 @@ mod tests {
         assert!(slot_of(16_383).is_ok() && slot_of(16_384).is_err());
     }
 
-    /// A retention pass costs bytes only where a blob has one.
+    /// Retention pass numbers only take space if some blob has one.
     #[test]
     fn packed_lists_and_summaries_stay_as_they_are() {
         let digest = Digest {
@@ -364,13 +365,13 @@ mod tests {
         let mut summary = Summary::default();
         summary.add(&Digest::of(b"blob"));
         let slot = Slot::from_index(7).unwrap();
-        let mut asked = vec![SlotQuery {
+        let mut queries = vec![SlotQuery {
             slot,
             parts: vec![summary; PARTS],
         }];
-        let message = slot_queries_message(&asked);
-        assert_eq!(slot_query_of(&message[0]).unwrap(), asked[0]);
-        asked[0].parts.pop();
-        assert!(slot_query_of(&slot_queries_message(&asked)[0]).is_err());
+        let message = slot_queries_message(&queries);
+        assert_eq!(slot_query_of(&message[0]).unwrap(), queries[0]);
+        queries[0].parts.pop();
+        assert!(slot_query_of(&slot_queries_message(&queries)[0]).is_err());
     }
 }

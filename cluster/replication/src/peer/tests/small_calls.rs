@@ -1,4 +1,5 @@
-//! Small calls share requests with each other, and no connection with large ones.
+//! Tests that small calls share requests with each other, and do not share a connection with large
+//! ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -11,8 +12,8 @@ use weir_proto::cluster::{NewestResultRequest, NewestResultResponse};
 use super::*;
 use crate::peer::dial::Dial;
 
-/// Looks up ten actions on a peer at once, of which every second has a record of this size.
-/// Returns the number of calls.
+/// Looks up ten actions on a peer concurrently, and returns the number of calls. Every second
+/// action has a record of `record_bytes` bytes.
 async fn calls_for_results(record_bytes: usize) -> u64 {
     let (nodes, _states) = start().await;
     let space = Keyspace::SHARED.results();
@@ -23,8 +24,8 @@ async fn calls_for_results(record_bytes: usize) -> u64 {
     let records = (0..10).filter_map(record).collect();
     nodes[&2].store.put_batch(records).await;
     let peers = &nodes[&1].peers;
-    let ask = |key| peers.newest_result(NodeId(2), Epoch(1), space, ActionKey([key; 16]));
-    for (key, found) in (0..).zip(join_all((0..10).map(ask)).await) {
+    let look_up = |key| peers.newest_result(NodeId(2), Epoch(1), space, ActionKey([key; 16]));
+    for (key, found) in (0..).zip(join_all((0..10).map(look_up)).await) {
         let digest = |record: Verified| record.digest();
         assert_eq!(found.unwrap().map(digest), record(key).map(digest));
     }

@@ -1,4 +1,4 @@
-//! Retention marks under `keep_last`, and on copies that move during a pass.
+//! Tests of retention marks under `keep_last`, and on copies that move during a pass.
 
 use super::*;
 
@@ -14,7 +14,7 @@ async fn refs_that_a_rule_is_not_for_displace_none_of_its_newest() {
     let rules = "[[rule]]\nname = 'app'\nuri = 'dir/app-*'\nkeep_last = 1\n\
                  [[rule]]\nname = 'any'\nkeep_last = 1";
     cluster.settle_rules(rules).await;
-    sleep(REST).await;
+    sleep(PAUSE).await;
     let passes: Vec<_> = blobs.iter().map(|blob| cluster.passes(*blob)[0]).collect();
     assert_eq!(passes, [0, 1, 0, 1]);
 }
@@ -33,7 +33,8 @@ async fn a_copy_that_moves_to_its_owner_while_nodes_mark_is_kept() {
     for fallback in view.fallbacks(blobs[0]) {
         cluster.peers.set(fallback, slow);
     }
-    // After the owners have answered, and before the fallback replica that it comes from does.
+    // The copy arrives after the owners have responded, but before its source, a fallback replica,
+    // has.
     let arriving = async {
         sleep(delay / 2).await;
         put_bytes(&cluster.stores[&owner], bytes).await.unwrap();

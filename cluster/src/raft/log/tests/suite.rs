@@ -39,8 +39,8 @@ impl StoreBuilder<TypeConfig, LogStore, Portable, tempfile::TempDir> for Stores 
     }
 }
 
-/// Something with the disk that its snapshots are on. The suite hands snapshots
-/// from one node to another, as the network does; so here they are bytes.
+/// Wraps a state machine or snapshot builder together with the disk that holds its snapshots. The
+/// suite passes snapshots between nodes, so this wrapper represents them as bytes.
 struct Portable<T = StateMachine> {
     inner: T,
     disk: SimDisk,
@@ -50,13 +50,13 @@ type PortableSnapshot = SnapshotOf<TypeConfig, Vec<u8>>;
 
 impl<T> Portable<T> {
     fn pack(&self, snapshot: Snapshot) -> io::Result<PortableSnapshot> {
-        let SnapshotData::Own(kept) = snapshot.snapshot else {
+        let SnapshotData::Own(stored) = snapshot.snapshot else {
             return Err(io::Error::other("it is not this node's own"));
         };
-        let file = self.disk.open(&kept.path)?;
+        let file = self.disk.open(&stored.path)?;
         Ok(PortableSnapshot {
             meta: snapshot.meta,
-            snapshot: read_exact_at(&*file, kept.len as usize, 0)?,
+            snapshot: read_exact_at(&*file, stored.len as usize, 0)?,
         })
     }
 }
