@@ -18,38 +18,40 @@ use weir_server::{build_log::merge, listen::caller::Connection};
 
 use super::{Browser, Instance};
 
-/// Longest wait for what the nodes remember of a result.
+/// Timeout for querying the nodes for the recorded events of an action result.
 const EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The logs of all nodes.
+/// Access to the build logs of all nodes.
 #[async_trait]
 pub trait BuildLogs: Send + Sync {
     async fn read(&self, query: BuildQuery) -> Gathered<BuildRecords>;
 }
 
-/// What the nodes know.
+/// Data collected from the nodes that responded to a query.
 pub struct Gathered<T> {
     pub found: T,
     /// Names of the nodes that did not respond.
     pub silent: Vec<String>,
 }
 
-/// An outcome in a word or two, and what else is known about it.
+/// Explanation of a build log entry: its outcome in a word or two, and any further details.
 pub(crate) struct Reason {
     pub(crate) short: &'static str,
     pub(crate) details: String,
 }
 
 impl Browser {
-    /// The builds in all instances that a viewer may see, without their entries. Newest first.
+    /// Returns the builds of all instances that the viewer may see, newest first and without their
+    /// entries.
     pub(crate) async fn builds(&self, viewer: &Connection) -> Gathered<Vec<Build>> {
         let mut builds = self.read_builds(viewer, BuildQuery::default()).await;
         builds.found.sort_by_key(|build| Reverse(build.last_ms));
         builds
     }
 
-    /// A build of the list as its own page counts it. Only the entries show that two nodes have
-    /// each counted a lookup of the same element.
+    /// Returns a listed build with the same counts as its own page shows. The summary can be too
+    /// high, because only the entries reveal that two nodes each counted a lookup of the same
+    /// element.
     pub(crate) async fn recounted(&self, viewer: &Connection, build: &Build) -> Build {
         if !build.is_merged || build.projects.is_empty() || build.misses == 0 {
             return build.clone();
@@ -68,7 +70,8 @@ impl Browser {
         }
     }
 
-    /// Guests, who may be anybody, see only the builds of their own identity and address.
+    /// Reads and merges the builds that the viewer may see. A guest could be anybody, so guests see
+    /// only the builds with their own identity and address.
     async fn read_builds(&self, viewer: &Connection, query: BuildQuery) -> Gathered<Vec<Build>> {
         let Gathered { mut found, silent } = self.parts.builds.read(query).await;
         found.builds.retain(|build| viewer.may_see(&build.instance));
@@ -89,7 +92,7 @@ impl Browser {
 }
 
 impl Instance {
-    /// The build of a client that began at this time.
+    /// Returns the build that `client` started at `since_ms`.
     pub(crate) async fn build(
         &self,
         viewer: &Connection,
@@ -106,7 +109,7 @@ impl Instance {
         Gathered { found, silent }
     }
 
-    /// Artifacts that were built again with different files, newest first.
+    /// Returns the artifacts that were rebuilt with different files, newest first.
     pub(crate) async fn rebuilds(&self, name_prefix: &str) -> Gathered<Vec<Rebuild>> {
         let query = BuildQuery {
             rebuilds: true,
@@ -121,8 +124,8 @@ impl Instance {
         Gathered { found, silent }
     }
 
-    /// The reason for each entry. A lookup knows only that a name is absent; whether it was there
-    /// before is found out here, where it costs builds nothing.
+    /// Returns an explanation for each entry. A lookup records only that a name was absent. Whether
+    /// it existed earlier is determined here, where the work does not slow down builds.
     pub(crate) async fn reasons(&self, entries: &[BuildEntry]) -> Vec<Reason> {
         let removals = self.removals(entries).await;
         let reasons = entries.iter().map(|entry| async {
@@ -140,7 +143,7 @@ impl Instance {
                 (Outcome::Pushed, ..) => "pushed",
                 (Outcome::Dropped, ..) => "not kept",
             };
-            // What follows a colon may name an operator.
+            // Omit the text after a colon, which may name an operator.
             let details = removal.and_then(|(_, why)| why.split(':').next());
             let details = details.unwrap_or_default().to_owned();
             Reason { short, details }
@@ -155,7 +158,8 @@ impl Instance {
         }
     }
 
-    /// When and why the absent refs among the entries were last removed.
+    /// Returns the time and reason of the last removal of each ref that the entries report as
+    /// absent.
     async fn removals(&self, entries: &[BuildEntry]) -> HashMap<String, (u64, String)> {
         let is_absent =
             |it: &&BuildEntry| (it.cache(), it.outcome()) == (Cache::Refs, Outcome::Absent);
@@ -181,7 +185,7 @@ impl Instance {
         let Ok(events) = timeout(EVENTS_TIMEOUT, events).await else {
             return "absent";
         };
-        // The build's own push comes later, though often in the same second.
+        // Ignore the build's own push, which follows the lookup, though often in the same second.
         let mut events = events.into_iter().flatten();
         let is_earlier = |at: u64, is_push: bool| at + u64::from(is_push) <= entry.at;
         match events.rfind(|it| is_earlier(it.at, it.refused.is_some())) {

@@ -1,4 +1,4 @@
-//! Projects, elements and artifacts, as the refs of an instance name them.
+//! Lists the projects, elements and artifacts of an instance, derived from the names of its refs.
 
 use std::{
     cmp::Reverse,
@@ -19,14 +19,16 @@ use weir_state::{
 
 use super::{Instance, names::Names};
 
-/// Most refs of one element that are sorted by date.
+/// Maximum number of refs of one element that are read and sorted by date.
 pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
 
-/// Refs that are read at once. Reads start small, since most elements have few.
+/// Number of refs in the first read. Reads start small and then grow, since most elements have few
+/// refs.
 const FIRST_READ: usize = 8;
 const LARGEST_READ: usize = 2_048;
 
-/// A search returns what it has found by then, and where to go on.
+/// Time after which a search returns the matches found so far and the position at which to
+/// continue.
 const SEARCH_TIME: Duration = Duration::from_millis(120);
 
 /// The ref of an artifact.
@@ -38,7 +40,7 @@ pub(crate) struct ArtifactRef {
 
 /// An artifact with all its keys: BuildStream pushes it under a strong and a weak one.
 pub struct Listed {
-    /// Each is `PROJECT/ELEMENT/KEY`.
+    /// Names of the artifact, each in the form `PROJECT/ELEMENT/KEY`.
     pub names: Vec<String>,
     pub target: Target,
     pub(crate) pushed_at: u64,
@@ -55,24 +57,24 @@ pub struct Artifacts {
     pub is_partial: bool,
 }
 
-/// Some names, and the one behind which the list goes on.
+/// One page of names, and the name after which the next page starts.
 #[derive(Default)]
 pub(crate) struct NamePage {
     pub(crate) names: Vec<String>,
     pub(crate) next: Option<String>,
 }
 
-/// What a person or a command asks for. Empty fields match everything.
+/// Search criteria for artifacts, given by a user or a command. Empty fields match everything.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Selector {
     pub project: String,
     pub element: String,
-    /// Or its start.
+    /// A cache key or a prefix of one.
     pub key: String,
 }
 
 impl Selector {
-    /// Reads the name or URI of an artifact, a key, or the name of an element.
+    /// Parses the name or URI of an artifact, a cache key, or the name of an element.
     pub fn parse(text: &str) -> Self {
         let text = text.trim();
         let is_key = |text: &str| {
@@ -117,8 +119,8 @@ impl Instance {
         .await
     }
 
-    /// Elements as `PROJECT/ELEMENT`, of which `element` is a part, and which have an artifact with
-    /// the selector's key.
+    /// Returns a page of elements, as `PROJECT/ELEMENT`, whose name contains the selector's
+    /// `element` and that have an artifact with the selector's key.
     pub(crate) async fn elements(
         &self,
         selector: &Selector,
@@ -134,7 +136,7 @@ impl Instance {
         page(self.elements_of(&selector.project, after), most, matches).await
     }
 
-    /// The artifacts that a selector names exactly, apart from abbreviating their keys.
+    /// Returns the artifacts that match a selector exactly. Only the key may be abbreviated.
     pub async fn select(&self, selector: &Selector) -> Result<Artifacts, Error> {
         let Selector {
             project,
@@ -162,7 +164,8 @@ impl Instance {
         Ok(all.sorted())
     }
 
-    /// The artifacts of the same element that were pushed before this one, newest first.
+    /// Returns the artifacts of the same element that were pushed before the artifact `name`,
+    /// newest first.
     pub(crate) async fn earlier_artifacts(
         &self,
         name: &str,
@@ -178,7 +181,7 @@ impl Instance {
         ))
     }
 
-    /// The artifacts whose names start with this, from up to `most` refs.
+    /// Returns the artifacts whose names start with `start`. Reads at most `limit` refs.
     pub(crate) async fn artifacts(&self, start: &str, most: usize) -> Result<Artifacts, Error> {
         let (mut artifacts, mut places) = (Artifacts::default(), HashMap::new());
         let (now, mut count) = (self.browser.now(), 0);
@@ -213,7 +216,7 @@ impl Instance {
         Ok(artifacts.sorted())
     }
 
-    /// The ref of the artifact with this name, `PROJECT/ELEMENT/KEY`.
+    /// Returns the ref of the artifact with this name, which has the form `PROJECT/ELEMENT/KEY`.
     pub(crate) fn artifact_ref(&self, name: &str) -> Result<Option<ArtifactRef>, Error> {
         for key in FORMATS.map(|format| self.key(format, name)) {
             let found = self.parts().consensus.applied_ref(&key)?;
@@ -224,7 +227,7 @@ impl Instance {
         Ok(None)
     }
 
-    /// The names and ends of the pins of a ref that have not ended.
+    /// Returns the name and expiry time of each unexpired pin of a ref.
     pub(crate) fn pins_keeping(
         &self,
         it: &ArtifactRef,
@@ -239,11 +242,11 @@ impl Instance {
             .collect())
     }
 
-    /// The retention rules that keep a ref.
+    /// Returns the names of the retention rules that retain a ref.
     pub(crate) async fn rules_keeping(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
         let parts = self.parts();
         let rules = RulesSource::new(parts.consensus.state()).rules();
-        // Without its pins, which would count as a rule.
+        // Evaluate the ref without its pins, which would otherwise count as a rule.
         let page = [(it.key.clone(), it.found.without_pins())];
         let kept = (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
         let by = kept.await?.into_iter().flat_map(|kept| kept.by.iter());

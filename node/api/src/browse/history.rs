@@ -18,18 +18,21 @@ use weir_state::{
 
 use super::Instance;
 
-/// Which refs each entry is about, so that a page does not read the whole history. It is built when
-/// the first page needs it, and takes about 5 MB when all lanes are full.
+/// Index from refs to their history entries, so that a page does not have to read the whole
+/// history. The index is built when the first page needs it, and takes about 5 MB when all lanes
+/// are full.
 #[derive(Default)]
 pub(super) struct EntryIndex {
-    /// The position of an entry and the hash of one of its keys, oldest first.
+    /// For each lane, pairs of an entry's position and the hash of one of its ref keys, oldest
+    /// first.
     lanes: BTreeMap<Lane, VecDeque<(u64, u64)>>,
     hasher: RandomState,
     cursor: Cursor,
 }
 
 impl EntryIndex {
-    /// Follows the history. If this is cancelled, the next call continues where it stopped.
+    /// Updates the index with new and discarded history entries. If this is cancelled, the next
+    /// call continues where it stopped.
     async fn catch_up(&mut self, consensus: &dyn Consensus) -> Result<(), Error> {
         let mut reader = HistoryReader::new(consensus, self.cursor)?;
         for (lane, bounds) in &reader.index().lanes {

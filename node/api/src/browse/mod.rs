@@ -1,8 +1,9 @@
-//! A read-only view of the cache for people: its artifacts, results, builds and space.
+//! A read-only view of the cache for the web pages: artifacts, action results, builds and space
+//! usage.
 //!
-//! All but the list of builds is reached through an [`Instance`], which proves that the viewer may pull in it. Refs
-//! come from this node's applied state, so browsing needs no quorum. Reading a blob does not count
-//! as a use, or looking at an artifact would keep it.
+//! Everything except the list of builds is accessed through an [`Instance`], which proves that the
+//! viewer may pull from it. Refs come from this node's applied state, so browsing needs no quorum.
+//! Reading a blob does not count as a use; otherwise viewing an artifact would delay its eviction.
 
 pub mod builds;
 pub mod catalog;
@@ -43,7 +44,8 @@ pub struct BrowserParts {
     pub builds: Arc<dyn BuildLogs>,
 }
 
-/// See the [module](self).
+/// Entry point for browsing the cache, which also holds the cached statistics. See the
+/// [module](self).
 pub struct Browser {
     parts: BrowserParts,
     history: Mutex<EntryIndex>,
@@ -71,7 +73,8 @@ impl Browser {
         })
     }
 
-    /// Checks the name of an instance, and the viewer's permission in it.
+    /// Returns the named instance, after validating the name and checking that the viewer may see
+    /// it.
     pub fn instance(
         self: &Arc<Self>,
         viewer: &Connection,

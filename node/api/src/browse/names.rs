@@ -1,5 +1,5 @@
-//! Lists of instances, projects and elements. Refs are sorted by exactly these, so each name takes
-//! one seek however many refs it has, and no index is needed.
+//! Lists instances, projects and elements. Refs are sorted by exactly these components, so finding
+//! each name takes one seek, however many refs it has, and no index is needed.
 
 use weir_core::Error;
 use weir_server::listen::caller::Connection;
@@ -11,23 +11,24 @@ use weir_state::{
 
 use super::{Browser, Instance};
 
-/// Most instances that are examined for one list.
+/// Maximum number of instances that are examined for one list.
 const MAX_INSTANCES: usize = 500;
 
-/// The distinct starts of artifact names: `PROJECT`, or `PROJECT/ELEMENT`.
+/// Iterator over the distinct prefixes of artifact names: `PROJECT`, or `PROJECT/ELEMENT`.
 pub(super) struct Names<'a> {
     instance: &'a Instance,
-    /// What all of them start with.
+    /// Prefix shared by all returned names.
     prefix: String,
     segments: usize,
-    /// Sorts before the artifacts of the next name.
+    /// Seek position, which sorts before the artifacts of the next name.
     after: String,
-    /// Whether each of [`FORMATS`] may have more.
+    /// Whether each of [`FORMATS`] may have more names.
     has_more: [bool; FORMATS.len()],
 }
 
 impl<'a> Names<'a> {
-    /// Starts behind the name `after`, or at the first if that is empty.
+    /// Creates an iterator that starts after the name `after`, or at the first name if `after` is
+    /// empty.
     pub(super) fn new(
         instance: &'a Instance,
         prefix: String,
@@ -63,7 +64,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// Sorts behind every `NAME/…`, since `0` follows `/`.
+/// Returns a string that sorts after every `NAME/…`, since `0` follows `/` in ASCII.
 fn behind(name: &str) -> String {
     format!("{name}0")
 }
@@ -80,7 +81,7 @@ impl Instance {
         RefKey::new(kind, &*self.name, [prefix, name].concat(), Vec::new())
     }
 
-    /// The name of the first artifact of a format that sorts behind `after`.
+    /// Returns the name of the first artifact of a format that sorts after `after`.
     async fn first_artifact(
         &self,
         format: (RefKind, &str),
@@ -101,7 +102,7 @@ impl Instance {
 }
 
 impl Browser {
-    /// The instances with refs that a viewer may see, sorted.
+    /// Returns the sorted names of the instances that have refs and that the viewer may see.
     pub(crate) async fn instances(&self, viewer: &Connection) -> Result<Vec<String>, Error> {
         let mut after = RefKey::new(RefKind::Blob, "", "", Vec::new());
         let mut names = Vec::new();

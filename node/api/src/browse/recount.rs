@@ -1,5 +1,5 @@
-//! Figures that take a pass over all refs. They are counted in the background when somebody asks,
-//! slowly enough for builds not to notice; meanwhile the last result is shown.
+//! Statistics that require a scan of all refs. A request starts the scan in the background,
+//! throttled so that it does not slow down builds. The previous result is shown in the meantime.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,22 +15,24 @@ use weir_core::{
 
 use super::Browser;
 
-/// Time for which a request waits for a count, and for which that works without rests.
+/// Time that a request waits for a scan to finish. The scan runs without pauses for the same time.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(80);
 
-/// Of steps. The pause after a whole count is as long as the count.
+/// Duty cycle applied after each step of a scan. After a complete scan, the pause is as long as the
+/// scan took.
 const STEPS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
 
-/// Pins end and weeks pass even if the refs stay as they are.
+/// Maximum age of a result. Even if no ref changes, pins expire and the period of the growth
+/// statistics moves on.
 const MAX_AGE_SECONDS: u64 = 600;
 
-/// The last result of a count, and the state of the next.
+/// The result of the last scan, and the progress of the current one.
 pub(crate) struct Latest<T> {
-    /// With the Unix second at which its count began.
+    /// The last result, and the Unix time in seconds at which its scan began.
     pub(crate) result: Option<(Arc<T>, u64)>,
-    /// The refs so far, while a count runs.
+    /// Number of refs scanned so far, or `None` if no scan is running.
     pub(crate) progress: Option<u64>,
-    /// Of the last count.
+    /// Error message of the last scan, if it failed.
     pub(crate) error: Option<String>,
 }
 
@@ -38,12 +40,12 @@ pub(super) struct Recount<T>(watch::Sender<State<T>>);
 
 struct State<T> {
     latest: Latest<T>,
-    /// The log index that the result is of.
+    /// Raft log index that had been applied when the scan for the result began.
     applied: u64,
     not_before: Instant,
 }
 
-/// Slows a count down, and reports its progress.
+/// Throttles a scan and reports its progress.
 pub(super) struct Pace {
     pacer: Pacer,
     report: Box<dyn Fn(u64) + Send + Sync>,
@@ -75,7 +77,8 @@ impl<T> Default for Recount<T> {
 }
 
 impl<T: Send + Sync + 'static> Recount<T> {
-    /// Starts a count if the result is outdated, and waits a moment for it.
+    /// Starts a scan if the result is outdated, waits briefly for it, and returns the latest
+    /// result.
     pub(super) async fn get<F>(&self, browser: &Browser, count: impl FnOnce(Pace) -> F) -> Latest<T>
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
@@ -111,7 +114,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
 }
 
 impl<T> State<T> {
-    /// `true` if a count is due, which then counts as running.
+    /// Returns `true` if a new scan is due, and then marks it as running.
     fn begin(&mut self, applied: u64, now: u64) -> bool {
         let is_current = |(_, at): &(_, u64)| self.applied == applied && now < at + MAX_AGE_SECONDS;
         let is_due = self.latest.progress.is_none()
@@ -125,7 +128,7 @@ impl<T> State<T> {
 }
 
 impl Pace {
-    /// Ends a step, after which this many refs are counted.
+    /// Reports that `refs` refs have been scanned so far, and pauses as the duty cycle requires.
     pub(super) async fn rest(&mut self, refs: u64) {
         (self.report)(refs);
         self.pacer.pause().await;

@@ -14,16 +14,16 @@ const PAGE_REFS: usize = 2_000;
 
 const MAX_RELEASES: usize = 10_000;
 
-/// Most refs whose names are kept, of one release and of all.
+/// Maximum number of ref names held in memory for one release, and for all releases together.
 const MAX_NAMES: usize = 5_000;
 const MAX_NAMES_OF_ALL: usize = 50_000;
 
-/// By instance and name. Pins without a name share the empty one.
+/// All releases, keyed by instance and pin name. Unnamed pins are grouped under the empty name.
 #[derive(Default)]
 pub(crate) struct Releases {
     all: BTreeMap<(String, String), Release>,
     names: usize,
-    /// `true` if there are more releases than are kept here.
+    /// `true` if releases were omitted because there are more than `MAX_RELEASES`.
     pub(crate) is_partial: bool,
 }
 
@@ -31,10 +31,11 @@ pub(crate) struct Releases {
 pub(crate) struct Release {
     pub(crate) refs: u64,
     pub(crate) archived_refs: u64,
-    /// Unix second at which the first of its refs loses the pin; `u64::MAX` for never.
+    /// Unix time in seconds at which the pin first expires on one of the refs; `u64::MAX` if it
+    /// never expires.
     pub(crate) ends_at: u64,
     pub(crate) newest_push: u64,
-    /// The first of its refs.
+    /// Keys of the release's first refs, up to `MAX_NAMES`.
     pub(crate) keys: Vec<RefKey>,
 }
 
@@ -48,7 +49,7 @@ impl Releases {
     }
 
     fn add(&mut self, state: &ClusterState, key: &RefKey, found: &Ref) {
-        // Several owners may have pinned it under one name.
+        // Several owners may have pinned the ref under the same name.
         let mut ends = BTreeMap::<&str, u64>::new();
         for (id, pin) in found.pins() {
             let end = ends.entry(&id.name).or_default();

@@ -1,4 +1,4 @@
-//! Results of actions.
+//! Reads action results for the web pages.
 
 use std::sync::Arc;
 
@@ -9,23 +9,24 @@ use weir_reapi::inspect::{Error, Outputs, Source};
 
 use super::Instance;
 
-/// A stored result.
+/// An action result with its metadata and outputs.
 pub(crate) struct StoredResult {
-    /// Without the result itself.
+    /// The action cache record, with the inline result taken out.
     pub(crate) record: ActionRecord,
     pub(crate) exit_code: i32,
     pub(crate) outputs: Outputs,
 }
 
 impl Instance {
-    /// An action by each digest function, since its hash does not say which one was used.
+    /// Returns the action's hash once for each digest function, since the hash does not show which
+    /// function produced it.
     pub(super) fn readings(&self, action: BlobHash) -> impl Iterator<Item = BlobHash> + use<> {
         let space = self.space;
         let readings = DigestFunction::ALL.into_iter();
         readings.map(move |function| action.within(space.hashed_by(function)))
     }
 
-    /// The record of an action's result, unless it is absent or removed.
+    /// Returns the record of an action's result, or `None` if the result is absent or was removed.
     pub(crate) async fn result_record(
         &self,
         action: BlobHash,

@@ -1,4 +1,5 @@
-//! Sizes of trees, cached: a digest names the same tree forever.
+//! Cache of directory tree sizes. Entries never become stale, because a digest always identifies
+//! the same tree.
 
 use std::{num::NonZeroUsize, sync::Arc};
 
@@ -13,10 +14,10 @@ use weir_reapi::inspect::{
 
 use super::Instance;
 
-/// They take 7 MB.
+/// Number of directories whose sizes are cached. The full cache takes 7 MB.
 const CACHED_DIRECTORIES: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
-/// Counts that may wait for the one that runs.
+/// Maximum number of size computations that are queued or running. They run one at a time.
 const WAITING_COUNTS: usize = 16;
 
 pub(super) struct TreeSizes {
@@ -48,7 +49,7 @@ impl TreeSizes {
         }
         let all = count(source, roots).await?;
         let mut known = self.known.lock();
-        // The roots last, so that they stay.
+        // Insert the roots last, so that they are evicted last.
         for directory in all.keys().chain(roots) {
             known.put(*directory, all[directory]);
         }
@@ -57,8 +58,9 @@ impl TreeSizes {
 }
 
 impl Instance {
-    /// The totals of trees in a source of this instance. The count goes on if the caller stops
-    /// waiting, so that the next call finds its result.
+    /// Returns the totals of the trees at `roots`, read from a source of this instance. The
+    /// computation continues if the caller stops waiting, so that the next call finds the result in
+    /// the cache.
     pub(crate) async fn totals(
         &self,
         source: Arc<dyn Source>,

@@ -6,18 +6,22 @@ use weir_service::publish::index_setting;
 
 use super::client::{Auth, CA, CERTIFICATE, Client, KEY, OtherServer, TOKEN, quoted, yaml_path};
 
-/// Seconds of silence after which a client pings Weir, to notice a node that has lost its network.
+/// Idle time in seconds after which a client pings Weir, to detect a node that has lost its
+/// network.
 const KEEPALIVE_SECONDS: u32 = 10;
-/// The same for other servers, most of which close a connection that pings so often.
+/// Keepalive interval in seconds for servers other than Weir. Most of them close a connection that
+/// pings as often as Weir allows.
 const OTHER_KEEPALIVE_SECONDS: u32 = 60;
 
 const PUSH: &str = "    push: true\n";
 
-/// BuildStream drops an entry whose push probe fails, for pulls too (docs/adr/0017).
+/// Comment above the second, pull-only entry of a server. BuildStream stops using an entry whose
+/// push probe fails, even for pulls (docs/adr/0017).
 const PULL_ONLY: &str =
     "  # The same without push: pulls continue while the cache cannot accept pushes.\n";
 
-/// BuildStream 2.0 to 2.8 crash with a TypeError when the upload of a source is rejected.
+/// Disabled `push` setting for source caches. BuildStream 2.0 to 2.8 crash with a TypeError when
+/// the upload of a source is rejected.
 const PUSH_SOURCES: &str = "    # With this, BuildStream fails the build when the cache is full:
     # push: true
 ";
@@ -31,7 +35,7 @@ struct Server<'a> {
     keepalive_seconds: u32,
 }
 
-/// The sections `artifacts` and `source-caches`.
+/// Returns the sections `artifacts` and `source-caches`.
 pub(super) fn config(client: &Client) -> String {
     let servers = servers(client);
     let entry = |server: &Server<'_>, push: &str| {
@@ -43,7 +47,7 @@ pub(super) fn config(client: &Client) -> String {
     };
     let entries = |push| -> String { servers.iter().map(|it| entry(it, push)).collect() };
     let (artifacts, sources) = match client.pushes() {
-        // BuildStream probes only the server that keeps the refs.
+        // BuildStream probes only the server that stores the refs.
         true => (
             entries(PUSH) + PULL_ONLY + &entry(&servers[0], ""),
             entries(PUSH_SOURCES),
@@ -64,7 +68,8 @@ pub(super) fn config(client: &Client) -> String {
     out + &format!("artifacts:\n  servers:\n{artifacts}source-caches:\n  servers:\n{sources}")
 }
 
-/// The section `remote-execution`, commented out. Empty if blobs and refs are on two servers.
+/// Returns the section `remote-execution`, commented out, or an empty string if blobs and refs are
+/// on different servers.
 pub(super) fn sandboxes(client: &Client) -> String {
     if client.other.is_some() {
         return String::new();
@@ -89,7 +94,7 @@ pub(super) fn sandboxes(client: &Client) -> String {
     out
 }
 
-/// The servers, beginning with the one that keeps the refs.
+/// Returns the servers to configure, beginning with the one that stores the refs.
 fn servers(client: &Client) -> Vec<Server<'_>> {
     let own = |kind| Server {
         url: &client.url,
@@ -110,7 +115,8 @@ fn servers(client: &Client) -> Vec<Server<'_>> {
     }
 }
 
-/// BuildStream does not retry by default, so the first network error would end a pull.
+/// Returns the keepalive and retry settings. BuildStream does not retry by default, so the first
+/// network error would abort a pull.
 fn connection(keepalive_seconds: u32) -> String {
     format!(
         "    # From BuildStream 2.5 on.

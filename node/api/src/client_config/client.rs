@@ -3,22 +3,23 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// Where a client keeps its CA, token and certificate.
+/// Default directory of a client's CA, token and certificate files.
 pub const DEFAULT_DIR: &str = "~/.config/weir";
 
-/// The same relative to the workspace, for tools that cannot refer to the home directory.
+/// Credential directory relative to the workspace, for tools that cannot refer to the home
+/// directory.
 pub const WORKSPACE_DIR: &str = ".weir";
 
 pub(crate) const CA: &str = "ca.pem";
 pub(crate) const TOKEN: &str = "token";
 pub(crate) const CERTIFICATE: &str = "client.crt";
 pub(crate) const KEY: &str = "client.key";
-/// The certificate and the key in one PEM file.
+/// Name of the PEM file that contains both the client certificate and its key.
 pub(crate) const IDENTITY_PEM: &str = "client.pem";
-/// The certificate and the key in a Java key store.
+/// Name of the Java key store that contains the client certificate and its key.
 pub(crate) const IDENTITY_PKCS12: &str = "client.p12";
 
-/// What a client does with the cache.
+/// Whether a client only reads from the cache or also pushes to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
@@ -39,16 +40,16 @@ pub enum Auth {
 /// A second server in BuildStream's configuration. It never gets the client's credentials.
 #[derive(Clone, Debug)]
 pub enum OtherServer {
-    /// The URL of the server that keeps the refs.
+    /// The URL of the server that stores the refs.
     Index(String),
-    /// The URL of the server that keeps the blobs.
+    /// The URL of the server that stores the blobs.
     Storage(String),
 }
 
 /// Everything that a printed configuration depends on.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// `http://` or `https://`, a host and a port.
+    /// URL of the server: `http://` or `https://`, a host and a port.
     pub url: String,
     /// `true` if the client needs the file `CA` to trust the server.
     pub private_ca: bool,
@@ -70,29 +71,30 @@ impl Client {
         self.role == Role::Push
     }
 
-    /// The host and the port.
+    /// Returns the host and port of the URL.
     pub(crate) fn address(&self) -> &str {
         let url = &self.url;
         url.split_once("://").map_or(url, |(_, address)| address)
     }
 
-    /// The host; an IPv6 address keeps its brackets.
+    /// Returns the host of the URL. An IPv6 address keeps its brackets.
     pub fn host(&self) -> &str {
         let address = self.address();
         address.rsplit_once(':').map_or(address, |(host, _)| host)
     }
 
-    /// The URL with the scheme `grpc` or `grpcs`.
+    /// Returns the URL with the scheme `grpc` or `grpcs`.
     pub(crate) fn grpc_url(&self) -> String {
         self.url.replacen("http", "grpc", 1)
     }
 
-    /// The path of a credential file.
+    /// Returns the path of a credential file.
     pub(crate) fn file(&self, name: &str) -> String {
         format!("{}/{name}", self.dir)
     }
 
-    /// The same with a tool's own notation for the home directory.
+    /// Returns the path of a credential file, with a leading `~` replaced by `home`, a tool's own
+    /// notation for the home directory.
     pub(crate) fn file_with_home(&self, name: &str, home: &str) -> String {
         let path = self.file(name);
         match path.strip_prefix("~/") {
@@ -101,7 +103,7 @@ impl Client {
         }
     }
 
-    /// The same as one word for a shell.
+    /// Returns the path of a credential file, quoted as one shell word.
     pub(crate) fn shell_file(&self, name: &str) -> String {
         let path = self.file(name);
         match path.strip_prefix("~/") {
@@ -120,12 +122,12 @@ pub fn shell_word(text: &str) -> String {
     }
 }
 
-/// A string in double quotes, valid in JSON, YAML and TOML.
+/// Returns `text` as a double-quoted string that is valid in JSON, YAML and TOML.
 pub(crate) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// A YAML string, without quotes if it is a simple path.
+/// Returns a path as a YAML string, quoted only if it contains special characters.
 pub(crate) fn yaml_path(path: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./~".contains(c);
     match path.chars().all(is_plain) {

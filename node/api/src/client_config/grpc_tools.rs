@@ -7,7 +7,7 @@ use super::client::{
     Auth, CA, CERTIFICATE, Client, IDENTITY_PEM, KEY, TOKEN, quoted, shell_word, yaml_path,
 };
 
-/// The end of the configuration for Bazel 8.6 and later.
+/// Final lines of the `.bazelrc` for Bazel 8.6 and later.
 pub(super) const BAZEL_FALLBACK: &str = "\
 # Build without the cache while it is down. This also hides TLS and address errors: if there are
 # no hits and no message, build once with --noincompatible_remote_local_fallback_for_remote_cache.
@@ -15,13 +15,13 @@ pub(super) const BAZEL_FALLBACK: &str = "\
 build --incompatible_remote_local_fallback_for_remote_cache
 ";
 
-/// The end of the configuration for earlier versions.
+/// Final lines of the `.bazelrc` for Bazel before 8.6.
 pub(super) const BAZEL_7_FALLBACK: &str = "\
 # Otherwise outputs stay in the cache, and builds fail with exit code 39 while it is down.
 build --remote_download_all
 ";
 
-/// The part of `.bazelrc` that all versions share.
+/// Returns the part of `.bazelrc` that is the same for all Bazel versions.
 pub(super) fn bazel(client: &Client) -> String {
     let option = |name, value: &str| format!("build --{name}={}\n", shell_word(value));
     let mut out = option("remote_cache", &client.grpc_url());
@@ -160,7 +160,7 @@ pub(super) fn pants(client: &Client) -> String {
     out
 }
 
-/// The section of `workspace.yml` that all machines share.
+/// Returns the section of moon's `workspace.yml`, which all machines share.
 pub(super) fn moon(client: &Client) -> String {
     let mut out = format!(
         "# moon hashes this file, so it must be the same on all machines. For the settings of one\n\
@@ -183,7 +183,8 @@ pub(super) fn moon(client: &Client) -> String {
     out
 }
 
-/// Variables, which override `workspace.yml` and are not part of a task's hash.
+/// Returns moon's environment variables, which override `workspace.yml` and are not part of a
+/// task's hash.
 pub(super) fn moon_environment(client: &Client) -> String {
     let export = |name, value: &str| format!("export MOON_REMOTE_{name}={value}\n");
     let mut out = export("HOST", &shell_word(&client.grpc_url()));

@@ -6,10 +6,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::client::{Auth, CA, Client, IDENTITY_PKCS12, quoted, shell_word};
 
-/// Characters to encode in a space name. The rest has no special meaning in any of the formats.
+/// Characters that are percent-encoded in the name of a space. The others have no special meaning
+/// in any of the configuration formats.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// The URL of a space of the key-value cache.
+/// Returns the URL of a space of the key-value cache.
 pub(super) fn space_url(client: &Client, space: &str) -> String {
     format!("{}/kv/{}", client.url, utf8_percent_encode(space, ENCODED))
 }
@@ -96,7 +97,7 @@ pub(super) fn gradle(client: &Client, space: &str) -> String {
 }
 
 pub(super) fn turbo(client: &Client, space: &str) -> String {
-    // Turborepo needs some token. Nodes treat this one as no credentials.
+    // Turborepo requires a token. Nodes treat the token `anonymous` as no credentials.
     let token = match client.auth {
         Auth::Token => "\"$WEIR_TOKEN\"",
         Auth::None | Auth::Certificate => "anonymous",
@@ -127,7 +128,7 @@ pub(super) fn nx(client: &Client, space: &str) -> String {
     out + &trust_ca(client)
 }
 
-/// Shell commands that add the CA to those that programs trust.
+/// Returns shell commands that make programs trust the server's CA in addition to the public ones.
 fn trust_ca(client: &Client) -> String {
     if !client.private_ca {
         return String::new();

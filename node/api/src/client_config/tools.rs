@@ -42,7 +42,7 @@ pub enum Tool {
     Nx,
 }
 
-/// A configuration with its instructions; the document of `--json`.
+/// A generated configuration with instructions for using it. `--json` prints this structure.
 #[derive(Serialize)]
 pub struct Output {
     tool: String,
@@ -51,7 +51,7 @@ pub struct Output {
     auth: Auth,
     /// Where to paste `config`.
     destination: &'static str,
-    /// What `config` refers to on the client machine.
+    /// Files, variables and programs that `config` requires on the client machine.
     pub needs: Vec<Need>,
     pub config: String,
 }
@@ -65,7 +65,7 @@ pub struct Need {
 }
 
 impl Tool {
-    /// The configuration for a client that has passed [`check`](Self::check).
+    /// Returns the tool's configuration for a client that has passed [`check`](Self::check).
     pub fn output(self, client: &Client) -> Output {
         let space = || key_value_tools::space_url(client, &self.space(&client.instance));
         let body = match self {
@@ -134,7 +134,8 @@ impl Tool {
         Ok(())
     }
 
-    /// How a client has to authenticate, given the highest permission of one that does not.
+    /// Returns the authentication method that a client needs, given the highest permission of
+    /// anonymous clients.
     pub fn needed_auth(self, client: &Client, anonymous: Option<Permission>) -> Auth {
         let needed = match client.role {
             Role::ReadOnly => Permission::Pull,
@@ -147,7 +148,8 @@ impl Tool {
         }
     }
 
-    /// The instance that access rules see, given the value of `--instance`.
+    /// Returns the instance name that access rules are matched against, given the value of
+    /// `--instance`.
     pub fn instance(self, given: &str) -> String {
         match self {
             _ if self.uses_spaces() => format!("{SPACES}/{}", self.space(given)),
@@ -250,7 +252,8 @@ impl Tool {
         needs
     }
 
-    /// The command that tests the connection with what the configuration needs.
+    /// Returns the `weir doctor` command that tests the connection with the configuration's
+    /// credential files.
     fn doctor(self, client: &Client, needs: &[Need]) -> String {
         let mut words = vec!["weir doctor".to_owned(), shell_word(&client.url)];
         let instance = self.instance(&client.instance);

@@ -32,18 +32,18 @@ use super::{
     method::{self, ResponseFuture},
 };
 
-/// Largest lookup.
+/// Maximum size of a GetActionResult request.
 pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
 
-/// Room in an update for all but the result.
+/// Bytes allowed in an UpdateActionResult request for the fields other than the result.
 const UPDATE_OVERHEAD_BYTES: u64 = 4 << 10;
 
-/// Largest update, where results may have so many bytes.
+/// Returns the maximum size of an UpdateActionResult request, given the maximum size of a result.
 pub(super) fn update_bytes(max_result_bytes: u64) -> usize {
     usize::try_from(max_result_bytes + UPDATE_OVERHEAD_BYTES).unwrap_or(usize::MAX)
 }
 
-/// Paths of output files that a client may want inside an answer.
+/// Maximum number of output files that a client may request to have inlined in a response.
 const INLINE_FILES: usize = 1_000;
 
 /// The action cache service. It is cloned for each call.
@@ -63,7 +63,7 @@ struct Update {
     digest_function: i32,
 }
 
-/// An ActionResult that is encoded already.
+/// An ActionResult that is already encoded.
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Encoded(Bytes);
 
@@ -79,7 +79,7 @@ impl Message for Encoded {
         buffer: &mut impl Buf,
         context: DecodeContext,
     ) -> Result<(), DecodeError> {
-        // It is only ever sent.
+        // This type is only encoded, never decoded.
         skip_field(wire_type, tag, buffer, context)
     }
 
@@ -136,7 +136,8 @@ async fn update(
     })
 }
 
-/// Name and version of the client's program; empty if it does not tell.
+/// Returns the name and version of the client's tool, or an empty string if the request metadata
+/// has none.
 fn tool_of(headers: &HeaderMap) -> String {
     let message = metadata::message(metadata::header(headers));
     tool_name(&Metadata::of(&message).tool())

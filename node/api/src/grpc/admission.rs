@@ -36,7 +36,7 @@ use super::{
     method::method_name,
 };
 
-/// The methods whose request has lists of names, which are checked after they are decoded.
+/// Methods whose requests contain lists of names, which can only be checked after decoding.
 const LIST_METHODS: [&str; 10] = [
     "AddPin",
     "RemovePins",
@@ -50,7 +50,7 @@ const LIST_METHODS: [&str; 10] = [
     "UpdateActionResult",
 ];
 
-/// The methods whose response may be large, and worth compressing.
+/// Methods whose responses may be large enough to be worth compressing.
 const READ_METHODS: [&str; 6] = [
     "Read",
     "BatchReadBlobs",
@@ -122,7 +122,7 @@ where
         let name = method_name(&request);
         let framing = match name {
             "Write" | "ServerReflectionInfo" => GrpcFraming::new(limit),
-            // Of the admin port: a stream of messages, each with a list.
+            // This method of the admin port takes a stream of messages, each with a list.
             "RestoreRefs" => GrpcFraming::new(limit).weighing(LIST_WEIGHT),
             name if LIST_METHODS.contains(&name) => {
                 GrpcFraming::single(limit).weighing(LIST_WEIGHT)
@@ -153,7 +153,8 @@ fn body_of(data: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> 
     Body::new(StreamBody::new(data.map_ok(Frame::data).fuse()))
 }
 
-/// The status that gRPC prescribes for compressed messages, which no method accepts.
+/// Returns the error that gRPC prescribes if the request uses message compression, which no method
+/// accepts.
 fn unsupported_encoding(headers: &HeaderMap) -> Option<Status> {
     headers
         .get("grpc-encoding")
@@ -177,14 +178,14 @@ pub fn admit_operators(routes: Routes, limits: &Arc<Limits>) -> Routes {
             (request.map(Body::new), routes.clone(), admitted.clone());
         match is_grpc(request.headers()) {
             true => Either::Left(admitted.oneshot(request)),
-            // The pages limit what they read themselves.
+            // The web pages enforce their own limits on request bodies.
             false => Either::Right(routes.oneshot(request)),
         }
     };
     Routes::from(axum::Router::new().fallback_service(tower::service_fn(serve)))
 }
 
-/// Puts a permit into a response, whose body holds it from then on.
+/// Creates a response whose body holds the memory permit until it is dropped.
 pub fn with_permit<T>(message: T, permit: MemoryPermit) -> tonic::Response<T> {
     let mut response = tonic::Response::new(message);
     response

@@ -1,4 +1,5 @@
-//! Protects: a message takes memory when it is complete, and not when it is announced.
+//! Tests that a message is charged to the memory budget when it is complete, not when its length is
+//! announced.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 
-/// A request that announces a message of so many bytes, sends some of them, and then perhaps ends.
+/// Builds a request that announces a message of `announced` bytes and sends `sent` of them. The
+/// body may then end.
 fn request(path: &'static str, announced: u64, sent: u64) -> Request<Body> {
     let prefix = [&[0][..], &(announced as u32).to_be_bytes()].concat();
     let frames = [prefix, vec![0; sent as usize]].map(|it| Ok::<_, Infallible>(Bytes::from(it)));
@@ -24,7 +26,7 @@ fn request(path: &'static str, announced: u64, sent: u64) -> Request<Body> {
     request.body(body).unwrap()
 }
 
-/// A handler that reads its request and then works for ever.
+/// A handler that reads its request and then never returns.
 async fn work(request: Request<Body>) -> Result<Response<Body>, Infallible> {
     request.into_body().collect().await.unwrap();
     std::future::pending().await
@@ -44,7 +46,7 @@ async fn a_message_costs_the_bytes_that_have_come_until_it_is_complete() {
         ("/Cas/BatchUpdateBlobs", 64 * MIB, MIB, MIB),
         ("/Cas/BatchUpdateBlobs", MIB, MIB, 4 * MIB),
         ("/Cas/FindMissingBlobs", 4_000, 4_000, 0),
-        // Decoded, each may be 24 MiB of empty qualifiers.
+        // Each message may decode to 24 MiB of empty qualifiers.
         ("/Fetch/FetchBlob", MIB, MIB, 32 * MIB),
     ] {
         let mut call = service.call(request(path, announced, sent));

@@ -5,14 +5,14 @@ use weir_core::DigestFunction;
 use weir_proto::reapi::digest_function;
 use weir_server::listen::caller::{Caller, Connection};
 
-/// The connection that a request came by.
+/// Returns the connection on which a request arrived.
 pub fn connection(extensions: &Extensions) -> Result<Connection, Status> {
     let connection = extensions.get::<Connection>().cloned();
     connection
         .ok_or_else(|| Status::internal("the request did not come through a listener of this node"))
 }
 
-/// The caller of a request that names this instance.
+/// Returns the caller of a request for the given instance.
 pub(crate) fn caller<T>(
     request: &tonic::Request<T>,
     instance: impl Into<String>,
@@ -20,7 +20,8 @@ pub(crate) fn caller<T>(
     Ok(connection(request.extensions())?.caller(instance)?)
 }
 
-/// The digest function that a request names; none if that of the instance is meant.
+/// Parses the digest function of a request. Returns `None` if it is unset, in which case the
+/// instance's default applies.
 pub(crate) fn digest_function(value: i32) -> Result<Option<DigestFunction>, Status> {
     match digest_function::Value::try_from(value) {
         Ok(digest_function::Value::Unknown) => Ok(None),

@@ -1,5 +1,4 @@
-//! Remote Asset API: argument validation for [`fetch`] and [`push`], and the answer to
-//! pushes.
+//! Remote Asset API: argument validation for [`fetch`] and [`push`], and the response to pushes.
 
 use tonic::{Response, Status, metadata::MetadataValue};
 use weir_core::Digest;
@@ -16,28 +15,30 @@ use weir_state::RefKind;
 pub(crate) mod fetch;
 pub(crate) mod push;
 
-/// Limit of URIs in one call. BuildStream sends two, mirrors make a few more.
+/// Maximum number of URIs in one call. BuildStream sends two, and mirrors add a few more.
 const URIS: usize = 64;
 
-/// Longest URI. It is part of a ref key, which every node stores.
+/// Maximum length of a URI. The URI is part of a ref key, which every node stores.
 const URI_BYTES: usize = 4_096;
 
-/// Limit of qualifiers in one call; they are part of each ref key.
+/// Maximum number of qualifiers in one call. Qualifiers are part of each ref key.
 const QUALIFIERS: usize = 32;
 
-/// Longest name or value of a qualifier.
+/// Maximum length of a qualifier's name or value.
 const QUALIFIER_BYTES: usize = 1_024;
 
-/// Limit of header qualifiers in one call: Bazel repeats them for each URI.
+/// Maximum number of header qualifiers in one call. Bazel repeats them for each URI.
 const HEADERS: usize = 4 * URIS;
 
-/// Limit of their names and values together. One token may have several KiB.
+/// Maximum total size of the names and values of header qualifiers. A single token can take several
+/// KiB.
 const HEADER_BYTES: usize = 128 << 10;
 
-/// Response metadata key with the reason why a push was not kept.
+/// Response metadata key that carries the reason why a push was not stored.
 const NOT_KEPT: &str = "weir-not-kept";
 
-/// Checks the arguments of a call that name refs. Header qualifiers are no part of the names.
+/// Validates the arguments of a call that identify refs. Header qualifiers are not part of a ref's
+/// name.
 ///
 /// BuildStream probes for this service with a call without URIs, and expects
 /// INVALID_ARGUMENT.
@@ -65,7 +66,7 @@ fn ref_names<'a>(
     Ok((scope, names))
 }
 
-/// The hit of a lookup, or NOT_FOUND with this message.
+/// Returns the hit of a lookup, or a NOT_FOUND status with the message `miss`.
 pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     match found {
         RefLookup::Hit(hit) => Ok(hit),
@@ -82,7 +83,7 @@ pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     }
 }
 
-/// The answer to a push.
+/// Builds the response to a push. If the push was not stored, the metadata gives the reason.
 pub(super) fn answer<T>(published: Published, message: T) -> Response<T> {
     let mut response = Response::new(message);
     if let Published::NotKept(why) = published {
@@ -142,13 +143,13 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
     Ok(checked)
 }
 
-/// Converts a timestamp to Unix seconds, rounded up: content that expires within a
-/// second is there until its end.
+/// Converts a timestamp to Unix seconds, rounded up, so that content stays available until the end
+/// of the second in which it expires.
 fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
     Ok(whole_seconds(timestamp, field)? + u64::from(timestamp.nanos > 0))
 }
 
-/// Converts a timestamp to Unix seconds, rounded down as the time of a push is.
+/// Converts a timestamp to Unix seconds, rounded down like the recorded time of a push.
 fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
     let refuse = || Status::invalid_argument(format!("{field} is not a time after 1970"));
     if !(0..1_000_000_000).contains(&timestamp.nanos) {

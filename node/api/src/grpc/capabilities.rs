@@ -20,15 +20,16 @@ use weir_service::{settings::ClusterSettings, split::Splitter};
 
 use super::arguments::caller;
 
-/// Headers of the answer: who the caller is taken for, and what it may do in the instance
-/// that it names. For `weir whoami`.
+/// Response headers that report the caller's identity and its permission in the requested instance.
+/// `weir whoami` reads them.
 pub const CALLER_KEY: &str = "weir-caller";
 pub const MAY_KEY: &str = "weir-may";
 
 /// The Capabilities service.
 pub(crate) struct Capabilities {
     max_blob_bytes: i64,
-    /// Some clients compress as soon as they read of it here.
+    /// Compressors to announce. Some clients start to compress as soon as a compressor is
+    /// announced.
     compressors: Vec<i32>,
     splitter: Splitter,
     settings: ClusterSettings,
@@ -62,14 +63,14 @@ impl capabilities_server::Capabilities for Capabilities {
                 ..SemVer::default()
             })
         };
-        // The same for callers that may not upload: Bazel turns its cache off unless it is offered
-        // both calls.
+        // Also announced to callers that may not upload: Bazel disables its cache unless both calls
+        // are offered.
         let chunking = self.splitter.is_available();
         let mut response = Response::new(ServerCapabilities {
             cache_capabilities: Some(CacheCapabilities {
                 digest_functions: digest_functions(caller.keyspace().function),
                 action_cache_update_capabilities: Some(ActionCacheUpdateCapabilities {
-                    // For Bazel before version 6 that is the way to be told.
+                    // Bazel before version 6 learns from this field whether it may upload.
                     update_enabled: caller.may() >= Some(Permission::Push),
                 }),
                 cache_priority_capabilities: None,
@@ -90,7 +91,7 @@ impl capabilities_server::Capabilities for Capabilities {
             // Left out, not set to "disabled", which is fatal to Buck2.
             execution_capabilities: None,
             deprecated_api_version: None,
-            // Bazel 4 rejects anything that does not begin at 2.0.
+            // Bazel 4 rejects any version range that does not begin at 2.0.
             low_api_version: version(0),
             // 2.13 replaces SplitBlob and SpliceBlob with two streaming calls.
             high_api_version: version(12),
@@ -104,7 +105,8 @@ impl capabilities_server::Capabilities for Capabilities {
                 response.metadata_mut().insert(key, value);
             }
         }
-        // Only the id reveals that a URL leads back here, as through a load balancer.
+        // Only the cluster id reveals that a URL leads back to this cluster, for example through a
+        // load balancer.
         let cluster = self.settings.cluster();
         if cluster.is_some_and(|cluster| caller.via().contains(cluster)) {
             let yes = MetadataValue::from_static("1");
@@ -118,8 +120,8 @@ impl capabilities_server::Capabilities for Capabilities {
     }
 }
 
-/// Metadata is ASCII without a space at its end. Other characters are escaped as in TOML, so that
-/// the name can be copied into an access rule.
+/// Escapes a name for gRPC metadata, which must be ASCII without a trailing space. The escapes are
+/// those of TOML, so that the name can be copied into an access rule.
 fn ascii(name: &str) -> String {
     let escape = |(at, c): (usize, char)| match u32::from(c) {
         0x21..=0x7e => c.to_string(),
@@ -130,7 +132,7 @@ fn ascii(name: &str) -> String {
     name.char_indices().map(escape).collect()
 }
 
-/// The numbers of all digest functions, that of the instance first.
+/// Returns the Protobuf numbers of all digest functions, with the instance's default first.
 fn digest_functions(own: DigestFunction) -> Vec<i32> {
     let mut functions = DigestFunction::ALL;
     functions.sort_by_key(|function| *function != own);

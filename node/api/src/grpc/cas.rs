@@ -28,14 +28,15 @@ mod read;
 mod split;
 mod update;
 
-/// Bytes in the largest batch beside its blobs: digests and framing.
+/// Bytes allowed in a batch request in addition to its blobs, for digests and framing.
 const BATCH_OVERHEAD_BYTES: u64 = 4 << 20;
 
-/// Largest FindMissingBlobs request: some 850,000 digests. Pants sends 180,000
-/// in one, which is over the usual 4 MiB.
+/// Maximum size of a FindMissingBlobs request, enough for about 850,000 digests. Pants sends
+/// 180,000 in one request, which exceeds gRPC's default limit of 4 MiB.
 const FIND_MISSING_BYTES: usize = 64 << 20;
 
-/// Limit of blobs in one batch. Enough for the largest batch of blobs of 300 bytes.
+/// Maximum number of blobs in one batch. This is enough to fill the largest batch with 300-byte
+/// blobs.
 const BATCH_BLOBS: usize = 200_000;
 
 /// The CAS service. It is cloned for each call.
@@ -48,7 +49,7 @@ pub(crate) struct Cas {
     splitter: Splitter,
     limits: Arc<Limits>,
     max_batch_bytes: u64,
-    /// `true` if the blobs of an answer are compressed for clients that accept it.
+    /// `true` if blobs in responses are compressed for clients that accept compression.
     compresses: bool,
 }
 
@@ -63,7 +64,7 @@ impl Cas {
         }
     }
 
-    /// Largest request message of any method.
+    /// Returns the maximum size of a request message across all methods.
     pub(crate) fn message_bytes(&self) -> usize {
         let batch = self.max_batch_bytes.saturating_add(BATCH_OVERHEAD_BYTES);
         usize::try_from(batch)

@@ -1,9 +1,9 @@
 //! Fast Protobuf codec for FindMissingBlobs.
 //!
-//! The generated types make a `String` for each hash: an allocation, a UTF-8
-//! check and a second pass to parse it, for digests that come by the million.
-//! Here each goes from the receive buffer into a [`Digest`] at once, and from a
-//! [`Digest`] into the send buffer. On the wire it is the ordinary message.
+//! The generated types create a `String` for each hash, which costs an allocation, a UTF-8 check
+//! and a second parsing pass for each of millions of digests. This codec decodes directly from the
+//! receive buffer into a [`Digest`], and encodes directly from a [`Digest`] into the send buffer.
+//! The wire format is unchanged.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -28,13 +28,13 @@ pub struct FindMissingRequest {
 pub(crate) struct FindMissingResponse(pub(crate) Vec<Digest>);
 
 impl FindMissingResponse {
-    /// Upper bound of the encoded size.
+    /// Returns an upper bound of the encoded size.
     pub(crate) fn bytes(&self) -> u64 {
         (self.0.len() * ENTRY_BYTES) as u64
     }
 }
 
-/// The server's codec.
+/// Server-side codec of FindMissingBlobs.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FindMissingCodec;
 
@@ -88,8 +88,8 @@ impl Encoder for FindMissingCodec {
     }
 }
 
-/// Most bytes of a digest in a repeated field: two for tag and length, 66 for the hash,
-/// 11 for the size.
+/// Maximum encoded size of a digest in a repeated field: 2 bytes for tag and length, 66 for the
+/// hash, and 11 for the size.
 const ENTRY_BYTES: usize = 2 + 66 + 11;
 
 const LENGTH_DELIMITED: u64 = 2;

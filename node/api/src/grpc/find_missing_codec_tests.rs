@@ -69,7 +69,7 @@ fn malformed_messages_are_refused() {
     assert!(FindMissingRequest::decode(&request(vec![negative]).encode_to_vec().into()).is_err());
     let whole = request(vec![good]).encode_to_vec();
     for end in 1..whole.len() {
-        // Cut between fields the message is whole again; the digest is the second.
+        // A message that is cut between two fields is still valid. The digest is the second field.
         let outcome = FindMissingRequest::decode(&Bytes::copy_from_slice(&whole[..end]));
         assert!(
             outcome.is_err() || end == 5 || end == whole.len() - 2,

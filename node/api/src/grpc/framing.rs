@@ -1,4 +1,4 @@
-//! The messages of a gRPC request: a length prefix of five bytes before each.
+//! Splits a gRPC request body into messages, each of which has a five-byte length prefix.
 
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -14,15 +14,15 @@ const PREFIX_BYTES: usize = 5;
 
 type Error = RequestError<Status>;
 
-/// The position between two length prefixes.
+/// Parser state that tracks the message boundaries in a request body.
 pub(crate) struct GrpcFraming {
-    /// Limit of the next message.
+    /// Maximum size of the next message.
     limit_bytes: usize,
     is_single: bool,
     weight: u64,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Length of the current message, and its bytes that are still to come.
+    /// Length of the current message, and the number of its bytes that have not arrived yet.
     length: usize,
     rest: usize,
 }
@@ -40,8 +40,9 @@ impl GrpcFraming {
         }
     }
 
-    /// For a request of one message: the limit of any other is 0 bytes. tonic would skip those
-    /// and keep the first, whose memory permit is returned when the next begins.
+    /// Creates the framing for a request with a single message; further messages are limited to 0
+    /// bytes. tonic would skip them and keep the first message, whose memory permit is released
+    /// when the next one begins.
     pub(crate) fn single(limit_bytes: usize) -> Self {
         Self {
             is_single: true,
@@ -49,12 +50,12 @@ impl GrpcFraming {
         }
     }
 
-    /// Counts each byte of a message so many times.
+    /// Sets how many times each byte of a message counts against the memory budget.
     pub(crate) fn weighing(self, weight: u64) -> Self {
         Self { weight, ..self }
     }
 
-    /// Passes the bytes of `data` that belong to the current message, and returns their number.
+    /// Consumes the bytes of `data` that belong to the current message, and returns their number.
     fn scan(&mut self, data: &[u8]) -> Result<usize, TooLong> {
         let mut taken = 0;
         if self.rest == 0 {
@@ -86,13 +87,14 @@ impl GrpcFraming {
         self.rest == 0 && self.prefix_bytes == 0
     }
 
-    /// The memory to work on the current message.
+    /// Returns the memory needed to process the current message.
     fn working_bytes(&self) -> u64 {
         self.length as u64 * self.weight * COPIES
     }
 }
 
-/// The bytes of a request as they arrive, for a handler that takes its own memory.
+/// Streams the bytes of a request as they arrive, for a handler that acquires its own memory
+/// permits.
 pub(super) fn streamed(
     body: RequestBody<Body>,
     framing: GrpcFraming,
@@ -109,7 +111,8 @@ pub(super) fn streamed(
     })
 }
 
-/// The bytes of a request, each message only once it is complete and has its memory.
+/// Streams the bytes of a request, but holds each message back until it is complete and has a
+/// memory permit.
 pub(super) fn admitted(
     body: RequestBody<Body>,
     framing: GrpcFraming,
@@ -129,7 +132,7 @@ struct Messages {
     body: RequestBody<Body>,
     framing: GrpcFraming,
     unscanned: Bytes,
-    /// The rest of the message that is being passed on.
+    /// Remaining bytes of the complete message that is being passed to the handler.
     complete: Option<Box<Backlog>>,
 }
 
@@ -150,8 +153,8 @@ impl Messages {
         Box::pin(self.gather(first)).await
     }
 
-    /// Receives the message that begins with these bytes, and returns the first ones again. The
-    /// handler rejects one that is cut short.
+    /// Buffers the whole message that begins with `first`, and returns its first piece. A truncated
+    /// message is passed on, and the handler rejects it.
     async fn gather(&mut self, first: Bytes) -> Result<Option<Bytes>, Error> {
         self.body.call().hold_message(None);
         let (mut backlog, mut next) = (Box::new(self.body.backlog()), Some(first));
@@ -170,7 +173,7 @@ impl Messages {
             .await?)
     }
 
-    /// The next bytes of one message; none at the end of the request.
+    /// Returns the next bytes, all from one message, or `None` at the end of the request.
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Error> {
         if self.unscanned.is_empty() {
             let Some(data) = self.body.next().await? else {

@@ -27,10 +27,10 @@ use super::{
     method::ResponseFuture,
 };
 
-/// Largest page in bytes, unless it has only one directory; clients take messages up to 4 MiB.
+/// Maximum size of a page, unless it holds a single directory. Clients accept messages up to 4 MiB.
 const PAGE_BYTES: usize = 3 << 20;
 
-/// Limit of directories on a page; a client may ask for fewer.
+/// Maximum number of directories on a page. A client may request fewer.
 const PAGE_DIRECTORIES: usize = 10_000;
 
 /// Memory budget of one call: digests seen, directories read ahead, and a page or two
@@ -46,11 +46,11 @@ pub(crate) struct Page {
     next_page_token: String,
 }
 
-/// The permit of the page that is being encoded, if it has one, on its way to the encoded bytes.
-/// A blocking mutex: held to put it in or take it out.
+/// Passes the memory permit of the page being encoded, if it has one, on to the encoded bytes. The
+/// mutex is a blocking one, as it is held only to insert or take the permit.
 type PagePermit = Arc<Mutex<Option<MemoryPermit>>>;
 
-/// Answers a GetTree call.
+/// Handles a GetTree call.
 pub(crate) fn serve(
     blobs: Arc<Blobs>,
     limits: Arc<Limits>,
@@ -78,7 +78,7 @@ pub(crate) fn serve(
         let codec = ReservingCodec::<Page, GetTreeRequest>::default();
         let mut grpc = Grpc::new(codec).max_decoding_message_size(limit);
         let response = grpc.server_streaming(service, request).await;
-        // tonic sends so large a message at once, in one frame.
+        // tonic sends a message of this size immediately, in one frame.
         let hold = move |frame: Frame<Bytes>| match page_permit.lock().take() {
             Some(permit) => frame.map_data(|data| hold_permit(data, Arc::new(permit))),
             None => frame,
@@ -118,7 +118,8 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
     Ok(blobs.tree(&caller, root, skip, page)?)
 }
 
-/// The pages of a tree. Reads the first one, so that its error is that of the call.
+/// Returns the pages of a tree as a stream. Reads the first page eagerly, so that an error in it
+/// fails the call itself.
 async fn pages(
     mut tree: TreeWalk,
 ) -> Result<impl Stream<Item = Result<TreePage, Status>> + use<>, Status> {

@@ -1,8 +1,8 @@
 //! gzip for the response messages of reads, on listeners that offer it (`listen.gzip_ports`).
 //!
-//! gRPC flags each message as compressed or not. A message is sent as it is when it is small, does
-//! not shrink, or finds no free thread or memory. The obvious alternative, tonic's gzip, compresses
-//! every message at level 6 on the threads that serve all other calls.
+//! gRPC flags each message as compressed or not. A message is sent uncompressed if it is small, if
+//! it does not shrink, or if no thread or memory is free. The obvious alternative, tonic's gzip,
+//! compresses every message at level 6 on the threads that serve all other calls.
 
 use std::{
     io::{Cursor, Write},
@@ -23,33 +23,35 @@ use weir_server::listen::{
     caller::Connection,
 };
 
-/// Level 2 sends a seventh fewer bytes, and takes nearly twice the time.
+/// gzip compression level. Level 2 would send a seventh fewer bytes, but take nearly twice as long.
 const LEVEL: u32 = 1;
 
 /// Bytes before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// Smallest message that is compressed. Below it a packet is saved at best.
+/// Minimum size of a message to compress. Compressing a smaller one saves a packet at best.
 const MIN_BYTES: usize = 2 << 10;
 
-/// Largest message that is compressed: it occupies a thread for some 200 ms.
+/// Maximum size of a message to compress. A message of this size occupies a thread for about 200
+/// ms.
 const MAX_BYTES: usize = 16 << 20;
 
-/// Memory of an encoder beside its output.
+/// Memory that an encoder needs in addition to its output.
 const ENCODER_BYTES: usize = 512 << 10;
 
-/// A large message is first tested on so many evenly spaced samples of so many bytes.
+/// Number and size of the evenly spaced samples that are used to test whether a large message is
+/// compressible.
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: usize = 4 << 10;
 
-/// The means to compress the response of one call.
+/// Compressor for the response of one call.
 pub(super) struct Gzip {
     compressors: Compressors,
     memory: Share,
 }
 
 impl Gzip {
-    /// `None` unless the listener offers gzip and the client accepts it.
+    /// Returns a compressor if the listener offers gzip and the client accepts it.
     pub(super) fn negotiate(request: &Request<Body>, limits: &Limits) -> Option<Self> {
         request.extensions().get::<GzipOffered>()?;
         let values = request.headers().get_all("grpc-accept-encoding");
@@ -85,7 +87,8 @@ impl Gzip {
         })
     }
 
-    /// The compressed message with its prefix; `None` if it is to be sent as it is.
+    /// Returns the compressed message with its prefix, or `None` if the message should be sent
+    /// uncompressed.
     async fn compress(&self, pieces: &[Bytes], len: usize) -> Option<Bytes> {
         if !(MIN_BYTES..=MAX_BYTES).contains(&len) {
             return None;
@@ -104,14 +107,14 @@ impl Gzip {
 /// Reader of a response body, one message at a time. It never reads ahead.
 struct Messages {
     gzip: Gzip,
-    /// `None` after its end.
+    /// The response body, or `None` once it has ended.
     body: Option<Body>,
-    /// The rest of a frame, which begins the next message.
+    /// Remainder of the last frame, which belongs to the next message.
     unread: Option<Bytes>,
 }
 
 impl Messages {
-    /// The HTTP frames of the next message, or the trailers.
+    /// Returns the HTTP frames of the next message, or the trailers.
     async fn next(mut self) -> Result<Option<(Vec<Frame<Bytes>>, Self)>, Status> {
         if self.unread.is_none() {
             match self.frame().await?.map(Frame::into_data) {
@@ -130,7 +133,7 @@ impl Messages {
         Ok(Some((frames.into_iter().map(Frame::data).collect(), self)))
     }
 
-    /// The next `len` bytes, without copying them.
+    /// Returns the next `len` bytes without copying them.
     async fn take(&mut self, mut len: usize) -> Result<Vec<Bytes>, Status> {
         let mut pieces = Vec::new();
         while len > 0 {
@@ -150,7 +153,7 @@ impl Messages {
         Ok(pieces)
     }
 
-    /// The next frame that is not empty.
+    /// Returns the next non-empty frame.
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         while let Some(body) = &mut self.body {
             match body.frame().await.transpose()? {
@@ -163,13 +166,14 @@ impl Messages {
     }
 }
 
-/// The message with its prefix, if gzip saves a tenth of its `len` bytes.
+/// Returns the compressed message with its prefix, if gzip saves at least a tenth of its `len`
+/// bytes.
 fn compress(pieces: &[Bytes], len: usize) -> Option<Vec<u8>> {
     if looks_incompressible(pieces) {
         return None;
     }
     let mut message = vec![0; len / 10 * 9];
-    // Writing fails when it is full.
+    // Writing fails once the output exceeds this buffer.
     let output = Cursor::new(&mut message[PREFIX_BYTES..]);
     let mut encoder = GzEncoder::new(output, Compression::new(LEVEL));
     for piece in pieces {

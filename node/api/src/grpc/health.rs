@@ -5,17 +5,18 @@ use std::{sync::Arc, time::Duration};
 use tonic_health::{ServingStatus, server::HealthReporter};
 use weir_server::readiness::Readiness;
 
-/// Name of the service that is serving while the node also has a quorum, as `/readyz/quorum`.
+/// Name of the service that reports SERVING only while the node also has a quorum, like
+/// `/readyz/quorum`.
 const QUORUM: &str = "weir.Quorum";
 
-/// Interval in which the status of [`QUORUM`] is updated.
+/// Interval at which the status of [`QUORUM`] is updated.
 const QUORUM_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Status of the client port's services in `grpc.health.v1`.
 #[derive(Clone)]
 pub struct Health {
     reporter: HealthReporter,
-    /// Their names, the empty one that stands for all, and [`QUORUM`].
+    /// Names of the services, including the empty name that stands for all of them, and [`QUORUM`].
     names: Vec<&'static str>,
 }
 
@@ -25,8 +26,8 @@ impl Health {
         Self { reporter, names }
     }
 
-    /// Reports all services as serving once the node is ready, and [`QUORUM`] while it has one.
-    /// Returns when the node stops.
+    /// Reports all services as serving once the node is ready, and [`QUORUM`] while the node has a
+    /// quorum. Returns when the node stops.
     #[doc(hidden)]
     pub async fn follow(self, readiness: Arc<Readiness>) {
         if !readiness.wait().await {
@@ -44,7 +45,7 @@ impl Health {
                 None => ServingStatus::Serving,
                 Some(_) => ServingStatus::NotServing,
             };
-            // Each update is a message to every watcher.
+            // Report only changes, because each update sends a message to every watcher.
             if status != reported {
                 reporter.set_service_status(QUORUM, status).await;
                 reported = status;

@@ -25,7 +25,7 @@ use super::arguments::connection;
 pub(crate) type ResponseFuture =
     Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-/// The name of the called method: the last segment of the path.
+/// Returns the name of the called method, which is the last segment of the path.
 pub(crate) fn method_name(request: &Request<Body>) -> &str {
     let path = request.uri().path();
     path.rsplit_once('/').map_or(path, |(_, method)| method)
@@ -60,7 +60,7 @@ where
     })
 }
 
-/// Answers UNIMPLEMENTED to an unknown method.
+/// Responds to an unknown method with UNIMPLEMENTED.
 pub(crate) fn unknown(request: &Request<Body>) -> ResponseFuture {
     let status = Status::unimplemented(format!("no method {}", request.uri().path()));
     Box::pin(async move { Ok(status.into_http()) })
@@ -159,7 +159,7 @@ mod tests {
         assert!(count_fields(&[0xff; 20]).is_err());
     }
 
-    /// The real decoder skips a group of an unknown field, and goes on.
+    /// The real decoder skips an unknown field of the group wire type and continues after it.
     #[test]
     fn a_group_hides_no_parts() {
         let (group, digest) = ([0x7b_u8, 0x7c], [0x12_u8, 0]);

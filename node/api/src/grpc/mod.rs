@@ -1,7 +1,7 @@
-//! The gRPC protocol of the client port: one service a file.
+//! The gRPC protocol of the client port, with one file per service.
 //!
-//! Arguments are checked here, before anything else is done; what is done then is in
-//! `service`. Clients reach none of the services between nodes.
+//! These handlers validate the arguments and then call `service`, which does the work. Clients
+//! cannot reach any of the services between nodes.
 //!
 //! ```text
 //! FindMissing, batches, GetTree   cas, get_tree ───────┐
@@ -61,11 +61,11 @@ pub use admission::admit_operators;
 pub use admission::with_permit;
 pub use health::Health;
 
-/// Largest request of the services that carry names and references.
+/// Maximum request size of the services whose messages carry only names and references.
 const REQUEST_BYTES: usize = 4 << 20;
 
-/// Creates the routes of all gRPC services, health and reflection among them. No service
-/// begins as serving.
+/// Creates the routes of all gRPC services, including health and reflection. All services start in
+/// the NOT_SERVING state.
 pub async fn routes(
     services: Services,
     limits: &Arc<Limits>,
@@ -78,7 +78,7 @@ pub async fn routes(
         downloads,
         transfers: _,
         results,
-        // No gRPC service has them.
+        // Key-value entries are served over HTTP only.
         values: _,
     } = services;
     let results = ActionCacheService(results);
@@ -139,7 +139,7 @@ where
     Routes::from(routes.into_axum_router().route_service(&path, admitted)).prepare()
 }
 
-/// The answer to a call of a service that is not here.
+/// Returns the UNIMPLEMENTED response to a call of an unknown service.
 pub fn unknown_service(path: &str) -> Response<Body> {
     Status::unimplemented(format!("no service at {path}")).into_http()
 }

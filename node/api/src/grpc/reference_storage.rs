@@ -22,7 +22,7 @@ use super::{
     asset::{answer, check_uri, hit},
 };
 
-/// Limit of keys in one update; BuildStream sends one or two.
+/// Maximum number of keys in one update. BuildStream sends one or two.
 const KEYS: usize = 64;
 
 /// The ReferenceStorage service.

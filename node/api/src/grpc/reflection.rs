@@ -11,7 +11,7 @@ use super::admission::Admission;
 /// Protobuf package of the services between nodes.
 const PRIVATE_PACKAGE: &str = "weir.cluster";
 
-/// Largest reflection request; it has a name and little else.
+/// Maximum size of a reflection request, which contains little more than a name.
 const REQUEST_BYTES: usize = 64 << 10;
 
 /// Adds the reflection services (v1 and v1alpha) for the named services.
@@ -34,7 +34,7 @@ pub(crate) fn add(
     Ok(routes.add_service(Admission::new(old, limits, REQUEST_BYTES)))
 }
 
-/// Descriptors of the public protocols, without those between nodes.
+/// Returns the descriptors of the public protocols, without those of the protocols between nodes.
 fn public_files() -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut files = FileDescriptorSet::decode(weir_proto::DESCRIPTORS)?;
     files

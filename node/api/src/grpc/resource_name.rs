@@ -6,18 +6,18 @@
 //! either  {hash}/{size}                                       (BuildStream 1.1)
 //! ```
 //!
-//! `compressed-blobs/zstd` may stand for `blobs`; the digest is that of the uncompressed
-//! bytes all the same. One leading slash is ignored: some clients put it after an empty instance name.
+//! `compressed-blobs/zstd` may replace `blobs`; the digest is still that of the uncompressed bytes.
+//! One leading slash is ignored, because some clients put it after an empty instance name.
 //!
-//! The first reserved word ends the instance name, which may not hold one. The
-//! tempting alternative, counting segments from the right, breaks on the free
-//! text that may follow the size of an upload.
+//! The first reserved word ends the instance name, which must not contain one. The tempting
+//! alternative, counting segments from the right, breaks on the free text that may follow the size
+//! of an upload.
 
 use weir_core::{Digest, DigestFunction};
 use weir_reapi::digest;
 use weir_server::listen::instance::{InstanceError, InstanceScope, RESERVED, is_unprintable};
 
-/// Longest resource name: enough for an instance, a digest and some free text.
+/// Maximum length of a resource name, enough for an instance, a digest and some free text.
 pub(crate) const NAME_BYTES: usize = 2_048;
 
 /// A parsed resource name.
@@ -25,13 +25,13 @@ pub(crate) const NAME_BYTES: usize = 2_048;
 pub struct ResourceName {
     pub scope: InstanceScope,
     pub digest: Digest,
-    /// The digest function that the name has; none if that of the instance is meant.
+    /// Digest function given in the name, or `None` if the instance's default applies.
     pub function: Option<DigestFunction>,
     /// `true` if the bytes of the blob are sent compressed by zstd.
     pub is_compressed: bool,
 }
 
-/// The fault of a resource name. Its message never repeats the name.
+/// Error for an invalid resource name. The message never includes the name itself.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NameError {
     #[error("resource name is empty")]
@@ -137,7 +137,7 @@ pub fn upload(name: &str) -> Result<ResourceName, NameError> {
 
 /// The reserved word that ends the instance name.
 enum Keyword {
-    /// There is none: the two-part form.
+    /// No reserved word: the name has the form `{hash}/{size}`.
     None,
     Blobs,
     Compressed,
@@ -191,7 +191,7 @@ fn digest(
     if let Some(function) = FUNCTIONS.iter().find(|function| **function == hash) {
         return Err(NameError::Function(function));
     }
-    // The specification forbids to name SHA-256, but the meaning is clear.
+    // The specification forbids naming SHA-256 explicitly, but the meaning is clear.
     let mut known = DigestFunction::ALL.into_iter();
     let function = known.find(|function| function.name() == hash);
     if function.is_some() {

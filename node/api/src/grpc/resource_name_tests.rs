@@ -18,7 +18,7 @@ fn parsed(instance: &str, digest: Digest) -> Result<ResourceName, NameError> {
     })
 }
 
-/// The digest function that a name has.
+/// Returns the digest function that appears in a resource name.
 fn function_in(name: &str) -> Option<DigestFunction> {
     let has = |function: &DigestFunction| name.contains(&format!("/{}/", function.name()));
     DigestFunction::ALL.into_iter().find(has)
@@ -107,7 +107,7 @@ fn the_fault_is_named() {
     }
 }
 
-/// Names that must be rejected as read and as upload.
+/// Returns names that must be rejected both for reads and for uploads.
 pub(crate) fn hostile_names() -> Vec<String> {
     let digest = sample();
     let hash = digest.hash_hex();

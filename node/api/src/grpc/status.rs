@@ -59,11 +59,11 @@ pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
     }
 }
 
-/// Limit of full error messages in one batch.
+/// Maximum number of full error messages in one batch response.
 const EXPLAINED: usize = 100;
 
-/// The same as [`from_error`], with messages so short that thousands fit
-/// into one answer.
+/// Converts an error like [`from_error`], but shortens the messages so that thousands fit into one
+/// response.
 pub(crate) fn short(error: &Error, explained: &mut usize) -> Status {
     if matches!(error, Error::NotFound(_)) {
         return Status::new(Code::NotFound, "not found");

@@ -1,7 +1,7 @@
 //! Blobs over HTTP: `/cas/HASH`.
 //!
-//! The path names no size, so the owners are asked for it first. An upload tells it as
-//! `Content-Length`, and a compressed one as `X-Digest-SizeBytes`.
+//! The path contains no size, so a read first queries the blob's owners for it. An upload gives the
+//! size in `Content-Length`, or in `X-Digest-SizeBytes` if it is compressed.
 
 use axum::body::Body;
 use futures::TryStreamExt;
@@ -26,14 +26,14 @@ use super::{
     whole,
 };
 
-/// Advice for those whose uploads are rejected.
+/// Advice that is appended to the error when a client may not upload.
 pub(super) const READ_ONLY: &str = "To use the cache read-only, disable uploads: \
                                     --noremote_upload_local_results for Bazel, \
                                     TURBO_CACHE=local:rw,remote:r for Turborepo, `push = false` \
                                     for others";
 
 impl HttpCache {
-    /// Answers GET: the blob, or the part of it that is asked for.
+    /// Handles GET: returns the blob, or the requested range of it.
     pub(super) async fn get_blob(
         &self,
         caller: &Caller,
@@ -64,7 +64,8 @@ impl HttpCache {
         Ok(download.into_body_of(response, body_of))
     }
 
-    /// The whole blob, compressed. Nobody knows how long that is before it has been sent.
+    /// Responds with the whole blob, compressed. The compressed length is unknown until it has been
+    /// sent.
     async fn compressed(
         &self,
         caller: &Caller,
@@ -73,14 +74,15 @@ impl HttpCache {
     ) -> Result<Response<Body>, Rejection> {
         let headers = response.headers_mut();
         headers.insert(CONTENT_ENCODING, ZSTD);
-        // A weak tag: a part of these bytes does not fit a part of the blob.
+        // Use a weak ETag, because ranges of the compressed bytes do not correspond to ranges of
+        // the blob.
         headers.typed_insert(tag(digest.into(), "W/")?);
         let download = self.blobs.read_compressed(caller, digest, 0).await?;
         Ok(download.into_body_of(response, body_of))
     }
 
-    /// Answers HEAD. Whoever skips an upload for it finds the blob present for as long as after
-    /// FindMissingBlobs.
+    /// Handles HEAD. A client may skip its upload based on the response, so the blob then stays
+    /// present for as long as it does after FindMissingBlobs.
     pub(super) async fn head_blob(
         &self,
         caller: &Caller,
@@ -97,7 +99,7 @@ impl HttpCache {
         Ok(response)
     }
 
-    /// Answers PUT.
+    /// Handles PUT: stores the blob.
     pub(super) async fn put_blob(
         &self,
         caller: &Caller,
@@ -135,7 +137,8 @@ impl HttpCache {
     }
 }
 
-/// A path does not name its digest function, so a wrong hash often means another function.
+/// Converts an upload error, and adds advice if the hash does not match. A path does not name its
+/// digest function, so a wrong hash often means that the client uses another function.
 fn upload_rejection(error: weir_service::Error) -> Rejection {
     let weir_service::Error::Cluster(Error::Mismatch {
         digest,
@@ -160,7 +163,7 @@ fn absent(blob: BlobHash) -> Rejection {
     Rejection::new(StatusCode::NOT_FOUND, format!("blob {blob} is not here"))
 }
 
-/// Adds the headers by which caches keep a blob: it never changes.
+/// Adds the response headers of a blob. Blobs are immutable, so HTTP caches may store them.
 fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<(), Rejection> {
     headers.typed_insert(tag(blob, "")?);
     headers.typed_insert(AcceptRanges::bytes());
@@ -179,7 +182,7 @@ pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Rejection> {
     format!("{weak}\"{blob}\"").parse().map_err(internal)
 }
 
-/// Sends a blob as the store gives it.
+/// Converts a blob stream into a response body.
 pub(super) fn body_of(stream: BlobStream) -> Body {
     Body::from_stream(
         stream.inspect_err(|error| tracing::debug!(%error, "a download was interrupted")),

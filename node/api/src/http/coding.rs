@@ -7,10 +7,10 @@ use http::{
 
 use super::error_status::Rejection;
 
-/// The name of the coding.
+/// Header value of the zstd content coding.
 pub(super) const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 
-/// Size of the uncompressed blob in an upload, by the name that bazel-remote has given it.
+/// Header with the uncompressed size of a compressed upload. The name comes from bazel-remote.
 const SIZE: HeaderName = HeaderName::from_static("x-digest-sizebytes");
 
 /// `true` if the client names zstd among the codings that it accepts.
@@ -25,7 +25,8 @@ pub(super) fn accepts_zstd(headers: &HeaderMap) -> bool {
     })
 }
 
-/// The size of the blob in an upload that is compressed by zstd; none if it is sent as it is.
+/// Returns the uncompressed size of a zstd-compressed upload, or `None` if the upload is not
+/// compressed.
 pub(super) fn uncompressed_size(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
     match headers.get(CONTENT_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"" | b"identity") => return Ok(None),

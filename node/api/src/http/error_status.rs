@@ -1,7 +1,8 @@
-//! Conversion of errors to HTTP statuses, here and nowhere else.
+//! Converts errors to HTTP statuses. No other module does this.
 //!
-//! 200 means done and durable. 503 means that it may have happened, and that trying again is
-//! safe. Every other status means that it did not happen. `values` has the one exception.
+//! 200 means that the operation is complete and durable. 503 means that it may have taken effect,
+//! and that retrying is safe. Every other status means that it did not take effect. The only
+//! exception is in `values`.
 
 use axum::body::Body;
 use headers::{Header, HeaderMapExt};
@@ -18,7 +19,7 @@ use weir_server::listen::{
 
 use super::whole;
 
-/// An answer that says why nothing is given or stored.
+/// An HTTP error response, with a text that explains why the request failed.
 #[derive(Debug)]
 pub struct Rejection {
     status: StatusCode,
@@ -39,7 +40,7 @@ impl Rejection {
         }
     }
 
-    /// The rejection of a method where only these are allowed.
+    /// Creates a 405 response that lists the allowed methods.
     pub(super) fn method(allowed: &'static str) -> Self {
         let status = StatusCode::METHOD_NOT_ALLOWED;
         Self::new(status, format!("use one of {allowed}"))
@@ -60,7 +61,7 @@ impl Rejection {
         self
     }
 
-    /// With one more sentence.
+    /// Appends a sentence of advice to the error text.
     pub(super) fn advising(mut self, advice: &str) -> Self {
         self.text = format!("{}. {advice}", self.text);
         self
@@ -93,7 +94,7 @@ impl Rejection {
         self.into_response_with(content_type, text)
     }
 
-    /// The response with another body than the plain text.
+    /// Builds the response with a custom body instead of the plain error text.
     pub(super) fn into_response_with(
         self,
         content_type: &'static str,
@@ -118,7 +119,8 @@ impl From<weir_service::Error> for Rejection {
             Denied(error) => return error.into(),
             Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
             TooLarge(_) | ResultTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            // The upload is good, and so may be the next try, after that of the blob.
+            // The upload is well-formed, and a retry may succeed once the missing blob has been
+            // uploaded.
             TargetAbsent { .. } | OutputAbsent(_) | RootAbsent(_) | NotResumable(_) => {
                 StatusCode::CONFLICT
             }
@@ -154,7 +156,8 @@ impl From<Error> for Rejection {
     }
 }
 
-/// 403 means "you may not"; after 401 a client looks for other credentials.
+/// 403 means that the caller lacks permission, whereas 401 makes a client look for other
+/// credentials.
 impl From<Denied> for Rejection {
     fn from(error: Denied) -> Self {
         let refusal = |status| Self::new(status, error.to_string());

@@ -1,24 +1,25 @@
-//! The HTTP cache API of the client port, for Bazel, scripts and all that speak no gRPC.
+//! The HTTP cache API of the client port, for Bazel, scripts and other clients without gRPC.
 //!
 //! ```text
 //! GET, HEAD, PUT /[INSTANCE/]cas/HASH   a blob by its SHA-256           blobs ──► service::blobs
 //! GET, HEAD, PUT /[INSTANCE/]ac/HASH    the result of an action         results ► service::action_results
 //! GET, PUT, …    /kv/SPACE/KEY          the value of a key              values ──► service::values
 //! GET, PUT, …    /kv/SPACE/v8/…         the API of Turborepo            turborepo ► values
-//! GET, HEAD      /status, /             figures of the node, and help   pages
+//! GET, HEAD      /status, /             node statistics, and help       pages
 //! ```
 //!
-//! It has the same blobs and results as gRPC, the same rights, instance names and limits.
-//! Promises beside those of the services:
+//! This API serves the same blobs and results as gRPC, with the same permissions, instance names
+//! and limits. In addition to the guarantees of the services:
 //!
-//! - a blob or result is answered with its length, never in chunks of unknown number, unless the
-//!   client accepts it compressed;
-//! - 404 means that a blob is certainly absent, and 503 that nobody knows right now (for values
-//!   see `values`);
-//! - an upload is answered when it is durable, and with 200 also if it was there before;
+//! - a blob or result is sent with a `Content-Length`, never in chunked encoding, unless the client
+//!   accepts it compressed;
+//! - 404 means that a blob is certainly absent, and 503 that its presence cannot be determined
+//!   right now (for values see `values`);
+//! - the response to an upload is sent once it is durable, and is 200 even if the data was already
+//!   present;
 //! - the text of an error says what to do.
 //!
-//! `refusal` turns errors into HTTP statuses, and nothing else does.
+//! Only `error_status` converts errors to HTTP statuses.
 
 mod blobs;
 mod coding;
@@ -68,7 +69,7 @@ pub struct HttpCache {
     pub limits: Arc<Limits>,
     pub json: JsonMapping,
     pub usage: UsageSource,
-    /// Number of uploads that were answered and not kept.
+    /// Number of uploads that were acknowledged but not stored.
     pub unkept: Arc<AtomicU64>,
     /// `true` if blobs are compressed for clients that accept it.
     pub compresses: bool,
@@ -77,7 +78,7 @@ pub struct HttpCache {
 }
 
 impl HttpCache {
-    /// Answers a request.
+    /// Handles a request.
     pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let (mut head, body) = request.into_parts();
         let call = match self.limits.admit(&head.headers, &mut head.extensions) {
@@ -105,7 +106,8 @@ impl HttpCache {
         call.respond(response).await.map(Body::new)
     }
 
-    /// Rejects an upload for which the cluster has no space, if its client waits to be asked for it.
+    /// Rejects an upload for which the cluster has no space, if the client sent `Expect:
+    /// 100-continue` and is still waiting to send the body.
     async fn check_expectation(
         &self,
         caller: &Caller,
@@ -166,7 +168,7 @@ fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// The program of a client, as it names itself.
+/// Returns the name of the client's tool, taken from `User-Agent`.
 fn program(headers: &HeaderMap) -> String {
     let agent = headers.get(USER_AGENT);
     tool_name(
@@ -181,7 +183,7 @@ fn no_listener() -> Rejection {
     Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
-/// An answer from memory.
+/// Builds a response whose whole body is in memory.
 fn whole(
     status: StatusCode,
     content_type: &'static str,

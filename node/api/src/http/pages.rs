@@ -1,4 +1,5 @@
-//! Pages for people and balancers: how to use the cache, and figures of this node.
+//! The pages `/` and `/status`: usage instructions for people, and node statistics for load
+//! balancers.
 
 use std::sync::Arc;
 
@@ -25,14 +26,14 @@ pub struct Usage {
     pub blobs: u64,
     pub bytes: u64,
     pub uncompressed_bytes: u64,
-    /// Bytes that it may use.
+    /// Number of bytes that the store may use.
     pub capacity_bytes: u64,
 }
 
-/// Function that looks at the store of the node.
+/// Function that returns the current usage of the node's store.
 pub type UsageSource = Arc<dyn Fn() -> Usage + Send + Sync>;
 
-/// Figures of a node, by the names that bazel-remote gave them.
+/// Statistics of a node, with the same field names as bazel-remote uses.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Figures {
@@ -63,18 +64,19 @@ impl From<Usage> for Figures {
     }
 }
 
-/// `/status`: needs no credentials, and tells no secrets. Some clients ask for it before they
-/// use a cache.
+/// Serves `/status`, which needs no credentials and reveals no secrets. Some clients request it
+/// before they use a cache.
 pub(super) fn status(usage: Usage) -> Response<Body> {
     let json = serde_json::to_vec(&Figures::from(usage)).unwrap_or_default();
     whole(StatusCode::OK, "application/json", json)
 }
 
-/// `/`: says what this is, and what to paste into a client, with the address by which the page
-/// was asked for. A browser is sent on to the web pages.
+/// Serves `/`: a short description and client configurations that use the host name of the request.
+/// Browsers are redirected to the web pages.
 pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) -> Response<Body> {
     let accepted = head.headers.get(ACCEPT);
-    // Browsers put this first. Some HTTP libraries do too, but they never ask to upgrade.
+    // Browsers list `text/html` first. Some HTTP libraries do too, but they never send
+    // `Upgrade-Insecure-Requests`.
     let is_browser = accepted.is_some_and(|it| it.as_bytes().starts_with(b"text/html"))
         && head.headers.contains_key(UPGRADE_INSECURE_REQUESTS);
     if has_pages && is_browser {
@@ -83,7 +85,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) ->
     let host = head.headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.and_then(|host| host.parse::<Authority>().ok());
     let host = host.as_ref().or_else(|| head.uri.authority());
-    // Without the credentials that some clients leave in it.
+    // Strip the credentials that some clients leave in the host.
     let host = host.map_or("HOST", |host| {
         let host = host.as_str();
         host.rsplit_once('@').map_or(host, |(_, host)| host)

@@ -8,17 +8,17 @@ use weir_core::blob::ByteRange;
 
 use super::error_status::Rejection;
 
-/// The bytes that a response carries.
+/// The byte range that a response contains.
 pub(super) struct Selection {
     pub(super) range: ByteRange,
     pub(super) length: u64,
-    /// None for the whole.
+    /// The `Content-Range` header, or `None` if the whole content is sent.
     content_range: Option<ContentRange>,
 }
 
 impl Selection {
-    /// Reads `Range` and `If-Range`. A request for several ranges gets the whole, and so does a
-    /// malformed one.
+    /// Parses `Range` and `If-Range`. Selects the whole content if the request has several ranges
+    /// or a malformed one.
     pub(super) fn of(
         size: u64,
         tag: Option<&ETag>,

@@ -23,13 +23,14 @@ use super::{
     HttpCache, blobs::READ_ONLY, error_status::Rejection, program, upload_body::UploadBody, whole,
 };
 
-/// Largest result that is converted from or to JSON, which takes many times its size in memory.
+/// Maximum size of a result that is converted from or to JSON. The conversion takes many times that
+/// size in memory.
 const JSON_BYTES: u64 = 4 << 20;
 
 const JSON: &str = "application/json";
 
 impl HttpCache {
-    /// Answers GET and HEAD: what GetActionResult answers.
+    /// Handles GET and HEAD, the equivalent of GetActionResult.
     pub(super) async fn get_result(
         &self,
         caller: &Caller,
@@ -52,12 +53,12 @@ impl HttpCache {
             .insert(ResponsePermit::from(permit));
         let headers = response.headers_mut();
         headers.insert(VARY, ACCEPT.into());
-        // It may be replaced, or lose a blob.
+        // Forbid caching: the result may be replaced, or one of its blobs may be evicted.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         Ok(response)
     }
 
-    /// Answers PUT: does what UpdateActionResult does.
+    /// Handles PUT, the equivalent of UpdateActionResult.
     pub(super) async fn put_result(
         &self,
         caller: &Caller,
@@ -108,7 +109,7 @@ fn no_result(error: impl std::fmt::Display) -> Rejection {
     )
 }
 
-/// `true` if a header with media types has that of JSON.
+/// Returns `true` if the header `name` lists the JSON media type.
 fn names_json(headers: &HeaderMap, name: &HeaderName) -> bool {
     let values = headers.get_all(name).iter();
     let types = values.filter_map(|value| value.to_str().ok());
@@ -123,7 +124,7 @@ fn names_json(headers: &HeaderMap, name: &HeaderName) -> bool {
 pub struct JsonMapping(MessageDescriptor);
 
 impl JsonMapping {
-    /// Reads the descriptor of the message.
+    /// Loads the Protobuf descriptor of `ActionResult`.
     pub fn new() -> Result<Self, DescriptorError> {
         let pool = DescriptorPool::decode(weir_proto::DESCRIPTORS)?;
         let name = "build.bazel.remote.execution.v2.ActionResult";
@@ -133,7 +134,7 @@ impl JsonMapping {
         ))
     }
 
-    /// The Protobuf encoding of a result in JSON.
+    /// Converts an action result from JSON to Protobuf.
     fn read(&self, json: &[u8]) -> Result<Bytes, Rejection> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let message = DynamicMessage::deserialize(self.0.clone(), &mut reader);
@@ -141,7 +142,7 @@ impl JsonMapping {
         Ok(message.map_err(no_result)?.encode_to_vec().into())
     }
 
-    /// A result in JSON.
+    /// Converts an action result from Protobuf to JSON.
     fn write(&self, result: Bytes) -> Result<Vec<u8>, Rejection> {
         if result.len() as u64 > JSON_BYTES {
             return Err(Rejection::new(StatusCode::NOT_ACCEPTABLE, no_json()));

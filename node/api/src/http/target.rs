@@ -1,4 +1,4 @@
-//! Paths of HTTP requests: what they ask for, in which instance.
+//! Parses the path of an HTTP request into the requested resource and its instance.
 
 use std::borrow::Cow;
 
@@ -22,31 +22,31 @@ pub(super) enum Target<'a> {
     Value(String, KeyPath<'a>),
 }
 
-/// All that follows `/kv/SPACE/` in a path, decoded.
+/// The percent-decoded part of a path after `/kv/SPACE/`.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct KeyPath<'a> {
     pub(super) whole: Cow<'a, [u8]>,
-    /// Number of repeated slashes at its start.
+    /// Number of extra slashes at the start of `whole`.
     slashes: usize,
 }
 
 impl KeyPath<'_> {
-    /// The key. One that ends in a slash, or is empty, is a directory.
+    /// Returns the key. A key that is empty or ends in a slash denotes a directory.
     pub(super) fn key(&self) -> &[u8] {
         &self.whole[self.slashes..]
     }
 }
 
-/// A kind of cache entries.
+/// The kind of cache entry that a path refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EntryKind {
     Blobs,
     Results,
 }
 
-/// Reads the path of a request. Instance names and keys may be percent-encoded; whether the names
-/// are good is checked where a caller is made of them. Repeated slashes count as one, except inside
-/// a key: clients append their paths to a URL that may already end in a slash.
+/// Parses the path of a request. Instance names and keys may be percent-encoded; instance names are
+/// validated later, when the caller is created. Repeated slashes count as one, except inside a key,
+/// because clients append their paths to a URL that may already end in a slash.
 pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     let path = path.trim_start_matches('/');
     match path {
@@ -54,7 +54,8 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         "status" => return Ok(Target::Status),
         _ => {}
     }
-    // First: keys look like anything, those of ccache's layout `bazel` like action results.
+    // Check this prefix first, because keys can look like anything. In ccache's layout `bazel` they
+    // look like action results.
     if let Some(path) = path
         .strip_prefix(SPACES)
         .and_then(|it| it.strip_prefix('/'))
@@ -129,7 +130,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a key is made of, and however much of it a client encodes.
+        /// A key is parsed correctly whatever bytes it contains, and however many of them the
+        /// client percent-encodes.
         #[test]
         fn keys_are_read_as_they_were_meant(key: Vec<u8>, space in "[a-z%ü]{1,9}") {
             let encoded = percent_encode(&key, NON_ALPHANUMERIC);

@@ -6,8 +6,8 @@
 //! GET, HEAD, PUT v8/artifacts/HASH     a value of the team in the query, with its headers
 //! ```
 //!
-//! Teams keep equal hashes apart. They are no access boundary, since a client may name any team:
-//! access rules apply to the space.
+//! Teams separate artifacts with equal hashes. They are not an access boundary, since a client may
+//! name any team; access rules apply to the space.
 
 use axum::body::Body;
 use http::{
@@ -41,7 +41,7 @@ const STORED_HEADERS: [&str; 4] = [
     "x-artifact-dirty-hash",
 ];
 
-/// Longest value of a stored header. The signature, which is the longest, has 44 bytes.
+/// Maximum length of a stored header's value. The longest in practice, the signature, has 44 bytes.
 const HEADER_BYTES: usize = 1_024;
 
 /// Query parameters that name the team, in order of precedence. Signatures cover the first.
@@ -52,8 +52,9 @@ pub(super) fn is_api(key: &[u8]) -> bool {
     key.starts_with(b"v8/artifacts/")
 }
 
-/// The caller of a request. Turborepo does not use a cache without a token, so the token
-/// `anonymous` stands for none. Any other unknown token stays an error: it is probably mistyped.
+/// Returns the caller of a request. Turborepo does not use a cache without a token, so the token
+/// `anonymous` is treated as no credentials. Any other unknown token is still an error, as it is
+/// probably mistyped.
 pub(super) fn caller(
     connection: &Connection,
     instance: String,
@@ -61,7 +62,7 @@ pub(super) fn caller(
 ) -> Result<Caller, InstanceError> {
     let is_placeholder = matches!(connection.identity, Identity::Rejected(_))
         && headers.get(AUTHORIZATION).is_some_and(|it| it == "Bearer anonymous")
-        // Requests of web pages stay rejected.
+        // Requests sent by web pages are still rejected.
         && !headers.contains_key(ORIGIN);
     if !is_placeholder {
         return connection.caller(instance);
@@ -74,7 +75,7 @@ pub(super) fn caller(
 }
 
 impl HttpCache {
-    /// Answers a request whose key belongs to this API.
+    /// Handles a request whose key belongs to this API.
     pub(super) async fn respond_turborepo(
         &self,
         caller: &Caller,
@@ -101,7 +102,7 @@ impl HttpCache {
     }
 }
 
-/// An error in the form that Turborepo parses.
+/// Converts an error into the JSON response that Turborepo parses.
 pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
     let code = match refusal.status() {
         StatusCode::UNAUTHORIZED => "unauthorized",
@@ -116,8 +117,8 @@ pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
     refusal.into_response_with(JSON, body.to_string())
 }
 
-/// A response that needs no lookup. Only missing permission is an error: a node that is not ready
-/// yet is a cache that misses.
+/// Returns a constant response. Only a missing permission is an error: a node that is not ready yet
+/// behaves like an empty cache.
 fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejection> {
     match caller.check_pull().map_err(Rejection::from) {
         Err(rejection) if !rejection.is_of_cluster() => Err(rejection),

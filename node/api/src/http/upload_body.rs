@@ -15,14 +15,14 @@ use weir_server::listen::{
 
 use super::error_status::Rejection;
 
-/// Bytes of a rejected upload that are read and discarded.
+/// Maximum number of bytes of a rejected upload that are read and discarded.
 const REJECTED_BYTES: u64 = 64 << 20;
 
-/// The body of a request. Reading it is what asks a client for it (`Expect: 100-continue`), so
-/// whatever may reject the request comes first.
+/// The body of a request. With `Expect: 100-continue`, the first read makes the client send the
+/// body, so all checks that may reject the request must come first.
 pub(super) struct UploadBody {
     inner: RequestBody<Body>,
-    /// Its length, unless it comes in pieces of unknown number.
+    /// Length of the body, or `None` if the client did not announce it.
     length: Option<u64>,
 }
 
@@ -34,18 +34,19 @@ impl UploadBody {
         }
     }
 
-    /// The length, if the client has told it beforehand.
+    /// Returns the length of the body, if the client announced it.
     pub(super) fn length(&self) -> Option<u64> {
         self.length
     }
 
-    /// The next bytes; none at the end. An interrupted upload ends with an error.
+    /// Returns the next bytes, or `None` at the end of the body. An interrupted upload ends with an
+    /// error.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Rejection> {
         Ok(self.inner.next().await?)
     }
 
-    /// All bytes, each of which counts `weight` times in the memory budget until the response; none
-    /// if they are more than `limit`.
+    /// Reads the whole body, or returns `None` if it exceeds `limit` bytes. Each byte counts
+    /// `weight` times against the memory budget until the response is sent.
     pub(super) async fn read(
         &mut self,
         limit: u64,
@@ -67,9 +68,9 @@ impl UploadBody {
         Ok(Some(backlog.into_bytes().await?))
     }
 
-    /// The part of the body that is discarded before the response, if it was not read. Many HTTP
-    /// clients read no response before they have sent everything. Of a rejected upload it is only the
-    /// first part: some would send for hours.
+    /// Returns how much of the unread body to discard before responding. Many HTTP clients do not
+    /// read the response until they have sent everything. Only the start of a rejected upload is
+    /// discarded, because some clients would keep sending for hours.
     pub(super) fn finish(self, is_accepted: bool) -> DiscardBytes {
         let length = self.length.filter(|_| is_accepted);
         DiscardBytes(length.unwrap_or(REJECTED_BYTES))

@@ -1,10 +1,10 @@
-//! Key-value cache over HTTP: `/kv/SPACE/KEY`, for ccache, sccache, Gradle and others whose keys
-//! are no hashes of their files.
+//! Key-value cache over HTTP: `/kv/SPACE/KEY`, for ccache, sccache, Gradle and other tools whose
+//! keys are not hashes of the content.
 //!
-//! These clients may miss at any time, and go on without a server that fails: Gradle for a whole
-//! build, after one answer. So where the cluster is at fault, a read is a miss (404), and an upload
-//! is answered and not kept (202). Nx fails its build on 202, so it gets 200; the header
-//! `weir-not-stored` marks both.
+//! These clients tolerate misses, but stop using a server that fails; after one error, Gradle does
+//! so for the whole build. So if the cluster is at fault, a read returns a miss (404), and an
+//! upload is acknowledged but not stored (202). Nx fails its build on 202, so it gets 200. In both
+//! cases the response has the header `weir-not-stored`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -39,19 +39,19 @@ use super::{
 /// Response header of an upload that is reported as a success and was not stored.
 const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
 
-/// Longest `Content-Encoding` of a value.
+/// Maximum length of a value's `Content-Encoding` header.
 const CODING_BYTES: usize = 128;
 
-/// Start of the keys of Nx.
+/// Prefix of the keys that Nx uses.
 const NX_KEYS: &[u8] = b"v1/cache/";
 
-/// The value that a request is about.
+/// The key-value entry that a request refers to.
 pub(super) struct Entry {
-    /// None for a directory.
+    /// Key of the value, or `None` if the path is a directory.
     pub(super) key: Option<ValueKey>,
     /// Request headers that an upload stores with the value.
     pub(super) headers: Vec<StoredHeader>,
-    /// Status of an upload that the cluster cannot take.
+    /// Status to respond with if the cluster cannot store an upload.
     not_stored: StatusCode,
 }
 
@@ -61,7 +61,7 @@ impl Entry {
         let is_folder = name.is_empty() || name.ends_with(b"/");
         let key = (!is_folder).then(|| match name == &*path.whole {
             true => ValueKey::new(name),
-            // Earlier releases stored it with the repeated slashes.
+            // Earlier releases stored the key with its repeated slashes.
             false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
         });
         Self {
@@ -76,7 +76,7 @@ impl Entry {
 }
 
 impl HttpCache {
-    /// Answers a request for the value of a key, or for a directory of keys.
+    /// Handles a request for the value of a key, or for a directory of keys.
     pub(super) async fn respond_value(
         &self,
         caller: &Caller,
@@ -157,7 +157,8 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
-        // Until it is stored: a failure of the cluster is acknowledged too.
+        // Record the upload as dropped until it is stored, because it is acknowledged even if the
+        // cluster fails.
         caller.note(Cache::Values, Outcome::Dropped, String::new);
         if headers.contains_key(CONTENT_RANGE) {
             let text = "a value is not stored in parts; send all of it, without Content-Range";
@@ -189,7 +190,8 @@ impl HttpCache {
         }
     }
 
-    /// An upload that the cluster could not take is no error for its client.
+    /// Acknowledges an upload that failed through a fault of the cluster. Errors that the client
+    /// caused are passed on.
     fn skip(&self, refusal: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
         if !refusal.is_of_cluster() {
             return Err(refusal);
@@ -204,7 +206,8 @@ impl HttpCache {
     }
 }
 
-/// The `Content-Encoding` of an upload. Its bytes are stored as they are, so readers need it.
+/// Returns the `Content-Encoding` of an upload. The body is stored without decoding, so readers
+/// need this header.
 fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection> {
     let codings = headers
         .get_all(CONTENT_ENCODING)
@@ -242,7 +245,8 @@ fn check_push(caller: &Caller) -> Result<(), Rejection> {
     checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))
 }
 
-/// Folders are a matter of WebDAV clients: each is there, and none is listed.
+/// Handles a request for a directory. Only WebDAV clients use directories: every directory exists,
+/// and none can be listed.
 fn respond_directory(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
     match head.method.as_str() {
         "PROPFIND" => {
@@ -264,7 +268,8 @@ fn make_directory(caller: &Caller) -> Result<Response<Body>, Rejection> {
     Ok(whole(StatusCode::CREATED, "text/plain", ""))
 }
 
-/// The headers of a value. Nobody may keep it: the next answer may be another one.
+/// Builds the response headers of a value. They forbid caching, because the value can be replaced
+/// at any time.
 fn describe(found: &FoundValue) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
@@ -285,8 +290,8 @@ fn describe(found: &FoundValue) -> Response<Body> {
     response
 }
 
-/// The validator with which a client resumes a download: `Last-Modified` does not tell two writes
-/// of one second apart.
+/// Returns the ETag with which a client resumes a download. `Last-Modified` cannot distinguish two
+/// writes in the same second.
 fn etag(found: &FoundValue) -> Option<ETag> {
     tag(found.fingerprint()?, "").ok()
 }

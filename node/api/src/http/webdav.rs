@@ -1,5 +1,5 @@
-//! WebDAV answers (RFC 4918), as far as clients need them that only keep files: sccache, and others
-//! that use OpenDAL.
+//! The subset of WebDAV responses (RFC 4918) needed by clients that only store files, such as
+//! sccache and other users of OpenDAL.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::whole;
 
-/// Characters that are no plain text in XML. Paths come encoded.
+/// Characters that must be encoded in XML text. Paths are already percent-encoded.
 const XML: &AsciiSet = &CONTROLS.add(b'&').add(b'<').add(b'>').add(b'"').add(b'\'');
 
 /// Kind of the resource at a path.
@@ -18,11 +18,12 @@ pub(super) enum Resource {
     File { size: u64, written_at: SystemTime },
 }
 
-/// The answer to PROPFIND with the properties of one resource, whatever it asks for.
+/// Builds the response to PROPFIND. It lists the same properties of one resource, whichever were
+/// requested.
 pub(super) fn describe(path: &str, resource: &Resource) -> Response<Body> {
     let path = utf8_percent_encode(path, XML);
     let (kind, length, written_at) = match resource {
-        // It was always there.
+        // Directories are implicit, so they have no real modification time.
         Resource::Folder => ("<D:collection/>", String::new(), SystemTime::UNIX_EPOCH),
         Resource::File { size, written_at } => {
             let length = format!("<D:getcontentlength>{size}</D:getcontentlength>");

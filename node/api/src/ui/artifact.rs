@@ -19,7 +19,7 @@ use super::{
 };
 use crate::browse::{Instance, catalog::ArtifactRef};
 
-/// Longest wait for the nodes to say when an artifact was last used, which rules depend on.
+/// Timeout for querying the nodes for an artifact's last use, which retention rules depend on.
 const RULES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
@@ -97,7 +97,8 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     Ok(Page::new(&element, content))
 }
 
-/// The refs under both of its keys. A later artifact may have taken over the weak one.
+/// Returns the refs of an artifact under its strong and weak keys. The weak key may point to a
+/// later artifact by now, and is then omitted.
 fn refs_of(
     instance: &Instance,
     element: &str,

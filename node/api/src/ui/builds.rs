@@ -1,4 +1,4 @@
-//! Recent builds, and what one of them looked up and pushed.
+//! The page of recent builds, and the page that shows what one build looked up and pushed.
 
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
@@ -25,13 +25,13 @@ const CLASSES: [(Class, &str); 4] = [
 /// The number of builds on the home page.
 const RECENT_BUILDS: usize = 5;
 
-/// Builds whose entries are fetched at once.
+/// Maximum number of builds whose entries are fetched concurrently.
 const CONCURRENT_RECOUNTS: usize = 4;
 
 pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
     let mut builds = visit.browser().builds(visit.viewer).await;
     if builds.found.is_empty() && visit.viewer.is_guest() {
-        // Asks for a login if the viewer may see nothing.
+        // Fails with the login page if the viewer may not see any instance.
         visit.instance().await?;
     }
     let wanted = visit.query.q.trim();
@@ -62,7 +62,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
     Ok(Page::new("Builds", content))
 }
 
-/// The newest builds that the viewer may see, for the home page.
+/// Renders the newest builds that the viewer may see, for the home page.
 pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
     let mut builds = visit.browser().builds(visit.viewer).await;
     if let Some(instance) = &visit.query.instance {
@@ -105,7 +105,8 @@ fn client(build: &Build) -> BuildClient {
     build.client.clone().unwrap_or_default()
 }
 
-/// BuildStream calls by the name of its helper, or by none.
+/// Returns the tool name to display for a build. BuildStream's requests carry the name of its
+/// helper program or no name, so it is recognised by its projects and sources.
 fn tool(build: &Build) -> String {
     match &build.projects[..] {
         [] if build.sources == 0 => build.tool.clone(),
@@ -220,7 +221,8 @@ fn rejections(build: &Build) -> Markup {
     }
 }
 
-/// What was looked up or pushed, linked to the artifact or else to its element, or to the result.
+/// Renders the name of a lookup or push. A ref links to its artifact if that exists and otherwise
+/// to its element; an action links to its result.
 fn name(instance: &Instance, entry: &BuildEntry) -> Result<Markup, Failure> {
     Ok(match (entry.cache(), ArtifactName::of_uri(&entry.name)) {
         (Cache::Refs, Some(name)) if instance.artifact_ref(&name.to_string())?.is_some() => {

@@ -18,7 +18,7 @@ use crate::browse::{
     catalog::{Artifacts, Listed, MAX_ELEMENT_REFS, Selector},
 };
 
-/// Refs that are read for one row of a list of elements.
+/// Maximum number of refs that are read for one row of the list of elements.
 const SUMMARY_REFS: usize = 600;
 
 pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
@@ -48,7 +48,7 @@ pub(super) async fn projects(visit: &Visit<'_>, instance: &Instance) -> Result<P
     Ok(Page::new("Projects", content))
 }
 
-/// The elements of one project, or of all, that match the search.
+/// Renders the elements that match the search, in one project or in all.
 pub(super) async fn elements(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let (project, search) = (&visit.query.name, visit.query.q.trim());
     let mut selector = Selector::parse(search);
@@ -138,7 +138,7 @@ fn search_form(visit: &Visit<'_>, instance: &Instance, project: &str) -> Markup 
     }
 }
 
-/// The artifacts of an element, newest first.
+/// Renders the artifacts of an element, newest first.
 pub(super) async fn artifacts(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
     let element = &visit.query.name;
     let start = format!("{element}/");

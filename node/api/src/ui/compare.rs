@@ -1,4 +1,5 @@
-//! Why an element was built again, and which elements are not reproducible.
+//! Pages that explain why an element was rebuilt, and that list the elements that are not
+//! reproducible.
 
 use maud::{Markup, html};
 use weir_core::Digest;
@@ -19,7 +20,7 @@ use super::{
 };
 use crate::browse::Instance;
 
-/// Most causes of each kind that the page shows.
+/// Maximum number of causes of each kind that the page shows.
 const SHOWN_CAUSES: usize = 20;
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
@@ -78,7 +79,8 @@ async fn closest_earlier(
     Ok(name.clone())
 }
 
-/// An artifact that was replaced has no ref any more, and is named by its digest too.
+/// Reads an artifact by name, or by digest if one is given. A replaced artifact no longer has a
+/// ref, so it needs the digest.
 async fn read(instance: &Instance, name: &str, digest: &str) -> Result<Artifact, Failure> {
     if name.is_empty() {
         return Err(Failure::invalid("choose an old and a new artifact"));
@@ -167,7 +169,8 @@ fn files(visit: &Visit<'_>, changes: Result<Vec<FileChange>, inspect::Error>) ->
     }
 }
 
-/// The start of the names of the artifacts in a project or element; empty for all.
+/// Returns the name prefix of the artifacts in a project or element. An empty name gives the empty
+/// prefix, which matches all artifacts.
 fn prefix(name: &str) -> String {
     if name.is_empty() {
         String::new()
@@ -176,7 +179,8 @@ fn prefix(name: &str) -> String {
     }
 }
 
-/// A warning if something in this project or element was built twice with different files.
+/// Renders a warning if an artifact of this project or element was built twice with different
+/// files.
 pub(super) async fn rebuild_warning(instance: &Instance, name: &str) -> Markup {
     let count = instance.rebuilds(&prefix(name)).await.found.len();
     html! {

@@ -1,4 +1,4 @@
-//! The configuration of each build tool, for the address by which the viewer came.
+//! The Connect page: the configuration of each build tool, for the address that the viewer used.
 
 use axum::{body::Body, response::Response};
 use clap::ValueEnum;
@@ -18,7 +18,8 @@ use crate::client_config::{
     tools::Tool,
 };
 
-/// Needs no permission: it has no secrets, and helps those who have no token yet.
+/// Renders the Connect page. It needs no permission, because it contains no secrets and helps users
+/// who have no token yet.
 pub(super) fn page(visit: &Visit<'_>) -> Result<Page, Failure> {
     let query = &visit.query;
     let tool = match &*query.tool {
@@ -113,7 +114,7 @@ fn client(visit: &Visit<'_>, tool: Tool) -> Result<Client, Failure> {
     Ok(client)
 }
 
-/// The address in the browser, which may be that of a load balancer.
+/// Returns the URL that the browser used, which may be that of a load balancer.
 fn visited_url(visit: &Visit<'_>) -> Option<String> {
     let authority = session::authority(visit.head)?;
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.:[]".contains(letter);

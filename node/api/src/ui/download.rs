@@ -1,7 +1,7 @@
 //! Downloads of a file, a log, or a directory as a tar.
 //!
-//! Clients wrote their bytes and their names. So each is an attachment of no particular type, in a
-//! sandbox, and nothing in it can run with the origin of the pages.
+//! Their content and names come from clients and are untrusted. So each download is a sandboxed
+//! attachment with a generic content type, and nothing in it can run in the origin of the pages.
 
 use std::sync::Arc;
 
@@ -94,7 +94,8 @@ async fn of_blob(source: &dyn Source, blob: Digest, name: String) -> Result<Down
     })
 }
 
-/// `ELEMENT-KEY` or `action-HASH`, abbreviated.
+/// Returns the base of a download's file name: `ELEMENT-KEY` or `action-HASH`, with the key or hash
+/// abbreviated.
 fn stem(visit: &Visit<'_>) -> String {
     let query = &visit.query;
     let (name, key) = match query.action.is_empty() {

@@ -1,4 +1,4 @@
-//! Errors of pages.
+//! Errors of the web pages, and how they are rendered.
 
 use std::fmt::Display;
 
@@ -80,7 +80,8 @@ impl From<Overloaded> for Failure {
     }
 }
 
-/// Never 401, with which a browser would show its own dialog instead of the form.
+/// A denied request gets 403 and never 401, on which a browser would show its own login dialog
+/// instead of the form.
 impl From<weir_service::Error> for Failure {
     fn from(error: weir_service::Error) -> Self {
         match error {

@@ -1,4 +1,4 @@
-//! Directories of artifacts and of action results.
+//! Pages that list the directories of artifacts and action results.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,16 +15,17 @@ use super::{
 };
 use crate::browse::Instance;
 
-/// Longest wait for the sizes of directories. They are still counted afterwards.
+/// Time that a page waits for the sizes of directories. The computation continues in the background
+/// afterwards.
 const SIZES_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A tree that a request names.
+/// The directory tree that a request refers to.
 pub(super) struct Tree {
     pub(super) source: Arc<dyn Source>,
     pub(super) root: Digest,
-    /// Has the parameters that name it.
+    /// Link with the query parameters that identify this tree.
     link: Link,
-    /// What the source holds.
+    /// Bytes of memory that `source` holds.
     pub(super) memory_bytes: u64,
 }
 
@@ -38,7 +39,8 @@ impl Tree {
         }
     }
 
-    /// The outputs of `action`, or else the `part` of the artifact `name`.
+    /// Returns the outputs of the query's `action` if it has one, and otherwise the `part` of the
+    /// artifact `name`.
     pub(super) async fn of(visit: &Visit<'_>, instance: &Instance) -> Result<Self, Failure> {
         let query = &visit.query;
         if query.action.is_empty() {
@@ -97,7 +99,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     ))
 }
 
-/// The start of a tree's root directory.
+/// Renders the first entries of a tree's root directory.
 pub(super) async fn preview(instance: &Instance, tree: &Tree) -> Markup {
     let entries = match read_directory(&*tree.source, tree.root).await {
         Ok(entries) => directories_first(entries),
@@ -111,7 +113,7 @@ pub(super) async fn preview(instance: &Instance, tree: &Tree) -> Markup {
     }
 }
 
-/// Some entries of a directory, with their sizes and that of the directory.
+/// Renders the given entries of a directory, with their sizes and the size of the directory.
 pub(super) async fn listing(
     instance: &Instance,
     tree: &Tree,

@@ -20,7 +20,8 @@ use crate::browse::Instance;
 
 const MAX_ENTRIES: usize = 20;
 
-/// The first page after a start has to index the history. It does not wait longer than this.
+/// Timeout for reading the history. The first page view after a node starts has to index the
+/// history first.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey) -> Markup {
@@ -44,7 +45,7 @@ pub(super) async fn section(visit: &Visit<'_>, instance: &Instance, key: &RefKey
     }
 }
 
-/// Only administrators see addresses and reasons, as in `weir history`.
+/// Renders one history entry. Only administrators see addresses and reasons, as in `weir history`.
 fn row(entry: &Entry, is_admin: bool) -> Markup {
     let address = &entry.author.address;
     html! {

@@ -1,4 +1,4 @@
-//! What surrounds every page, including those of the operators' dashboard.
+//! The layout shared by all pages, including the operators' dashboard.
 
 use axum::{
     body::Body,
@@ -18,7 +18,7 @@ const STYLE: &str = include_str!("style.css");
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; \
                       base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
-/// The sections, each with its first page and its other pages.
+/// Sections of the navigation bar, each with its title, its first page and its other pages.
 const SECTIONS: [(&str, &str, &[&str]); 5] = [
     (
         "Artifacts",
@@ -36,14 +36,15 @@ const SECTIONS: [(&str, &str, &[&str]); 5] = [
 pub struct Page {
     title: String,
     content: Markup,
-    /// Time after which it loads again.
+    /// Interval at which the browser reloads the page, if any.
     pub refresh_seconds: Option<u32>,
 }
 
-/// Where a page is, and who looks at it.
+/// Context needed to render the layout around a page: its location and its viewer.
 pub struct Frame<'a> {
     pub viewer: &'a Connection,
-    /// The name of the page below `/ui/`. It is none for the admin port's dashboard, which is one level up.
+    /// Name of the page below `/ui/`, or `None` for the admin port's dashboard, which is one level
+    /// up.
     pub page: Option<&'a str>,
     pub instance: Option<&'a str>,
     pub has_session: bool,
@@ -143,7 +144,7 @@ pub fn response(html: Bytes) -> Response {
     (headers, Body::from(html)).into_response()
 }
 
-/// A card with one figure.
+/// Renders a card that shows one statistic.
 pub fn figure(title: &str, value: &str, below: &Markup) -> Markup {
     html! { article { h3 { (title) } p.figure { (value) } (below) } }
 }

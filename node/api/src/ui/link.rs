@@ -7,7 +7,7 @@ use url::form_urlencoded;
 
 use crate::browse::Instance;
 
-/// A page with parameters. Only the parameters may come from users.
+/// A relative link to a page, with query parameters. Only the parameters may contain user input.
 #[derive(Clone)]
 pub struct Link {
     page: String,
@@ -23,7 +23,7 @@ impl Link {
         Self::to(page).with("instance", instance.name())
     }
 
-    /// A link to the project, element, artifact or release with this name.
+    /// Creates a link to the project, element, artifact or release with this name.
     pub(super) fn named(instance: &Instance, page: &str, name: &str) -> Self {
         Self::within(instance, page).with("name", name)
     }
@@ -44,7 +44,7 @@ impl Link {
         self
     }
 
-    /// The same parameters for another page.
+    /// Returns a link to another page with the same parameters.
     pub(super) fn on(self, page: &str) -> Self {
         let page = page.to_owned();
         Self { page, ..self }

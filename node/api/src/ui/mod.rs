@@ -53,10 +53,11 @@ use crate::{
     http::UsageSource,
 };
 
-/// Pages that are rendered at once on one kind of port. Others wait.
+/// Maximum number of pages that are rendered concurrently on one kind of port. Further requests
+/// wait.
 const MAX_CONCURRENT_PAGES: usize = 4;
 
-/// Longest time until a response begins, including that wait.
+/// Timeout until a response begins, including the wait for a rendering permit.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Dependencies of the pages.
@@ -82,10 +83,10 @@ struct Ui {
 #[serde(default)]
 struct Query {
     instance: Option<String>,
-    /// Of a project, element, artifact or release.
+    /// Name of a project, element, artifact or release.
     name: String,
     q: String,
-    /// Where a list goes on: behind a name, or at a page from 0.
+    /// Position in a list: either the name after which it continues, or a zero-based page number.
     after: String,
     page: usize,
     action: String,
@@ -106,7 +107,7 @@ struct Query {
     push: bool,
 }
 
-/// One request.
+/// Context of one page request.
 struct Visit<'a> {
     ui: &'a Ui,
     head: &'a Parts,
@@ -114,7 +115,8 @@ struct Visit<'a> {
     query: Query,
 }
 
-/// The routes for one kind of port, whose responses take memory from `limits`.
+/// Creates the routes of the pages for one kind of port. Responses are charged to the memory budget
+/// in `limits`.
 pub fn routes(parts: UiParts, limits: &Arc<Limits>) -> Router {
     let ui = Arc::new(Ui {
         parts,
@@ -146,7 +148,7 @@ impl Ui {
             Err(error) => return Failure::unavailable(error).render(&visit),
         };
         let slow = || Failure::unavailable("this took too long; try again");
-        // Boxed: it has the state of every page.
+        // Boxed because this future contains the state of every page's handler.
         let served = timeout(DEADLINE, Box::pin(visit.serve(body))).await;
         let response = served.unwrap_or_else(|_| Err(slow()));
         let response = response.unwrap_or_else(|failure| failure.render(&visit));
@@ -178,14 +180,14 @@ impl Visit<'_> {
         let page = match self.page() {
             "login" => session::login_page(self),
             "connect" => connect::page(self)?,
-            // The dashboard leaves only those viewers to these routes who have to log in.
+            // The dashboard passes a request on to these routes only if the viewer has to log in.
             "dashboard" | "search" => {
                 let checked = self.viewer.check_operator(Permission::Pull);
                 checked.map_err(weir_service::Error::from)?;
                 session::login_page(self)
             }
             "builds" => builds::list(self).await?,
-            // Such a viewer may pull only where there are no refs, as with Bazel.
+            // This viewer may pull only from instances without refs, such as those that Bazel uses.
             "" if self.query.instance.is_none()
                 && !self.viewer.is_guest()
                 && self.instance().await.is_err() =>
@@ -227,12 +229,13 @@ impl Visit<'_> {
         &self.ui.parts.browser
     }
 
-    /// The name of the requested page; empty for the first.
+    /// Returns the name of the requested page, which is empty for the home page.
     fn page(&self) -> &str {
         self.head.uri.path().rsplit('/').next().unwrap_or_default()
     }
 
-    /// The instance that the request names, or else the first one with refs that the viewer may see.
+    /// Returns the instance named in the request, or else the first instance with refs that the
+    /// viewer may see.
     async fn instance(&self) -> Result<Instance, Failure> {
         let name = match &self.query.instance {
             Some(name) => name.clone(),
@@ -244,7 +247,7 @@ impl Visit<'_> {
         Ok(self.browser().instance(self.viewer, &name)?)
     }
 
-    /// A link to this page with the same parameters.
+    /// Returns a link to the current page with the same parameters.
     fn here(&self) -> Link {
         Link::parse(self.page(), self.head.uri.query().unwrap_or_default())
     }

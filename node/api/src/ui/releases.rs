@@ -1,5 +1,5 @@
-//! Releases: named pins. Their owners and notes are left to `weir ref pins`, which shows a client
-//! only its own.
+//! Pages for releases, which are named pins. They omit owners and notes: `weir ref pins` lists
+//! those, and shows a client only its own.
 
 use std::{cmp::Reverse, collections::HashMap};
 

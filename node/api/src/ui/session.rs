@@ -1,4 +1,4 @@
-//! Who looks at a page, and the login.
+//! Identifies the viewer of a page, and handles login and logout.
 //!
 //! The cookie holds the token itself. So any node accepts it, and a revoked or expired token ends
 //! the session. Only the read-only pages below `/ui/` accept it, so it authorises no change.
@@ -32,7 +32,8 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'
 const MAX_COOKIE_BYTES: usize = 4_000;
 const MAX_FORM_BYTES: usize = 32 << 10;
 
-/// The connection of a request, with the identity of its cookie unless it has other credentials.
+/// Returns the connection of a request. Its identity comes from the login cookie unless the request
+/// has other credentials.
 pub fn viewer(head: &Parts) -> Option<Connection> {
     let mut viewer = head.extensions.get::<Connection>()?.clone();
     distrust_foreign_name(&mut viewer, &head.headers);
@@ -42,8 +43,9 @@ pub fn viewer(head: &Parts) -> Option<Connection> {
     Some(viewer)
 }
 
-/// Takes the rights of this machine from a request to the admin port under another name. Any page
-/// in an operator's browser can have its own name lead here (DNS rebinding).
+/// Removes the privileges of local connections from an admin port request whose `Host` is neither
+/// `localhost` nor an IP address. Any page in an operator's browser can make its own host name
+/// resolve to this machine (DNS rebinding).
 pub fn distrust_foreign_name(connection: &mut Connection, headers: &HeaderMap) {
     let is_foreign = headers.contains_key(HOST)
         && headers.typed_get::<Host>().is_none_or(|host| {
@@ -63,7 +65,7 @@ pub fn token(head: &Parts) -> Option<String> {
     Some(percent_decode_str(token).decode_utf8_lossy().into_owned())
 }
 
-/// The host and port by which the browser reached this node.
+/// Returns the host and port that the browser used to reach this node.
 pub(super) fn authority(head: &Parts) -> Option<Authority> {
     let host = head
         .headers
@@ -76,7 +78,7 @@ pub(super) fn login_page(visit: &Visit<'_>) -> Page {
     Page::new("Log in", html! { h1 { "Log in" } (login_form(visit)) })
 }
 
-/// After the login, the browser returns to the page that has this form.
+/// Renders the login form. After the login, the browser returns to the page that showed the form.
 pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
     let returns = visit.head.method == Method::GET && !matches!(visit.page(), "login" | "download");
     html! {
@@ -136,7 +138,8 @@ pub(super) fn log_out(visit: &Visit<'_>) -> Result<Response, Failure> {
     Ok(set_cookie(visit, "", 0, &Link::to("")))
 }
 
-/// Without a path, the cookie is for the directory of the pages, wherever a proxy puts that.
+/// Sets the login cookie and redirects to `next`. The cookie has no path, so it applies to the
+/// directory of the pages, whatever prefix a proxy adds.
 fn set_cookie(visit: &Visit<'_>, value: &str, seconds: u32, next: &Link) -> Response {
     let secure = if visit.viewer.is_https() {
         "; Secure"

@@ -1,4 +1,4 @@
-//! Who uses the space.
+//! The Space page, which shows what uses the cache's storage.
 
 use std::cmp::Reverse;
 
@@ -17,7 +17,7 @@ use crate::browse::{
     space::{Dimension, GROWTH_SECONDS, Space, Usage},
 };
 
-/// Seconds after which a page that waits for its first count loads again.
+/// Reload interval of a page that is waiting for its first statistics.
 pub(super) const WAITING_SECONDS: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]

@@ -1,4 +1,4 @@
-//! Small parts that many pages have.
+//! Small components shared by many pages.
 
 use std::borrow::Cow;
 
@@ -15,10 +15,12 @@ use crate::browse::{Instance, recount::Latest};
 
 pub(super) const PAGE_ROWS: usize = 50;
 
-/// Instances that are offered as links. Others are reached by typing their name.
+/// Maximum number of instances that are shown as links. The others are reached by typing their
+/// name.
 const SHOWN_INSTANCES: usize = 30;
 
-/// A user's text, without characters that would hide or reorder it. Templates escape the rest.
+/// Returns user-supplied text without characters that would hide or reorder it. The templates
+/// escape HTML.
 pub(super) fn text(text: &str) -> Cow<'_, str> {
     printable(text)
 }
@@ -32,7 +34,7 @@ pub(super) fn time(unix_second: u64) -> Markup {
     html! { time datetime=(exact) { (exact.replace('T', " ").replace('Z', " UTC")) } }
 }
 
-/// `12,345`
+/// Formats a number with thousands separators, such as `12,345`.
 pub(super) fn number(count: u64) -> String {
     let mut digits = count.to_string();
     for end in (1..digits.len()).rev().skip(2).step_by(3) {
@@ -41,7 +43,7 @@ pub(super) fn number(count: u64) -> String {
     digits
 }
 
-/// A key as `bst show` abbreviates it.
+/// Renders a cache key, abbreviated as in `bst show`.
 pub(super) fn short_key(key: &str) -> Markup {
     html! { code { (text(key.get(..8).unwrap_or(key))) } }
 }
@@ -54,7 +56,7 @@ pub(super) fn outcome(succeeded: bool) -> Markup {
     html! { @if succeeded { span.tag.good { "succeeded" } } @else { span.tag.bad { "failed" } } }
 }
 
-/// The name of an artifact, linked to its page.
+/// Renders the name of an artifact as a link to its page.
 pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Markup {
     html! {
         a href=(Link::named(instance, "artifact", &name.to_string())) {
@@ -63,7 +65,8 @@ pub(super) fn artifact(instance: &Instance, name: ArtifactName<'_>) -> Markup {
     }
 }
 
-/// Links to the instance, and to the project and element that a name starts with.
+/// Renders breadcrumb links to the instance, and to the project and element that `name` starts
+/// with.
 pub(super) fn trail(instance: &Instance, name: &str) -> Markup {
     let ends = name.match_indices('/').map(|(end, _)| end);
     html! {
@@ -77,7 +80,7 @@ pub(super) fn trail(instance: &Instance, name: &str) -> Markup {
     }
 }
 
-/// Links to this page in the other instances, if the viewer may see any.
+/// Renders links to the current page in other instances, if the viewer may see any.
 pub(super) async fn instances(visit: &Visit<'_>, current: &Instance) -> Result<Markup, Failure> {
     let names = visit.browser().instances(visit.viewer).await?;
     Ok(html! {
@@ -97,7 +100,7 @@ pub(super) fn tab(link: Link, title: &str, is_current: bool) -> Markup {
     html! { a href=(link) aria-current=[is_current.then_some("page")] { (text(title)) } }
 }
 
-/// The rows of the requested page, and links to its neighbours.
+/// Returns the rows of the requested page, and links to the previous and next pages.
 pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Markup) {
     let last = rows.len().saturating_sub(1) / PAGE_ROWS;
     let page = visit.query.page.min(last);
@@ -114,7 +117,8 @@ pub(super) fn paged<'a, T>(visit: &Visit<'_>, rows: &'a [T]) -> (&'a [T], Markup
     (&rows[start..end], links)
 }
 
-/// Links for a list of unknown length, which goes on behind a name.
+/// Renders the pagination links of a list of unknown length, whose next page starts after the name
+/// `next`.
 pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
     html! {
         p.tabs.pager {
@@ -124,7 +128,7 @@ pub(super) fn continued(visit: &Visit<'_>, next: Option<&str>) -> Markup {
     }
 }
 
-/// An error that spoils one section, and not the page.
+/// Renders an error that affects only one section of a page.
 pub(super) fn problem(error: &inspect::Error) -> Markup {
     html! { p.problem { (text(&error.to_string())) } }
 }
@@ -139,7 +143,7 @@ pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, downloa
     html! {
         .heading { h2 { (title) } a href=(download) { "Download " (title.to_lowercase()) } }
         @if let Some(part) = part { p.note { "Only its " (part) " is shown." } }
-        // Reversed, so that it opens scrolled to its end.
+        // The layout is reversed, so that the log opens scrolled to its end.
         .log tabindex="0" role="region" aria-label=(title) { pre { (content) } }
     }
 }
@@ -152,7 +156,7 @@ pub(super) fn silent_nodes(names: &[String]) -> Markup {
     }
 }
 
-/// How current the result of a count is.
+/// Renders when the statistics were last computed, and the progress or error of the latest scan.
 pub(super) fn count_status<T>(latest: &Latest<T>) -> Markup {
     html! {
         @if let Some(error) = &latest.error { p.problem { "The last count failed: " (error) } }

@@ -1,5 +1,5 @@
-//! Who uses the space: the bytes that the refs of each project, element, part, identity and pin
-//! need, and how many of them nothing else needs.
+//! Space usage: the bytes that the refs of each project, element, part, identity and pin need, and
+//! how many of these bytes nothing else needs.
 //!
 //! Sizes are those of one uncompressed copy. A blob that is stored as chunks counts as its chunks,
 //! which other blobs may share. Action results and values have no refs, and are not counted.
@@ -29,20 +29,20 @@ use super::{
 
 const PAGE_REFS: usize = 500;
 
-/// Bytes of chunked blobs whose lists are in memory together.
+/// Maximum total size of the chunked blobs whose chunk lists are loaded in one batch.
 const LISTED_BYTES: u64 = 16 << 30;
 
 pub(crate) struct Space {
-    /// Largest first.
+    /// Usage of each group of refs, largest first.
     rows: Vec<Usage>,
     /// `false` if the sizes are estimated from a sample.
     pub(crate) is_exact: bool,
-    /// Refs whose manifests could not be read, and which are therefore not counted.
+    /// Number of refs that are not counted because their manifests could not be read.
     pub(crate) unread_refs: u64,
 }
 
 impl Space {
-    /// The groups of an instance in one dimension, largest first.
+    /// Returns the usage of an instance's groups in one dimension, largest first.
     pub(crate) fn of<'a>(
         &'a self,
         instance: &'a Instance,
@@ -66,7 +66,7 @@ struct Count {
     now: u64,
     tally: Tally,
     unread_refs: u64,
-    /// Reads the pins that have not ended.
+    /// Reader of the unexpired pins.
     pins: ReleaseReader<Arc<dyn Consensus>>,
 }
 
@@ -147,7 +147,7 @@ impl Count {
         Ok(())
     }
 
-    /// A closure with chunks in the place of chunked blobs.
+    /// Returns the closure with each chunked blob replaced by its chunks.
     async fn as_stored(
         &self,
         mut closure: Vec<(Digest, ArtifactParts)>,
@@ -168,7 +168,8 @@ impl Count {
         Ok(closure)
     }
 
-    /// The groups that a whole ref is in. One that is no artifact has the empty project and element.
+    /// Returns the groups that a ref belongs to as a whole. A ref that is not an artifact gets the
+    /// empty project and element.
     fn groups(&mut self, key: &RefKey, found: &Ref, is_kept_by_rule: bool) -> Vec<GroupId> {
         let name = ArtifactName::of(key);
         let element = name.map(|it| format!("{}/{}", it.project, it.element));

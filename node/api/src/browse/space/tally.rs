@@ -1,8 +1,9 @@
-//! Bytes of groups of refs that share blobs, in bounded memory. Pure.
+//! Sums the sizes of groups of refs that share blobs, in bounded memory and without I/O.
 //!
 //! Each blob lists the groups that need it. When that takes too much memory, only a sample of the
-//! blobs is kept, chosen by hash and size as in [`DistinctBytes`](weir_replication::retention::DistinctBytes).
-//! A blob is in the sample for all groups or for none, so what they share stays known.
+//! blobs is retained, chosen by hash and size as in
+//! [`DistinctBytes`](weir_replication::retention::DistinctBytes). A blob is in the sample for all
+//! groups or for none, so the sample still shows what groups share.
 
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -10,15 +11,15 @@ use indexmap::IndexSet;
 use weir_core::{Digest, memory};
 use weir_replication::retention::{is_sampled, survey::key_of};
 
-/// Memory of the sample, which holds some 100,000 blobs.
+/// Memory limit of the sample, enough for about 100,000 blobs.
 const SAMPLE_BYTES: usize = 12 << 20;
 const BLOB_BYTES: usize = 80;
 const MEMBERSHIP_BYTES: usize = 2 * size_of::<GroupId>();
 
-/// Further groups are counted as one in each dimension, and not reported.
+/// Maximum number of groups. Any further groups are merged into one unreported group per dimension.
 const MAX_GROUPS: usize = 100_000;
 
-/// The time over which growth is measured.
+/// Period over which growth is measured, in seconds.
 pub(crate) const GROWTH_SECONDS: u64 = 7 * 86_400;
 
 /// A way to divide refs into groups.
@@ -44,18 +45,20 @@ pub(crate) struct Group {
     pub(crate) name: String,
 }
 
-/// The first ids are those of the unreported group of each dimension.
+/// Numeric id of a group. The lowest ids are reserved for the unreported overflow group of each
+/// dimension.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct GroupId(u32);
 
 #[derive(Debug)]
 pub(crate) struct Usage {
     pub(crate) group: Group,
-    /// Of all blobs that the group needs, each counted once.
+    /// Total size of the blobs that the group needs, each counted once.
     pub(crate) bytes: u64,
-    /// Of those that no other group of its dimension needs: what removing it would free.
+    /// Total size of the blobs that no other group of the same dimension needs. Removing the group
+    /// would free this much.
     pub(crate) exclusive_bytes: u64,
-    /// Of those that no ref needed [`GROWTH_SECONDS`] ago.
+    /// Total size of the group's blobs that no ref needed [`GROWTH_SECONDS`] ago.
     pub(crate) new_bytes: u64,
 }
 
@@ -63,7 +66,8 @@ pub(crate) struct Usage {
 pub(super) struct Tally {
     groups: IndexSet<Group>,
     blobs: HashMap<u64, Sampled>,
-    /// A smaller blob is in the sample with the probability `size / threshold`.
+    /// Sampling threshold in bytes. A blob below this size is sampled with the probability `size /
+    /// threshold`.
     threshold: u64,
     memory_bytes: usize,
 }
@@ -71,12 +75,12 @@ pub(super) struct Tally {
 struct Sampled {
     size: u64,
     first_pushed_at: u64,
-    /// Sorted.
+    /// Groups that need the blob, sorted by id.
     groups: Vec<GroupId>,
 }
 
 impl Tally {
-    /// The refs that retention rules keep. Removing a pin frees none of their blobs.
+    /// Group of the refs that retention rules retain. Removing a pin frees none of their blobs.
     pub(super) const RULES: GroupId = GroupId(Dimension::Pin as u32);
 
     pub(super) fn group(&mut self, dimension: Dimension, instance: &str, name: &str) -> GroupId {
@@ -92,7 +96,7 @@ impl Tally {
         GroupId(index.map_or(dimension as usize, |index| DIMENSIONS.len() + index) as u32)
     }
 
-    /// `false` if [`Self::add`] would ignore the blob.
+    /// Returns `false` if the blob is not in the sample, so that [`Self::add`] would ignore it.
     pub(super) fn wants(&self, blob: &Digest) -> bool {
         is_sampled(key_of(blob), blob.size, self.threshold)
     }
@@ -125,7 +129,7 @@ impl Tally {
         self.threshold == 0
     }
 
-    /// The groups, largest first.
+    /// Returns the usage of each group, largest first.
     pub(super) fn finish(self, now: u64) -> Vec<Usage> {
         let dimensions = DIMENSIONS.into_iter();
         let dimensions =
@@ -178,7 +182,7 @@ mod tests {
     mod slow {
         use super::*;
 
-        /// Two projects share a third of the blobs, and a rule keeps those.
+        /// Two projects share a third of the blobs, and a retention rule retains the shared blobs.
         #[test]
         fn shared_blobs_count_in_each_group_but_are_freed_by_none() {
             for (count, tolerance) in [(3_000, 0.0), (300_000, 0.02)] {

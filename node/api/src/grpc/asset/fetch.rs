@@ -1,8 +1,9 @@
 //! Remote Asset Fetch service (`build.bazel.remote.asset.v1.Fetch`).
 //!
-//! A miss is NOT_FOUND and nothing else: clients give up on any other code. If a download was
-//! tried, the origin's failure is in the `status` of the response, as the protocol prescribes.
-//! For Bazel it is a miss too: many of its releases ignore that field, and create an empty file.
+//! A miss is always NOT_FOUND, because clients give up on any other code. If a download was
+//! attempted, the origin's failure is returned in the `status` field of the response, as the
+//! protocol prescribes. Bazel gets NOT_FOUND in that case too: many of its releases ignore the
+//! field and create an empty file.
 
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ impl Fetch {
         Self { downloads }
     }
 
-    /// Finds a blob in the cheapest way, or else downloads it.
+    /// Looks up a blob by checksum, then by ref, and downloads it from its origin if both miss.
     async fn blob(
         &self,
         caller: &Caller,
@@ -149,8 +150,8 @@ impl fetch_server::Fetch for Fetch {
     }
 }
 
-/// Validates the arguments of a fetch. Takes the headers out of `qualifiers`, which the response
-/// repeats.
+/// Validates the arguments of a fetch. Removes the header qualifiers from `qualifiers`, because the
+/// response echoes that list.
 fn asset_request<'a>(
     kind: RefKind,
     instance: String,

@@ -19,8 +19,8 @@ use weir_state::RefKind;
 use super::{answer, ref_names, seconds};
 use crate::grpc::arguments::{connection, digest_function};
 
-/// Limit of references in one push. More would not fit into the largest request; a
-/// tree needs only its root.
+/// Maximum number of referenced blobs and directories in one push. More would not fit into the
+/// largest allowed request, and a tree needs only its root to be listed.
 const REFERENCES: usize = 100_000;
 
 /// The Push service.
@@ -33,10 +33,11 @@ impl Push {
         Self { publisher }
     }
 
-    /// Fails BuildStream's probe, a push without URIs, while the cluster cannot take pushes.
-    /// BuildStream then warns and builds without this remote; a failed push would end the build.
+    /// Fails BuildStream's probe, a push without URIs, while the cluster cannot accept pushes.
+    /// BuildStream then warns and builds without this remote, whereas a failed push would abort the
+    /// build.
     ///
-    /// The code is not UNAVAILABLE, which it would first retry for half a minute.
+    /// The code is not UNAVAILABLE, because BuildStream would first retry that for half a minute.
     async fn check_probe(&self, connection: &Connection, instance: &str) -> Result<(), Status> {
         connection.note(|noted| noted.is_probe = true);
         let probed = self.publisher.probe(&connection.caller(instance)?).await;

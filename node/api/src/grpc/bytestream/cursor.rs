@@ -1,4 +1,4 @@
-//! Message checks of ByteStream.Write: resource name, offset and size. No IO.
+//! Validates the resource name, offset and size of ByteStream.Write messages. Performs no I/O.
 
 use tonic::Status;
 use weir_core::Digest;
@@ -9,15 +9,15 @@ use super::messages::Head;
 pub(super) struct Cursor {
     name: String,
     digest: Digest,
-    /// The decoder checks the size of a blob that comes compressed.
+    /// `true` if the upload is compressed. The decoder then checks the blob's size instead of this
+    /// type.
     is_compressed: bool,
-    /// Bytes before the next message, as the client sends them: those of the blob, or the
-    /// compressed ones.
+    /// Expected offset of the next message. For a compressed upload it counts compressed bytes.
     offset: u64,
 }
 
 impl Cursor {
-    /// Starts at the offset of the first message, as a resumed upload has one.
+    /// Creates a cursor at the offset of the first message, which is nonzero for a resumed upload.
     pub(super) fn begin(digest: Digest, is_compressed: bool, first: &Head) -> Result<Self, Status> {
         let offset = u64::try_from(first.write_offset).map_err(|_| {
             Status::invalid_argument(format!("write_offset {} is negative", first.write_offset))
@@ -39,7 +39,7 @@ impl Cursor {
         self.offset
     }
 
-    /// Checks a message and advances past its data. Call it before the data are used.
+    /// Validates a message and advances past its data. Call this before using the data.
     pub(super) fn accept(&mut self, message: &Head) -> Result<(), Status> {
         if !message.resource_name.is_empty() && message.resource_name != self.name {
             return Err(Status::invalid_argument(
@@ -90,8 +90,8 @@ mod tests {
         }
     }
 
-    /// Feeds the messages of an upload of ten bytes; the index of the first rejected one as
-    /// an error.
+    /// Validates the messages of a ten-byte upload. The error is the index of the first rejected
+    /// message.
     fn check(is_compressed: bool, messages: &[Head]) -> Result<(), usize> {
         let digest = Digest::of(&[0; 10]);
         let cursor = Cursor::begin(digest, is_compressed, &messages[0]);
@@ -128,7 +128,7 @@ mod tests {
         }
     }
 
-    /// The decoder says where a compressed blob ends.
+    /// The decoder, not the cursor, determines where a compressed blob ends.
     #[test]
     fn compressed_messages_may_be_of_any_length() {
         let m = message;

@@ -22,7 +22,8 @@ use weir_service::grpc_status::from_error;
 /// Bytes before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// Bytes of a message in which its data have to begin, or it is buffered.
+/// A message's data must begin within this many bytes to be streamed. Otherwise the whole message
+/// is buffered.
 const HEAD_BYTES: usize = 1 << 10;
 
 /// Number of the field `WriteRequest.data`.
@@ -37,16 +38,16 @@ pub(super) struct Head {
     pub(super) data_bytes: usize,
 }
 
-/// The messages of one request.
+/// Reader of the messages of one Write request.
 pub(super) struct Messages {
     body: Body,
     limits: Arc<Limits>,
     call: Option<Arc<Call>>,
-    /// Received bytes that were not read yet.
+    /// Bytes that were received but not yet consumed.
     unread: Bytes,
     /// Data of the current message, if it was decoded whole.
     decoded: Bytes,
-    /// Bytes of the current message's data that are in `unread` or still to come.
+    /// Number of data bytes of the current message that are in `unread` or have not arrived yet.
     data_left: usize,
 }
 
@@ -62,7 +63,8 @@ impl Messages {
         }
     }
 
-    /// Begins the next message, past the data that were not read; none at the end of the request.
+    /// Skips any unread data and returns the head of the next message, or `None` at the end of the
+    /// request.
     pub(super) async fn next(&mut self) -> Result<Option<Head>, Status> {
         while self.piece().await?.is_some() {}
         if self.unread.is_empty() {
@@ -73,7 +75,7 @@ impl Messages {
         }
         self.fill(PREFIX_BYTES).await?;
         if self.unread.get_u8() != 0 {
-            // The code that gRPC prescribes.
+            // gRPC prescribes INTERNAL for this case.
             return Err(Status::internal(
                 "message is flagged as compressed, but the call has no grpc-encoding",
             ));
@@ -88,7 +90,7 @@ impl Messages {
             Status::invalid_argument(format!("request cannot be read: {error}"))
         })?;
         self.data_left = len - data_start;
-        // Of a field that comes twice the last one counts.
+        // If a field occurs twice, its last occurrence counts.
         if fields_end == len {
             // A slice would keep the whole message in memory after its permit is returned.
             self.decoded = match len - message.data.len() > HEAD_BYTES {
@@ -104,7 +106,7 @@ impl Messages {
         }))
     }
 
-    /// The next piece of the current message's data; none at their end.
+    /// Returns the next piece of the current message's data, or `None` at the end of the data.
     pub(super) async fn piece(&mut self) -> Result<Option<Bytes>, Status> {
         if self.data_left == 0 {
             let decoded = std::mem::take(&mut self.decoded);
@@ -116,7 +118,8 @@ impl Messages {
         Ok(Some(self.unread.split_to(len)))
     }
 
-    /// All data of the current message in one piece, with the memory to store them.
+    /// Returns all data of the current message as one buffer, with a permit for the memory needed
+    /// to store it.
     pub(super) async fn data(&mut self) -> Result<(Bytes, MemoryPermit), Status> {
         let len = self.data_left + self.decoded.len();
         let first = self.piece().await?.unwrap_or_default();
@@ -134,7 +137,7 @@ impl Messages {
         Ok((data, permit))
     }
 
-    /// Waits until `len` bytes are unread. Copies them if they are in several frames.
+    /// Waits until `unread` holds `len` bytes. Copies them if they span several frames.
     async fn fill(&mut self, len: usize) -> Result<(), Status> {
         while self.unread.is_empty() && len > 0 {
             self.unread = self.frame_within_message().await?;
@@ -147,7 +150,8 @@ impl Messages {
         Ok(())
     }
 
-    /// Receives the rest of `len` bytes that begin with `first`, and waits for the memory to work on them.
+    /// Receives data until it has `len` bytes, starting with `first`, and waits for a permit for
+    /// the memory to process them.
     async fn gather(&mut self, first: Bytes, len: usize) -> Result<(Bytes, MemoryPermit), Status> {
         let (mut backlog, working_bytes) =
             (self.limits.backlog(self.call.as_ref()), len as u64 * COPIES);
@@ -176,7 +180,8 @@ impl Messages {
         self.frame().await?.ok_or_else(cut_short)
     }
 
-    /// The next frame that has bytes; none if the client has ended or cancelled the request.
+    /// Returns the next non-empty frame, or `None` if the client has ended or cancelled the
+    /// request.
     async fn frame(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             match self.body.frame().await {
@@ -191,8 +196,8 @@ impl Messages {
     }
 }
 
-/// Finds data that end a message of `len` bytes, in the first bytes of it. Returns the offsets of
-/// their field and of their first byte.
+/// Searches the first bytes of a message of `len` bytes for a `data` field that extends to the end
+/// of the message. Returns the offset of that field and the offset of its first data byte.
 #[expect(clippy::disallowed_methods, reason = "it parses an incomplete message")]
 fn find_data(first: &[u8], len: usize) -> Option<(usize, usize)> {
     let mut rest = first;

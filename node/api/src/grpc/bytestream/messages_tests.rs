@@ -21,7 +21,7 @@ fn messages(frames: Vec<Bytes>) -> Messages {
     )
 }
 
-/// Reads a request that comes in frames of these lengths, over and over.
+/// Reads a request that is split into frames whose lengths cycle through `cuts`.
 fn read(request: &[u8], cuts: &[usize]) -> Result<Vec<WriteRequest>, Code> {
     let (mut rest, mut frames) = (Bytes::copy_from_slice(request), vec![Bytes::new()]);
     for cut in cuts.iter().cycle() {
@@ -54,7 +54,7 @@ fn read(request: &[u8], cuts: &[usize]) -> Result<Vec<WriteRequest>, Code> {
     block_on(reading).map_err(|status: Status| status.code())
 }
 
-/// One encoded field: of the message, unknown, or no field at all.
+/// Generates one encoded field: a field of the message, an unknown field, or invalid bytes.
 fn field() -> impl Strategy<Value = Vec<u8>> {
     let none = WriteRequest::default;
     let known = prop_oneof![

@@ -1,4 +1,4 @@
-//! ByteStream service (`google.bytestream.ByteStream`): one blob a call, of any size.
+//! ByteStream service (`google.bytestream.ByteStream`): transfers one blob of any size per call.
 //!
 //! [`write`] and [`read`] are the calls; [`messages`] reads the messages of an upload, and
 //! [`cursor`] checks them.
@@ -31,8 +31,8 @@ mod messages;
 mod read;
 mod write;
 
-/// Largest message. Clients send 1 or 2 MiB of data in one. The usual limit of gRPC is
-/// 4 MiB, and some clients fill exactly that with data, so the other fields need more.
+/// Maximum size of a message. Clients usually send 1 or 2 MiB of data per message. Some fill gRPC's
+/// default limit of 4 MiB with data alone, so this limit adds space for the other fields.
 pub(crate) const MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
 
 /// The ByteStream service. It is cloned for each call.
@@ -55,9 +55,9 @@ impl ByteStream {
         }
     }
 
-    /// Answers QueryWriteStatus: the bytes of the blob that an upload has committed. Never
-    /// NOT_FOUND for a valid name, which clients do not expect. For a compressed upload that
-    /// is 0 until the blob is there, and then its uncompressed size.
+    /// Handles QueryWriteStatus: returns the number of bytes that an upload has committed. For a
+    /// compressed upload this is 0 until the blob is stored, and then its uncompressed size. Never
+    /// returns NOT_FOUND for a valid name, because clients do not expect it.
     async fn query(
         self: Arc<Self>,
         connection: Connection,

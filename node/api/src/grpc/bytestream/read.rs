@@ -1,11 +1,11 @@
 //! ByteStream.Read: streams a blob without copying it.
 //!
-//! gRPC messages are framed by hand: a short head, then the bytes as the store gave
-//! them, then the trailers. The generated codec would copy every byte once more into
-//! its own buffer. On the wire it is the ordinary stream. A few bytes are copied behind their
-//! head, which costs less than a frame of their own.
+//! gRPC messages are framed by hand: a short head, then the bytes as the store returned them, then
+//! the trailers. The generated codec would copy every byte once more into its own buffer. The wire
+//! format is unchanged. Small pieces of data are copied into the same frame as their head, which
+//! costs less than a separate frame.
 //!
-//! The offset of a compressed read counts uncompressed bytes, too.
+//! The offset of a compressed read also counts uncompressed bytes.
 
 use std::{
     pin::Pin,
@@ -33,10 +33,10 @@ use crate::grpc::{
     resource_name,
 };
 
-/// Longest data that is copied into the frame of its head.
+/// Maximum size of data that is copied into the same frame as its message head.
 const COPIED_BYTES: usize = 9 << 10;
 
-/// Answers a Read call.
+/// Handles a Read call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     Box::pin(async move {
         Ok(match open(&service, request).await {
@@ -110,7 +110,7 @@ fn respond(download: Download) -> Response<Body> {
 
 /// The response body: encoded `ReadResponse` messages.
 struct Messages {
-    /// None after its end.
+    /// The blob's content, or `None` once it has ended.
     stream: Option<BlobStream>,
     /// The data of the message whose head was sent last.
     data: Option<Bytes>,
@@ -145,8 +145,8 @@ impl http_body::Body for Messages {
     }
 }
 
-/// The head of a message with `length` bytes of data: gRPC's prefix, then key and length of the
-/// field `data`. The `first` of them follow.
+/// Encodes the head of a message with `length` bytes of data: the gRPC prefix, then the key and
+/// length of the field `data`. Appends `first`, the start of the data.
 fn head(length: usize, first: &[u8]) -> Bytes {
     const DATA_KEY: u8 = 10 << 3 | 2;
     let field_bytes = 1 + encoded_len_varint(length as u64);
@@ -162,7 +162,7 @@ fn head(length: usize, first: &[u8]) -> Bytes {
 fn trailers(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     if status.add_header(&mut trailers).is_err() {
-        // The message is no valid header value: send the code alone.
+        // The message is not a valid header value, so send only the code.
         trailers.insert(Status::GRPC_STATUS, HeaderValue::from(status.code() as i32));
     }
     Frame::trailers(trailers)

@@ -1,8 +1,8 @@
 //! ByteStream.Write: receives the upload of one blob.
 //!
-//! `committed_size` is the number of bytes that the client has to send, in the form in which it
-//! sends them: the size of the blob, or its compressed bytes. Of a compressed blob that is
-//! present already nobody knows the latter; then it is -1.
+//! `committed_size` is the number of bytes that the client has to send: the size of the blob, or
+//! its compressed size for a compressed upload. If a compressed upload is skipped because the blob
+//! is already present, the compressed size is unknown and `committed_size` is -1.
 
 use std::{mem::take, sync::Arc};
 
@@ -25,14 +25,14 @@ use crate::grpc::{
     resource_name::{self, ResourceName},
 };
 
-/// Largest blob that goes to its owners without asking whether they have it, if it comes in one
-/// message. That saves a round trip between nodes, which costs more than these bytes.
+/// Maximum size of a single-message blob that is sent to its owners without first checking whether
+/// they have it. This saves a round trip between nodes, which costs more than sending the bytes.
 const AT_ONCE_BYTES: u64 = 256 << 10;
 
-/// Answers a Write call.
+/// Handles a Write call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
     Box::pin(async move {
-        // tonic checks the headers and encodes the answer, but gets none of the messages.
+        // tonic checks the headers and encodes the response, but does not see the messages.
         let (head, mut body) = request.into_parts();
         let call = head
             .extensions
@@ -72,7 +72,8 @@ impl ByteStream {
         }))
     }
 
-    /// Stores the blob unless it is present. Returns the committed size; none if nobody knows it.
+    /// Stores the blob unless it is already present. Returns the committed size, or `None` if it is
+    /// unknown.
     async fn receive(
         &self,
         connection: &Connection,

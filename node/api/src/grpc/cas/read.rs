@@ -22,14 +22,15 @@ use crate::grpc::{
     status::{of_blob, short},
 };
 
-/// Largest answer to a batch over the announced limit. gRPC clients reject messages over 4 MiB unless told otherwise.
+/// Maximum size of the response to a batch that exceeds the announced limit. By default, gRPC
+/// clients reject messages over 4 MiB.
 const RESPONSE_BYTES: u64 = (4 << 20) - 1_024;
 
-/// Bytes of a blob's entry in the answer beside its content: hash, size, status, tags.
-/// A malformed digest takes the same, as it is sent back unchanged.
+/// Overhead of one blob in the response: hash, size, status and tags. A malformed digest is counted
+/// the same, as it is sent back unchanged.
 const ENTRY_BYTES: u64 = 100;
 
-/// Bytes of the entry of a blob that is left out: its digest and a code.
+/// Size of the response entry for an omitted blob: its digest and a status code.
 const LEFT_OUT_BYTES: u64 = 80;
 
 impl Cas {
@@ -95,9 +96,10 @@ impl Cas {
     }
 }
 
-/// Returns the size of the response. A batch within the announced limit, which counts the bytes of
-/// blobs alone, gets all of them, even if their digests take the response over 4 MiB. Of a larger
-/// batch the last blobs are rejected if they do not fit.
+/// Replaces the blobs that do not fit into the response with errors, and returns the size of the
+/// response. The announced batch limit counts only blob content, so a batch within it gets all its
+/// blobs, even if their digests take the response over 4 MiB. In a larger batch, the last blobs are
+/// rejected if they do not fit.
 fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
     let size = |blob: &Result<Digest, Status>| blob.as_ref().map_or(0, |digest| digest.size);
     let sizes = asked.iter().map(size).fold(0, u64::saturating_add);
@@ -113,7 +115,8 @@ fn leave_out(asked: &mut [Result<Digest, Status>]) -> Result<u64, Status> {
         )));
     }
     let mut left = RESPONSE_BYTES - left_out;
-    // Said once: it would take the space of blobs.
+    // Only the first omitted blob gets this message, because repeating it would take space from
+    // blobs.
     let mut why = "the response is full; request the rest again";
     for blob in asked {
         let more = size(blob) + ENTRY_BYTES - LEFT_OUT_BYTES;

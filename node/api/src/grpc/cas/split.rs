@@ -16,21 +16,21 @@ use weir_server::listen::caller::Connection;
 use super::Cas;
 use crate::grpc::{admission::with_permit, arguments::digest_function};
 
-/// Limit of the fields of a SpliceBlob request, nearly all of which are chunks. Enough for 64 GiB
-/// at the announced average size.
+/// Maximum number of fields in a SpliceBlob request, nearly all of which are chunks. This is enough
+/// for 64 GiB at the announced average chunk size.
 pub(super) const SPLICE_FIELDS: usize = 300_000;
 
-/// Limit of the fields of a SplitBlob request, which has four.
+/// Maximum number of fields in a SplitBlob request. The message defines four.
 pub(super) const SPLIT_FIELDS: usize = 64;
 
 /// Encoded size of the largest chunk's entry in a response.
 const ENTRY_BYTES: usize = 72;
 
-/// Limit of the chunks of a response, about 16 GiB of a blob. gRPC clients reject messages over
-/// 4 MiB by default.
+/// Maximum number of chunks in a response, which covers a blob of about 16 GiB. gRPC clients reject
+/// messages over 4 MiB by default.
 const SPLIT_CHUNKS: usize = ((4 << 20) - 1_024) / ENTRY_BYTES;
 
-/// A response is in memory as digests, as a message and encoded.
+/// Number of copies of a response that are in memory: the digests, the message and its encoding.
 const RESPONSE_COPIES: usize = 3;
 
 impl Cas {
@@ -53,8 +53,8 @@ impl Cas {
         Ok(with_permit(split_response(chunks), permit))
     }
 
-    /// The result is never ALREADY_EXISTS, which Bazel takes for a failed upload: the leases of the
-    /// chunks are renewed even if the blob is present.
+    /// Handles SpliceBlob. Never returns ALREADY_EXISTS, which Bazel treats as a failed upload. The
+    /// leases of the chunks are renewed even if the blob is already present.
     pub(super) async fn splice_blob(
         self: Arc<Self>,
         connection: Connection,
