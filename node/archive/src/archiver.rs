@@ -1,4 +1,5 @@
-//! The leader's loop: notices work for the archive, runs rounds, and reports their progress.
+//! The archiving loop on the leader: it detects work for the archive, runs rounds, and reports
+//! their progress.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -18,36 +19,37 @@ use super::{
 
 /// Interval at which a node with an archive checks whether it has work.
 const TICK: Duration = Duration::from_millis(250);
-/// Shortest rest between two scans of the refs.
+/// Minimum pause between two scans of the refs.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
-/// Of scans and backups, whose time grows with the number of refs.
+/// Duty cycle of scans and backups, whose duration grows with the number of refs.
 const SCANS: DutyCycle = DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(MIN_PAUSE);
-/// Longest time without a scan, and between attempts to archive an incomplete ref.
+/// Maximum time between two scans, and between two attempts to archive an incomplete ref.
 const RESCAN: Duration = Duration::from_secs(60);
-/// Longest rest after failed rounds.
+/// Maximum pause before a failed round is retried.
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
-/// Longest time between two attempts at a purge that the bucket holds up.
+/// Maximum pause between two attempts to finish a purge that the bucket is blocking.
 const LONGEST_PURGE_RETRY: Duration = Duration::from_secs(3_600);
 const COLLECTION_SECONDS: u64 = 86_400;
 
-/// The state of the loop. Another leader does without it.
+/// In-memory state of the archiving loop. A new leader does not need the state of the previous one.
 pub(super) struct Archiver {
     archive: Arc<Archive>,
-    /// Closures that could not be archived, since this time.
+    /// Closures that could not be archived, and the time at which this set was last cleared.
     incomplete: (HashSet<(Digest, u8)>, Instant),
-    /// `true` if a full round has begun and not succeeded.
+    /// `true` if a full round, which includes garbage collection, has begun and not yet succeeded.
     owes_full_round: bool,
-    /// The purge that a collection has left pending, the time of the next attempt, and the rest
-    /// before that.
+    /// A purge that garbage collection could not finish: its number, the time of the next attempt,
+    /// and the pause before that attempt.
     held_up: Option<(u64, Instant, Duration)>,
 }
 
-/// Runs until the node stops.
+/// Runs the archiving loop until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let consensus = Arc::clone(&archive.parts.consensus);
     let mut archiver = Archiver::new(Arc::clone(&archive));
     let (mut state, mut retry) = (consensus.state(), MIN_PAUSE);
-    // The log index and the time of the last step, the rest after it, and the request that it saw.
+    // State of the last step: its log index, its end time, the pause after it, and the request that
+    // it saw.
     let (mut applied, mut ended, mut rest, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
     loop {
         sleep(TICK).await;
@@ -92,8 +94,8 @@ impl Archiver {
         }
     }
 
-    /// Scans the refs, and runs a round if there is work. Returns the time that was spent on
-    /// anything but packs, or zero if the next round should follow at once.
+    /// Scans the refs, and runs a round if there is work. Returns the time spent on anything other
+    /// than packs, or zero if the next round should follow immediately.
     pub(super) async fn step(&mut self) -> anyhow::Result<Duration> {
         let (archive, started) = (Arc::clone(&self.archive), Instant::now());
         archive.parts.consensus.barrier().await?;
@@ -119,7 +121,7 @@ impl Archiver {
         report(&archive, agreed.round, &progress).await?;
         let scan = started.elapsed();
         let is_old = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
-        // A round reports why changes cannot be backed up.
+        // If changes could not be backed up, run a round, which reports the reason.
         let needs_backup =
             is_old || is_requested || archive.recollection.lock().has_unsaved_changes;
         let has_work = !backlog.next.is_empty()
@@ -143,7 +145,8 @@ impl Archiver {
         Ok(backup.map_or(Duration::ZERO, |backup| scan + backup))
     }
 
-    /// Runs a round, and notes its number. Returns the time of its backup; none if refs are left.
+    /// Runs a round, and stores its number in `number`. Returns the time that its backup took, or
+    /// `None` if work is left for another round.
     async fn round(
         &mut self,
         agreed: &archive::Archive,
@@ -198,7 +201,7 @@ fn note_waiting(progress: &mut ArchiveProgress, now: u64) {
     };
 }
 
-/// Proposes the progress, if it has changed.
+/// Proposes the archiving progress through Raft, if it has changed.
 async fn report(archive: &Archive, round: u64, progress: &ArchiveProgress) -> anyhow::Result<()> {
     let state = archive.state();
     if state

@@ -1,8 +1,8 @@
-//! Notices backups that were edited, swapped or damaged, and records them in the agreed state.
+//! Detects backups that were edited, swapped or damaged, and records them in the agreed state.
 //!
 //! The leader lists the backups regularly, and reads those that it has not read yet or whose ETag
-//! has changed. A rejected backup is not deleted before its time: it is evidence, and in a versioned
-//! bucket the original would be deleted with it.
+//! has changed. A rejected backup is not deleted early: it is evidence, and in a versioned bucket
+//! the original would be deleted with it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,13 +28,15 @@ use crate::{
 /// Time between two audits. Each costs two requests if nothing has changed.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// Compressed bytes after which a background audit leaves further backups to the next one.
+/// Compressed bytes that one background audit reads before it leaves the remaining backups to the
+/// next audit.
 const BACKGROUND_BYTES: u64 = 16 << 20;
 
-/// The backups that this node has read, each with its version, and its seal or its damage.
+/// The backups that this node has read, each with its ETag hash and either its seal or a
+/// description of its damage.
 pub(super) type Readings = BTreeMap<Backup, (Tag, Result<Seal, String>)>;
 
-/// How much an audit reads.
+/// Which backups an audit reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     /// New and changed backups, up to [`BACKGROUND_BYTES`].
@@ -44,7 +46,7 @@ pub(super) enum Depth {
     All,
 }
 
-/// Audits while this node leads, until it stops.
+/// Audits the backups regularly while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     loop {
         sleep(INTERVAL).await;
@@ -59,7 +61,8 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
 }
 
 impl Archive {
-    /// What this cluster knows about the backups in its bucket.
+    /// Returns an authenticator with this cluster's knowledge of who may have signed the backups in
+    /// its bucket.
     pub async fn authenticator(&self) -> anyhow::Result<Authenticator> {
         let state = self.state();
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
@@ -71,7 +74,8 @@ impl Archive {
         Ok(Authenticator::of_cluster(agreed, is_owner))
     }
 
-    /// Stops reporting the backups that are rejected now. They stay rejected.
+    /// Acknowledges the currently rejected backups, so that they are no longer reported. They
+    /// remain rejected.
     pub async fn acknowledge_rejected_backups(&self) -> anyhow::Result<()> {
         let Some(mut signing) = self.public_signing() else {
             return Ok(());
@@ -83,17 +87,19 @@ impl Archive {
         self.change_signing(signing).await
     }
 
-    /// Checks the backups. Returns the names and problems of those that need an operator.
+    /// Checks the backups. Returns the name and problem of each backup that needs an operator's
+    /// attention.
     pub(super) async fn audit(&self, depth: Depth) -> anyhow::Result<BTreeMap<String, String>> {
         let state = self.state();
         let config = &state.archive.as_ref().context(NO_ARCHIVE)?.config;
         let bucket = self.reader.bucket(&config.bucket).await?;
         let written = self.recollection.lock().written.clone();
         let mut listed = backups::objects(&bucket).await?;
-        // In this order: the state has the key of every backup that is listed.
+        // The barrier follows the listing, so that the state has the key of every listed backup.
         self.parts.consensus.barrier().await?;
         if self.public_signing().is_none() {
-            // Without that record, damage to older backups could never be acknowledged.
+            // Check only the newest backup. Without a signing record, damage to older ones could
+            // never be acknowledged.
             listed.truncate(1);
         }
         let (readings, vouching) = self.read_backups(&bucket, &listed, depth).await?;
@@ -121,7 +127,8 @@ impl Archive {
         Ok(problems)
     }
 
-    /// Brings the readings up to date. Also returns the trust of the newest backup that it has read.
+    /// Reads the backups that `depth` selects, and updates the cached results. Also returns the
+    /// trust record of the newest backup that was read.
     async fn read_backups(
         &self,
         bucket: &Bucket,
@@ -136,7 +143,7 @@ impl Archive {
                     readings.insert(backup.clone(), reading.clone());
                     continue;
                 }
-                // One that has changed is read in any case.
+                // The limit applies only to new backups. A backup that has changed is always read.
                 None if depth == Depth::Background && bytes >= BACKGROUND_BYTES => continue,
                 _ => bytes += object.size,
             }
@@ -147,9 +154,10 @@ impl Archive {
                 }
                 Ok(Err(damage)) => Err(short_text(damage)),
                 Err(error) => match error.downcast_ref::<BucketError>() {
-                    // It has been pruned since the listing.
+                    // The backup has been pruned since the listing.
                     Some(BucketError::NotFound(_)) => continue,
-                    // One cold or locked object must not hide edits of the others.
+                    // One object that is locked or in cold storage must not hide edits of the
+                    // others.
                     Some(error) if error.is_rejection() && !readings.is_empty() => continue,
                     _ => return Err(error),
                 },
@@ -160,7 +168,8 @@ impl Archive {
         Ok((readings, vouching))
     }
 
-    /// Returns the problem of each rejected backup, and updates the agreed record of them.
+    /// Returns the problem of each rejected backup, and updates the list of rejected backups in the
+    /// agreed state.
     async fn judge(
         &self,
         listed: &[Backup],
@@ -169,7 +178,8 @@ impl Archive {
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let before = self.public_signing();
         let mut authenticator = self.authenticator().await?;
-        // After a start from a snapshot, the cluster's later backups may know more than it does.
+        // After a start from a snapshot, later backups of this cluster may trust keys that its
+        // state does not know.
         if let Some((backup, vouched)) = vouching
             && let Some((_, Ok(seal))) = readings.get(backup)
         {
@@ -207,7 +217,8 @@ impl Archive {
         Ok(problems)
     }
 
-    /// The agreed record without the private key, which a change need not repeat.
+    /// Returns the agreed signing record without the private key, which a proposed change does not
+    /// have to repeat.
     fn public_signing(&self) -> Option<Signing> {
         let signing = self.state().archive.as_ref()?.signing.clone()?;
         Some(Signing {
@@ -217,7 +228,8 @@ impl Archive {
     }
 }
 
-/// Records the checksums of unsigned backups, and forgets what no backup needs any more.
+/// Records the checksums of unsigned backups, and removes the keys and checksums that no remaining
+/// backup needs.
 fn update_trust(trust: &mut Trust, newest_first: &[Backup], readings: &Readings) {
     let Some(oldest) = newest_first.last() else {
         return;

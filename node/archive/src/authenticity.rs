@@ -1,4 +1,4 @@
-//! Decides whether an undamaged backup is the one that its cluster wrote. Pure.
+//! Decides whether an undamaged backup is the one that its cluster wrote. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
 use weir_core::types::printable::printable;
@@ -9,12 +9,13 @@ use weir_state::archive::{
 
 use crate::{backup_format::Seal, backups::Backup};
 
-/// What a reader knows about backups from a source other than the bucket. The default knows
-/// nothing, and rejects only backups that contradict themselves.
+/// Checks backups against keys and checksums that come from outside the bucket. The default value
+/// has none, and rejects only backups that are inconsistent in themselves.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Authenticator {
     pub(crate) trust: Option<Trust>,
-    /// Backups after this sequence number may come from a successor, whose key is unknown.
+    /// Last sequence number whose writer is known. Later backups may come from a successor cluster
+    /// with an unknown key.
     known_up_to: Option<u64>,
 }
 
@@ -22,7 +23,7 @@ pub struct Authenticator {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Accepted {
     Authentic,
-    /// There is nothing to check it against.
+    /// No key or checksum is available to check the backup against.
     Unchecked,
 }
 
@@ -42,7 +43,8 @@ pub enum NotAuthentic {
 }
 
 impl Authenticator {
-    /// For an operator who has kept a fingerprint.
+    /// Creates an authenticator that trusts only the key with this fingerprint, which an operator
+    /// has saved.
     pub fn of_fingerprint(fingerprint: Fingerprint) -> Self {
         Self {
             trust: Some(Trust::only(fingerprint)),
@@ -50,7 +52,8 @@ impl Authenticator {
         }
     }
 
-    /// For a cluster with this archive. Only an owner with a key knows who may write new backups.
+    /// Creates the authenticator of a cluster with this archive. Only a cluster that owns the
+    /// archive and has a signing key knows who may write new backups.
     pub fn of_cluster(archive: &Archive, is_owner: bool) -> Self {
         let is_writer = is_owner && archive.signing_key().is_some();
         Self {
@@ -59,7 +62,8 @@ impl Authenticator {
         }
     }
 
-    /// Checks an object of the bucket or, without one, a file.
+    /// Checks the seal of a backup. `object` is the backup's entry in the bucket, or `None` for a
+    /// local file.
     pub fn check(&self, object: Option<&Backup>, seal: &Seal) -> Result<Accepted, NotAuthentic> {
         match (seal, object) {
             (Seal::Broken, _) => return Err(NotAuthentic::Edited),
@@ -94,8 +98,9 @@ impl Authenticator {
         }
     }
 
-    /// If the current key has signed a backup, also accepts the earlier backups that it vouches for,
-    /// and returns `true`. A former key cannot vouch for others, because it may have leaked.
+    /// If the backup is signed with the current key, extends the trust to the earlier backups that
+    /// it vouches for, and returns `true`. A former key cannot vouch for others, because it may
+    /// have leaked.
     pub fn learn_from(&mut self, backup: &Backup, seal: &Seal, vouched: Option<&Trust>) -> bool {
         match (&mut self.trust, seal, vouched) {
             (Some(trust), Seal::Signed { signer, name }, Some(vouched))

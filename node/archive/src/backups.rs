@@ -30,19 +30,20 @@ pub(super) use self::{
 use super::bucket::{Bucket, BucketError, Object, ObjectStream};
 use crate::backup_format::{self, Positions, ReleaseTable, SavedRef, Summary};
 
-/// Most compressed bytes in memory, and the size of the parts of a larger backup.
+/// Maximum number of compressed bytes held in memory. A larger backup is uploaded in parts of this
+/// size.
 const PART_BYTES: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
 
 /// An archived ref of a backup.
 pub(super) struct ArchivedRef {
     pub(super) key: RefKey,
-    /// It has no pin but the operators' unnamed one.
+    /// The ref's value. The only pin it can contain is the operators' unnamed pin.
     pub(super) found: Ref,
     pub(super) releases: Positions,
 }
 
-/// Deletes the backups from before the Unix second `oldest` that no ref needs, and thins out the
-/// others. Returns the first rejection.
+/// Deletes the backups from before the Unix time `oldest` that no ref needs, and thins out the
+/// newer ones. Returns the first deletion that the bucket rejected, if any.
 pub(super) async fn prune(
     bucket: &Bucket,
     newest_first: &[Backup],
@@ -58,7 +59,7 @@ pub(super) async fn prune(
     Ok(rejection)
 }
 
-/// Reads a backup without keeping its refs. The errors are those of [`archived_refs`].
+/// Reads a backup and returns only its summary. The errors are the same as for [`archived_refs`].
 pub(super) async fn summary(
     bucket: &Bucket,
     name: &str,
@@ -67,8 +68,8 @@ pub(super) async fn summary(
     Ok(read.map(|(summary, _)| summary))
 }
 
-/// Reads a backup, and returns its summary and those of its archived refs that `select` wants. The
-/// inner error says that the backup is damaged, the outer one that it cannot be read now.
+/// Reads a backup, and returns its summary and the archived refs that `select` accepts. The inner
+/// error means that the backup is damaged, the outer one that it cannot be read right now.
 pub(super) async fn archived_refs(
     bucket: &Bucket,
     name: &str,
@@ -102,13 +103,13 @@ pub(super) async fn archived_refs(
     }
 }
 
-/// The backups, newest first. Other objects in their directory are left alone.
+/// Lists the backups, newest first. Other objects in their directory are ignored.
 pub async fn list(bucket: &Bucket) -> Result<Vec<Backup>, BucketError> {
     let objects = objects(bucket).await?.into_iter();
     Ok(objects.map(|(backup, _)| backup).collect())
 }
 
-/// As [`list`], with the size and the current version of each backup.
+/// Lists the backups like [`list`], but with the size and ETag hash of each object.
 pub(super) async fn objects(bucket: &Bucket) -> Result<Vec<(Backup, Object)>, BucketError> {
     let objects = bucket.list(DIRECTORY).await?.into_iter();
     let backups = objects.filter_map(|it| Some((Backup::parse(&it.name)?, it)));
@@ -117,7 +118,8 @@ pub(super) async fn objects(bucket: &Bucket) -> Result<Vec<(Backup, Object)>, Bu
     Ok(backups)
 }
 
-/// Compresses a backup. Its name depends on its contents, and is signed with them.
+/// Generates and compresses a backup. Its name depends on its contents, and is signed together with
+/// them.
 pub(super) async fn compose(
     mut composer: Composer,
     spool: &Spool,
@@ -136,13 +138,14 @@ pub(super) async fn compose(
     Ok((draft, backup, composer.contents))
 }
 
-/// A compressed backup. A small one stays in memory, so that it works on a full volume too.
+/// A compressed backup that has not been uploaded yet. A small one stays in memory, so that backups
+/// also work when the disk is full.
 #[derive(Default)]
 pub(super) struct Draft {
     file: Option<SpoolFile>,
     /// Number of parts in `file`, each of [`PART_BYTES`].
     parts: usize,
-    /// The bytes after them.
+    /// The bytes that follow the parts in `file`.
     tail: Vec<u8>,
     sum: Sha256,
 }
@@ -191,11 +194,11 @@ impl Draft {
     }
 }
 
-/// An object for a thread that may block.
+/// Blocking reader of an object's content, for use on a thread that may block.
 struct Download {
     object: ObjectStream,
     rest: Bytes,
-    /// Distinguishes a failed request from a damaged object.
+    /// The error of a failed request, stored to distinguish it from a damaged object.
     failure: Option<BucketError>,
 }
 

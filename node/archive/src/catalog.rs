@@ -1,4 +1,4 @@
-//! The packs of the archive at one moment, and the lookup and reading of blobs in them.
+//! The catalog: a snapshot of the archive's packs, used to look up and read blobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -29,25 +29,25 @@ use super::{
     tables::Tables,
 };
 
-/// Requests that one operation has in flight.
+/// Maximum number of concurrent requests of one operation.
 const REQUESTS: usize = 8;
 
-/// The same for a verification, whose runs are longer.
+/// Maximum number of concurrent requests of a verification, which reads longer runs of entries.
 const VERIFYING_REQUESTS: usize = 3;
 
-/// Pause for each table that could not be read, before all are requested again.
+/// Delay per unreadable pack table before all such tables are requested again.
 const RETRY_EACH: Duration = Duration::from_millis(100);
 
 /// Bytes of a large blob that are requested together. Two such windows are in flight.
 const WINDOW_BYTES: u64 = 2 << 20;
 
-/// Decides whether the copy of a blob in a pack counts.
+/// Predicate that decides whether the copy of a blob in a pack may be used.
 pub(super) type Usable<'a> = &'a (dyn Fn(PackId, Digest) -> bool + Sync);
 
-/// Every copy counts, in retired packs too.
+/// Predicate that accepts every copy, including those in retired packs.
 pub(super) const ANY_COPY: Usable<'static> = &|_, _| true;
 
-/// See the [module](self). Cheap to clone.
+/// A snapshot of the archive's packs and their index. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Catalog {
     pub(super) bucket: Bucket,
@@ -56,24 +56,26 @@ pub(super) struct Catalog {
     pub(super) checks: Arc<Checks>,
     /// Packs that are not in the index, because their table is damaged.
     pub(super) unreadable: Arc<[PackFile]>,
-    /// Packs that are not in the index, because their table could not be read. They may hold
-    /// anything.
+    /// Packs that are not in the index because the request for their table failed. They may contain
+    /// any blob.
     pub(super) unreachable: Arc<[(PackFile, BucketError)]>,
-    /// Time from which those tables are requested again.
+    /// Earliest time at which the tables of `unreachable` are requested again.
     retry_at: Instant,
 }
 
-/// The copy of a small blob, or of a piece of a large one.
+/// Location of a small blob, or of a piece of a large one: a pack and an entry in it.
 pub(super) type Place = (PackFile, Entry);
 
-/// The pack of a run, the number of its entries, and those that are intact.
+/// Result of reading one run of adjacent entries: the pack, the number of entries requested, and
+/// the intact entries.
 type ReadRun = (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>);
 
 /// The result of reading blobs.
 #[derive(Default)]
 pub(super) struct Read {
     pub(super) blobs: HashMap<Digest, Bytes>,
-    /// Why the others may exist nevertheless.
+    /// An error that may explain missing blobs. If set, they may exist even though they were not
+    /// read.
     pub(super) failure: Option<BucketError>,
 }
 
@@ -82,7 +84,7 @@ pub(super) struct Read {
 pub(super) struct Verification {
     pub(super) bytes: u64,
     pub(super) damaged: BTreeSet<PackId>,
-    /// Packs that the bucket has refused to return.
+    /// Packs for which the bucket rejected the read.
     pub(super) rejected: BTreeSet<PackId>,
 }
 
@@ -116,7 +118,7 @@ impl Catalog {
         }
     }
 
-    /// The catalog of the packs that the bucket lists now.
+    /// Lists the bucket, and returns an up-to-date catalog.
     pub(super) async fn refreshed(&self) -> Result<Self, BucketError> {
         let objects = self.bucket.list(pack::DIRECTORY).await?;
         let packs = objects
@@ -147,7 +149,8 @@ impl Catalog {
                 Ok(None) => unreadable.push(file),
                 Err(error) => {
                     if !error.is_rejection() {
-                        // In an outage, every other table would take its timeout too.
+                        // Stop if the bucket is down, or every other table would also wait for its
+                        // timeout.
                         marker::probe(&self.bucket).await?;
                     }
                     unreachable.push((file, error));
@@ -197,12 +200,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// `false` if the archive certainly does not have the blob. Costs no request.
+    /// Returns `false` if the archive certainly does not have the blob. Sends no request.
     pub(super) fn may_have(&self, blob: Digest) -> bool {
         !self.index.rows_of(blob).is_empty()
     }
 
-    /// All packs, those that are not in the index included.
+    /// Returns all packs, including those that are not in the index.
     pub(super) fn files(&self) -> impl Iterator<Item = &PackFile> {
         let unreachable = self.unreachable.iter().map(|(file, _)| file);
         let indexed = self.index.packs().iter();
@@ -213,8 +216,9 @@ impl Catalog {
         self.tables.get(&self.bucket, file).await
     }
 
-    /// Calls `look` for each pack that may hold some of the blobs, with those blobs. It returns
-    /// `true` for one that it has found. Fails only if an unreadable table may have one of the others.
+    /// Calls `look` for each pair of a blob and a pack that may contain it. `look` returns `true`
+    /// if it found the blob. Fails only if a table that could not be read may contain a blob that
+    /// was not found.
     async fn visit(
         &self,
         blobs: &[Digest],
@@ -243,7 +247,7 @@ impl Catalog {
         refused.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 
-    /// One place of each of these small blobs that the archive has.
+    /// Returns one location for each of these small blobs that is in the archive.
     pub(super) async fn locate(
         &self,
         blobs: &[Digest],
@@ -272,7 +276,8 @@ impl Catalog {
         Ok(found)
     }
 
-    /// Those of the blobs that the archive does not have completely, in the same order.
+    /// Returns the blobs that are wholly or partly missing from the archive, in their original
+    /// order.
     pub(super) async fn missing(
         &self,
         blobs: &[Digest],
@@ -281,7 +286,7 @@ impl Catalog {
         Ok(self.find(blobs, usable).await?.0)
     }
 
-    /// As [`Self::missing`], with the places of the other blobs.
+    /// Returns the missing blobs like [`Self::missing`], and also the locations of the other blobs.
     pub(super) async fn find(
         &self,
         blobs: &[Digest],
@@ -305,7 +310,7 @@ impl Catalog {
         Ok((missing, places.into_values().collect()))
     }
 
-    /// Reads entries, with one request for each run of neighbours.
+    /// Reads entries, with one request for each run of adjacent entries.
     fn read_places(&self, mut places: Vec<Place>, requests: usize) -> BoxStream<'_, ReadRun> {
         places.sort_unstable_by_key(|(file, entry)| (file.id, entry.offset));
         let mut runs = Vec::new();
@@ -328,7 +333,7 @@ impl Catalog {
             .boxed()
     }
 
-    /// Reads and hashes those of the copies that were not verified recently.
+    /// Reads and hashes the given copies, except those that were verified recently.
     pub(super) async fn verify(&self, mut places: Vec<Place>) -> Result<Verification, BucketError> {
         places.retain(|(file, entry)| !self.checks.is_verified(file.id, entry));
         let mut result = Verification {
@@ -346,8 +351,8 @@ impl Catalog {
         Ok(result)
     }
 
-    /// Reads and verifies small blobs. A copy that is damaged, deleted or rejected is skipped for
-    /// another one. Fails if the bucket does.
+    /// Reads and verifies small blobs. If a copy is damaged, deleted or rejected, another copy is
+    /// tried. Fails if the bucket itself is failing.
     pub(super) async fn read(&self, blobs: &[Digest]) -> Result<Read, BucketError> {
         let (mut read, mut tried) = (Read::default(), HashSet::new());
         loop {

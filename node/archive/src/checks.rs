@@ -1,7 +1,8 @@
-//! What this node's reads have shown of the packs: which entries are intact, and which packs are not.
+//! Records what this node's reads have shown: which pack entries are intact, and which packs are
+//! damaged.
 //!
-//! Reads cost money, so an entry that was verified recently is relied on without another one. A
-//! restart forgets that, which only costs reads.
+//! Reads cost money, so a recently verified entry is trusted without being read again. The records
+//! are lost on a restart, which only causes additional reads.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -16,10 +17,11 @@ use weir_state::archive::PackId;
 
 use super::{bucket::Tag, pack::Entry};
 
-/// Time for which a verification counts.
+/// Time for which a verification stays valid.
 const RECENT: Duration = Duration::from_secs(30 * 86_400);
 
-/// See the [module](self). The mutexes are blocking ones: never held across an await.
+/// This node's verification records for all packs. The blocking mutexes are never held across an
+/// await.
 #[derive(Default)]
 pub(super) struct Checks {
     packs: Mutex<HashMap<PackId, PackCheck>>,
@@ -27,7 +29,7 @@ pub(super) struct Checks {
     has_doubts: Notify,
 }
 
-/// Damage that the cluster may not know of.
+/// Damage that this node has found and that may not have been reported to the cluster yet.
 #[derive(Default)]
 pub(super) struct SuspectedDamage {
     /// Packs with an entry that did not match its hash.
@@ -40,7 +42,7 @@ struct PackCheck {
     tag: Tag,
     /// Time of the oldest verification.
     since: Instant,
-    /// One bit for each entry.
+    /// Bitmap of the verified entries, indexed by entry number.
     verified: Vec<u64>,
 }
 
@@ -56,7 +58,8 @@ impl PackCheck {
 }
 
 impl Checks {
-    /// Takes a listing. What was verified of a pack that is overwritten or gone no longer counts.
+    /// Updates the records from a listing of the bucket. Verifications of overwritten or deleted
+    /// packs are discarded.
     pub(super) fn list(&self, listed: &HashMap<PackId, Tag>) {
         let mut packs = self.packs.lock();
         packs.retain(|id, check| listed.get(id) == Some(&check.tag));
@@ -92,7 +95,7 @@ impl Checks {
         }
     }
 
-    /// Forgets what was verified of a pack.
+    /// Discards the verifications of a pack.
     pub(super) fn distrust(&self, pack: PackId) {
         if let Some(check) = self.packs.lock().get_mut(&pack) {
             check.verified.clear();
@@ -109,7 +112,7 @@ impl Checks {
         self.has_doubts.notify_one();
     }
 
-    /// Waits for doubts, and takes them. For one listener.
+    /// Waits until damage is suspected, then returns and clears it. Supports only one waiting task.
     pub(super) async fn doubts(&self) -> SuspectedDamage {
         self.has_doubts.notified().await;
         mem::take(&mut self.doubts.lock())

@@ -1,4 +1,5 @@
-//! The closures of refs, wherever their manifests are, and the order in which they are packed.
+//! Reads the closures of refs from the nodes or the archive, and determines the order in which
+//! their blobs are packed.
 
 use std::collections::HashSet;
 
@@ -21,7 +22,7 @@ use weir_state::{
 use super::{Archive, catalog::Catalog, writer::worse};
 
 impl Archive {
-    /// The blobs that an archived ref needs; none if its manifest is lost.
+    /// Returns the blobs that an archived ref needs, or `None` if its manifest is lost.
     pub async fn closure(&self, found: &Ref) -> anyhow::Result<Option<Vec<Digest>>> {
         let mut catalog = self.reader.current().await?;
         if found.value.manifest.is_some_and(|it| !catalog.may_have(it)) {
@@ -34,8 +35,9 @@ impl Archive {
     }
 }
 
-/// The blobs that a ref needs. [`SourceError::NotFound`] only if the nodes and the archive confirm
-/// that its manifest is lost. A manifest that only the archive has is stored on the nodes again.
+/// Returns the blobs that a ref needs. Fails with [`SourceError::NotFound`] only if both the nodes
+/// and the archive confirm that the manifest is lost. A manifest that is found only in the archive
+/// is stored on the nodes again.
 pub(super) async fn closure_of(
     blobs: &dyn ClusterBlobs,
     catalog: &Catalog,
@@ -66,8 +68,9 @@ pub(super) async fn closure_of(
     Ok(closure::digests(closure.map_err(Error::from)?))
 }
 
-/// Sorts blobs of a ref as a client reads them: the target and the directories, then the files of
-/// one directory after the other. Blobs that the walk does not reach come last.
+/// Sorts the blobs of a ref in the order in which a client reads them: the target and the
+/// directories, then the files directory by directory. Blobs that the tree walk does not reach come
+/// last.
 pub(super) async fn in_tree_order(
     blobs: &dyn ClusterBlobs,
     key: &RefKey,
@@ -89,7 +92,7 @@ pub(super) async fn in_tree_order(
         sorted.extend(take(in_parts(&named.blobs, all)));
         roots = in_parts(&named.trees, all);
     }
-    // Tree by tree, since most pulls want the files alone.
+    // Keep each tree together, since most pulls need only the artifact's files.
     for root in roots {
         let mut frontier = Frontier::new(take(vec![root]));
         while let Some(batch) = frontier.next_batch(BatchLimits::STORE) {

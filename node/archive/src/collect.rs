@@ -5,7 +5,7 @@
 //!   ─► heal incomplete refs ─► retire in Raft ─► backup ─► delete after the grace period
 //! ```
 //!
-//! docs/adr/0034 has the proof that each deletion rests on.
+//! docs/adr/0034 describes the proof that each deletion requires.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -29,27 +29,28 @@ use super::{
 /// Packs below an eighth of the full size are merged once there are this many.
 const SMALL_PACKS: usize = 32;
 
-/// Retired packs that are reserved for purges and repairs.
+/// Number of slots in the list of retired packs that are reserved for purges and repairs.
 const RESERVED_PACKS: usize = MAX_RETIRED_PACKS / 10;
 
-/// Deletions between two checks that the cluster may still change the bucket.
+/// Number of packs deleted between two checks that this cluster may still change the bucket.
 const DELETIONS: usize = 100;
 
-/// The packs that leave.
+/// The packs that a garbage collection removes.
 #[derive(Default)]
 struct Sweep {
-    /// Mostly garbage, small, or damaged. They are retired.
+    /// Packs to retire because they are mostly garbage, small or damaged.
     sparse: Vec<PackFile>,
-    /// With bytes of purged blobs. They get no grace period.
+    /// Packs that contain bytes of purged blobs. They are deleted without a grace period.
     purged: Vec<PackFile>,
-    /// Retired earlier, and past the grace period.
+    /// Packs that were retired earlier and whose grace period has ended.
     due: Vec<PackFile>,
-    /// Why bytes of purged blobs may stay in the bucket.
+    /// Reason why bytes of purged blobs may remain in the bucket.
     obstacle: Option<String>,
 }
 
 impl Round<'_> {
-    /// Collects garbage. Writes a backup if it `needs_backup`, or the newest one is outdated.
+    /// Collects garbage. Also writes a backup if `needs_backup` is set or the newest backup is
+    /// outdated.
     pub(super) async fn collect(
         &mut self,
         progress: &mut ArchiveProgress,
@@ -59,7 +60,8 @@ impl Round<'_> {
         let oldest = now.saturating_sub(self.config.grace_seconds.into());
         let released = self.release(now).await?;
         progress.archived_refs = progress.archived_refs.saturating_sub(released);
-        // Other packs have a grace period of their own; those of a purge must hand theirs on.
+        // A purge deletes packs without a grace period, so the blobs that restorable backups need
+        // must be copied out of them.
         let is_purging = progress.erased_purge != purge && !self.state.blob_purges.is_empty();
         let listed = self.check_bucket().await?;
         let restorable = listed
@@ -102,8 +104,9 @@ impl Round<'_> {
         }
     }
 
-    /// Chooses the packs that leave. `erased` is the last finished purge, if a later one is pending.
-    /// Packs that were retired up to the Unix second `oldest` are due.
+    /// Chooses the packs to remove. `erased` is the number of the last finished purge, if a later
+    /// one is pending. Packs that were retired at or before the Unix time `oldest` are due for
+    /// deletion.
     async fn plan(&self, marks: &Marks, erased: Option<u64>, oldest: u64) -> anyhow::Result<Sweep> {
         let (catalog, liveness) = (&self.writer.catalog, &marks.liveness);
         let mut sweep = Sweep {
@@ -114,7 +117,8 @@ impl Round<'_> {
             return Ok(sweep);
         }
         let retired = &self.state.archive.as_ref().context(NO_ARCHIVE)?.retired;
-        // Without sequence numbers, later history can be overlooked. Only a purge is worth that.
+        // Without sequence numbers, later history can go undetected. Only a purge justifies
+        // deleting packs despite that risk.
         let grace_ends = if self.state.has_deletion_proofs() {
             oldest
         } else {
@@ -169,8 +173,8 @@ impl Round<'_> {
         Ok(sweep)
     }
 
-    /// Copies what is needed out of the packs that leave. Those for which that is not possible now
-    /// stay.
+    /// Copies the blobs that are still needed out of the packs to remove. A pack for which this
+    /// fails is taken out of the sweep.
     async fn evacuate_all(&mut self, sweep: &mut Sweep, liveness: &Liveness) -> anyhow::Result<()> {
         let leaving = sweep.sparse.iter().chain(&sweep.purged).chain(&sweep.due);
         self.writer.excluded.extend(leaving.map(|file| file.id));
@@ -192,8 +196,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Copies the blobs of a pack with at least this need, unless a pack in use has them too. Returns
-    /// why one could not be read, if it may still be there.
+    /// Copies the blobs of a pack whose need is at least `min_need`, unless a pack in use also has
+    /// them. If a blob may still exist but could not be read, returns the reason.
     async fn evacuate(
         &mut self,
         file: PackFile,
@@ -221,7 +225,8 @@ impl Round<'_> {
         Ok(gaps.unavailable)
     }
 
-    /// Writes what incomplete refs lack. Reports those that have lost a blob, and returns their number.
+    /// Writes the missing blobs of incomplete refs. Reports the refs that have lost a blob, and
+    /// returns their number.
     async fn heal(&mut self, marks: &Marks) -> anyhow::Result<u64> {
         let mut damaged = Vec::new();
         for (key, found) in &marks.incomplete {
@@ -233,12 +238,12 @@ impl Round<'_> {
         Ok(count)
     }
 
-    /// Deletes packs. Returns the first rejection.
+    /// Deletes packs. Returns the first deletion that the bucket rejected, if any.
     async fn delete(&self, files: &[PackFile]) -> anyhow::Result<Option<BucketError>> {
         let mut rejection = None;
         for files in files.chunks(DELETIONS) {
             self.check_bucket().await?;
-            // Rejected if a restore has brought back refs since this round began.
+            // This proposal is rejected if a restore has brought refs back since this round began.
             self.retire(ids(files), 0).await?;
             for file in files {
                 match self.writer.catalog.bucket.delete(&file.name()).await {
@@ -250,7 +255,7 @@ impl Round<'_> {
         Ok(rejection)
     }
 
-    /// Forgets the retired packs that are gone.
+    /// Removes the packs that no longer exist from the agreed list of retired packs.
     async fn forget_deleted(&mut self, sweep: &Sweep) -> anyhow::Result<()> {
         if !sweep.purged.is_empty() || !sweep.due.is_empty() {
             self.writer.catalog = self.writer.catalog.refreshed().await?;

@@ -11,13 +11,15 @@ use weir_state::{
 
 use crate::{backup_format::ReleaseTable, backups::ArchivedRef};
 
-/// A comparison with one backup at one moment. It reads the disk.
+/// Compares the refs of one backup with the cluster's refs at one point in time. Its methods read
+/// from disk.
 pub(super) struct Comparison {
     consensus: Arc<dyn Consensus>,
     now: u64,
     /// `true` if the cluster has the retention rules of the backup.
     has_rules: bool,
-    /// For each release of the backup, the cluster's releases of that name that last as long.
+    /// For each release of the backup, the numbers of the cluster's releases that have the same
+    /// name and last at least as long.
     covering: Vec<Vec<u64>>,
 }
 

@@ -12,7 +12,8 @@ use crate::{
 /// The targets of this crate.
 pub const TARGETS: &[Target] = &[("backup", backup), ("pack", pack)];
 
-/// A backup, compressed or not. Its refs survive another backup, whether or not its checksum matches.
+/// Fuzzes the reader of plain and compressed backups. The refs that it reads must survive being
+/// written to a new backup, whether or not the input's checksum matches.
 fn backup(input: &[u8]) {
     let mut rows = Vec::new();
     let _ = scan(input, |saved, table| {
@@ -45,7 +46,8 @@ fn backup(input: &[u8]) {
     }
 }
 
-/// The length of a pack's table (u16), and the pack. Its name is made to match.
+/// Fuzzes the pack parser. The input is the length of the table (u16) followed by the pack; a
+/// matching name is generated.
 fn pack(input: &[u8]) {
     let Some((len, pack)) = input.split_first_chunk() else {
         return;

@@ -1,11 +1,12 @@
-//! Later history: backups in the bucket with archived refs that this cluster has never seen.
+//! Detects later history: backups in the bucket with archived refs that this cluster has never
+//! seen.
 //!
-//! A cluster finds them after a start from a snapshot, after a recovery from a node that lagged, and
-//! as a standby. Its garbage collection would delete their packs, and its backups would hide them,
-//! so it does neither until an operator has merged or discarded them.
+//! A cluster encounters such backups after a start from a snapshot, after a recovery from a lagging
+//! node, and as a standby. Its garbage collection would delete their packs, and its own backups
+//! would hide them, so it does neither until an operator has merged or discarded them.
 //!
-//! The ids of its own backups are in its state. Any other backup is compared by content, so a merge
-//! needs no record of its own, and can come from a file too.
+//! The cluster's state holds the ids of its own backups. Any other backup is compared by content,
+//! so a merge does not have to be recorded, and can also come from a file.
 
 use std::sync::Arc;
 
@@ -28,14 +29,14 @@ use super::{
     comparison::Comparison,
 };
 
-/// What this node remembers of backups, to spare downloads.
+/// This node's cached knowledge of the backups in the bucket, which avoids downloading them again.
 #[derive(Default)]
 pub(super) struct Recollection {
-    /// The backup that it wrote last.
+    /// The last backup that this node wrote, and its contents.
     pub(super) written: Option<(Backup, Arc<Contents>)>,
-    /// The time of that backup, until the archiver takes it for its report.
+    /// Time of the last written backup, until the archiver includes it in a progress report.
     pub(super) unreported: Option<u64>,
-    /// `true` if the newest backup has been altered or deleted since.
+    /// `true` if the newest backup has been altered or deleted since it was written.
     pub(super) is_newest_lost: bool,
     /// `true` if the last attempt to back up changes between rounds has failed.
     pub(super) has_unsaved_changes: bool,
@@ -44,7 +45,7 @@ pub(super) struct Recollection {
 }
 
 impl Recollection {
-    /// The backup that this node wrote last, unless it is known to be lost.
+    /// Returns the last backup that this node wrote, unless it is known to be lost.
     pub(super) fn newest(&self) -> Option<(Backup, Arc<Contents>)> {
         self.written.clone().filter(|_| !self.is_newest_lost)
     }
@@ -59,25 +60,27 @@ impl Recollection {
     }
 }
 
-/// The archived refs of a backup that the cluster lacked when it was read.
+/// The archived refs of a backup that were missing from the cluster when the backup was read.
 struct Unmerged {
     backup: Backup,
-    /// The version that was read. If it is overwritten, a restore no longer finds these refs.
+    /// ETag hash of the version that was read. If the object is overwritten, a restore no longer
+    /// finds these refs.
     tag: Option<Tag>,
     summary: Summary,
     refs: Vec<ArchivedRef>,
 }
 
 impl Archive {
-    /// Lists the backups, newest first. Fails if the bucket has later history. Otherwise also returns
-    /// the sequence number up to which the state should record them as merged, if it has to.
+    /// Lists the backups, newest first, and fails if the bucket has later history. If the state
+    /// needs to record backups as merged, also returns the highest sequence number to record.
     pub async fn check_history(
         &self,
         bucket: &Bucket,
         config: &ArchiveConfig,
     ) -> anyhow::Result<(Vec<Backup>, Option<u64>)> {
         let listed = backups::list(bucket).await?;
-        // In this order: the state has the id of each of this cluster's backups before the bucket.
+        // The barrier follows the listing, because the state records each backup's id before the
+        // backup reaches the bucket.
         self.parts.consensus.barrier().await?;
         let state = self.state();
         let written = self.recollection.lock().written.clone();
@@ -123,7 +126,7 @@ impl Archive {
         Ok((listed, Some(sequence)))
     }
 
-    /// Reads the first of these backups that is intact.
+    /// Returns the unmerged refs of the newest intact backup among these.
     async fn unmerged(
         &self,
         bucket: &Bucket,
@@ -184,7 +187,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// `true` if a restore would not bring a ref back, so that waiting for one is pointless.
+    /// Returns `true` if a restore would skip this ref, so that there is no point in waiting for a
+    /// restore.
     async fn is_left_out(&self, saved: &ArchivedRef) -> anyhow::Result<bool> {
         let (consensus, key, saved) = (&self.parts.consensus, &saved.key, &saved.found);
         let block = RecordKey::Block(key.clone(), saved.value.digest);

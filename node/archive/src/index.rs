@@ -1,7 +1,7 @@
-//! The index of the archive: which packs may hold a blob. Pure.
+//! In-memory index from blobs to the archive's packs that may contain them.
 //!
-//! It takes 8 bytes per blob: 40 bits of a fingerprint, and the number of the pack. So it can name
-//! a pack too many, but never one too few. The pack's table has the exact answer.
+//! The index takes 8 bytes per blob: a 40-bit fingerprint and the number of the pack. So a lookup
+//! can return false positives, but never false negatives. The pack's table is authoritative.
 
 use std::ops::Range;
 
@@ -9,18 +9,18 @@ use weir_core::Digest;
 
 use super::pack::{PackFile, Table};
 
-/// 16 million packs: 1 PiB.
+/// Bits for the pack number in an index row. This allows 16 million packs, or 1 PiB.
 const PACK_BITS: u32 = 24;
 const PACK_MASK: u64 = (1 << PACK_BITS) - 1;
 
-/// See the [module](self).
+/// Sorted table of blob fingerprints and pack numbers. See the [module](self).
 #[derive(Clone, Default)]
 pub(super) struct Index {
     packs: Vec<PackFile>,
     keys: Vec<u64>,
 }
 
-/// An index that is being changed.
+/// Builder that adds packs to an index and then sorts it.
 pub(super) struct IndexBuilder(Index);
 
 fn fingerprint(blob: Digest) -> u64 {
@@ -35,12 +35,12 @@ impl Index {
         &self.packs
     }
 
-    /// The number of rows: one for each entry and list of each pack.
+    /// Returns the number of rows. There is one for each entry and each list of each pack.
     pub(super) fn rows(&self) -> usize {
         self.keys.len()
     }
 
-    /// The rows that may be this blob.
+    /// Returns the range of rows whose fingerprint matches this blob.
     pub(super) fn rows_of(&self, blob: Digest) -> Range<usize> {
         let wanted = fingerprint(blob);
         let start = self.keys.partition_point(|key| *key < wanted);
@@ -48,13 +48,13 @@ impl Index {
         start..start + rest.take_while(|key| *key & !PACK_MASK == wanted).count()
     }
 
-    /// The packs that may hold this blob.
+    /// Returns the packs that may contain this blob.
     pub(super) fn packs_of(&self, blob: Digest) -> impl Iterator<Item = &PackFile> {
         let keys = self.keys[self.rows_of(blob)].iter();
         keys.map(|key| &self.packs[(key & PACK_MASK) as usize])
     }
 
-    /// Begins a new index with those of these packs that stay.
+    /// Starts building a new index from the packs for which `stays` returns `true`.
     pub(super) fn retaining(&self, stays: impl Fn(&PackFile) -> bool) -> IndexBuilder {
         let mut packs = Vec::new();
         let mut renumber = |pack: &PackFile| {

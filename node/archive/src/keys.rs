@@ -20,21 +20,22 @@ use crate::{
     round::propose,
 };
 
-/// Attempts at a change of [`Signing`], which the leader's background tasks also change.
+/// Maximum number of attempts to change [`Signing`]. An attempt can conflict with the leader's
+/// background tasks.
 pub(super) const SIGNING_ATTEMPTS: usize = 3;
 
-/// The backups whose writer a cluster accepts, although it does not know that writer's key.
+/// Which existing backups a cluster trusts even though it does not know their writer's key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Inherit {
     Nothing,
-    /// Those of the cluster from which it takes the archive over.
+    /// The backups of the cluster from which the archive is taken over.
     LaterHistory,
     Everything,
 }
 
 impl Archive {
-    /// Makes sure that the owner of the archive has a key; with `is_renewed`, a new one. Returns its
-    /// fingerprint.
+    /// Ensures that the owner of the archive has a signing key, and returns its fingerprint. If
+    /// `is_renewed` is set, replaces an existing key.
     pub async fn establish_key(
         &self,
         bucket: &Bucket,
@@ -84,7 +85,8 @@ impl Archive {
         Ok(fingerprint)
     }
 
-    /// Proposes a change in the name of the operator who requested it, if one did.
+    /// Proposes a change of the signing record, attributed to the operator who requested it, if
+    /// any.
     pub(super) async fn change_signing(&self, signing: Signing) -> anyhow::Result<()> {
         let signing = Box::new(signing);
         let step = ArchiveStep::ChangeSigning { signing };

@@ -1,4 +1,5 @@
-//! The archive: closures of kept refs in object storage, from which evicted blobs come back.
+//! The archive: stores the closures of retained refs in object storage, from which evicted blobs
+//! are read back.
 //!
 //! ```text
 //!   bucket   archive.json   the archive's id, and the cluster that may write
@@ -68,10 +69,10 @@ pub(crate) use self::reader::ArchiveReader;
 pub use self::{probe::CANNOT_WRITE_BACKUPS, queries::Snapshot};
 use weir_server::spool::Spool;
 
-/// Size of a pack, unless memory is short.
+/// Target size of a pack. Packs are smaller if memory is limited.
 const PACK_BYTES: u64 = 64 << 20;
 
-/// Refs that are read at once.
+/// Number of refs that are read per page.
 const PAGE_REFS: usize = 2_000;
 
 /// Dependencies of the archive on one node.
@@ -80,24 +81,25 @@ pub struct ArchiveParts {
     pub consensus: Arc<dyn Consensus>,
     pub blobs: Arc<dyn ClusterBlobs>,
     pub spool: Spool,
-    /// `api.memory_bytes`, which the archive's share of memory follows.
+    /// Value of `api.memory_bytes`, from which the archive's share of memory is derived.
     pub memory_bytes: u64,
 }
 
 impl ArchiveParts {
-    /// The pack that is being written takes four fifths at most, and tables the rest.
+    /// Returns the archive's memory budget. The pack being written takes at most four fifths of it,
+    /// and cached tables the remainder.
     fn memory_share(&self) -> u64 {
         MemoryShares::of_process(self.memory_bytes).archive
     }
 }
 
-/// A node's part in the archive. It does nothing until the cluster has one.
+/// The archive component of one node. It is idle until the cluster has an archive configured.
 pub struct Archive {
     parts: ArchiveParts,
     pub reader: Arc<ArchiveReader>,
-    /// A blocking mutex: never held across an await.
+    /// Cached knowledge of the backups. This blocking mutex is never held across an await.
     recollection: parking_lot::Mutex<history::Recollection>,
-    /// Held while a backup is written.
+    /// Lock that is held while a backup is written.
     saving: tokio::sync::Mutex<()>,
 }
 
@@ -137,7 +139,7 @@ impl Archive {
         self.parts.consensus.roles().leader == Some(self.parts.me)
     }
 
-    /// The applied refs, page by page.
+    /// Returns a reader that pages through the applied refs.
     pub fn pages(&self) -> Pages<'_> {
         Pages {
             consensus: &*self.parts.consensus,
@@ -150,7 +152,7 @@ impl Archive {
     }
 }
 
-/// See [`Archive::pages`].
+/// Paging reader of the applied refs, created by [`Archive::pages`].
 pub struct Pages<'a> {
     consensus: &'a dyn Consensus,
     after: Option<RefKey>,

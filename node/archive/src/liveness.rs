@@ -1,6 +1,6 @@
-//! The mark phase of garbage collection: which rows of the index some ref needs. Pure.
+//! The mark phase of garbage collection: finds the index rows that some ref needs. Performs no I/O.
 //!
-//! Marks go by fingerprint, so a collision keeps garbage, and never loses a blob.
+//! Rows are marked by fingerprint, so a collision retains garbage but never loses a blob.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -9,8 +9,8 @@ use weir_state::{ClusterState, archive::PackId};
 
 use super::{index::Index, pack::Table};
 
-/// Marks, in three passes: [`Self::inspect`] each table, [`Self::mark`] each closure, and
-/// [`Self::mark_pieces`] of each table.
+/// Liveness marks of all index rows. They are computed in three passes: [`Self::inspect`] on each
+/// table, [`Self::mark`] on each closure, and [`Self::mark_pieces`] on each table.
 pub(super) struct Liveness {
     index: Arc<Index>,
     state: Arc<ClusterState>,
@@ -18,17 +18,17 @@ pub(super) struct Liveness {
     marks: Vec<Need>,
     /// Large blobs with a piece that is purged, or that no pack in use holds.
     broken: HashSet<Digest>,
-    /// The hashes of the purged blobs that some pack has.
+    /// Hashes of the purged blobs that were found in some pack.
     found: HashSet<[u8; 32]>,
     /// The pieces of purged blobs, which are erased unless another blob needs them.
     purged_pieces: HashSet<Digest>,
 }
 
-/// The reason to keep a blob.
+/// The reason why a blob must be retained, from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Need {
     None,
-    /// A ref that has left within the grace period needs it.
+    /// The blob belongs to a ref that left the archive within the grace period.
     Grace,
     Live,
 }
@@ -38,7 +38,7 @@ pub(super) enum Need {
 pub(super) enum Closure {
     Complete,
     Incomplete,
-    /// Incomplete, and the pieces of a large blob are not known.
+    /// The closure is incomplete, and the list of pieces of a large blob is missing.
     Unlisted,
 }
 
@@ -47,7 +47,7 @@ pub(super) enum Closure {
 pub(super) struct Usage {
     pub(super) live_bytes: u64,
     pub(super) has_purged: bool,
-    /// `true` if it has an entry that nothing needs.
+    /// `true` if the pack has an entry that nothing needs.
     pub(super) has_garbage: bool,
 }
 
@@ -68,7 +68,7 @@ impl Liveness {
         }
     }
 
-    /// Notes the purged blobs of a pack, and the large ones that are broken.
+    /// Records the purged blobs of a pack, and its large blobs that have a missing or purged piece.
     pub(super) fn inspect(&mut self, table: &Table) {
         let purged = table.blobs().filter(|blob| self.is_purged(*blob));
         let purged: Vec<_> = purged.map(|blob| blob.hash).collect();
@@ -86,7 +86,7 @@ impl Liveness {
         }
     }
 
-    /// Marks blobs. Purged ones are left out: the purge removes their refs.
+    /// Marks blobs as needed. Purged blobs are skipped, because the purge removes their refs.
     pub(super) fn mark(&mut self, blobs: &[Digest], need: Need) -> Closure {
         let mut closure = Closure::Complete;
         for blob in blobs {
@@ -136,15 +136,17 @@ impl Liveness {
         usage
     }
 
-    /// `true` if a purge after this number may have pieces here that no list names: its list was
-    /// collected, or was never written. Then any garbage may be such a piece.
+    /// Returns `true` if a purge after number `erased` may have left pieces that no list refers to,
+    /// because the list was garbage-collected or never written. Any garbage may then be such a
+    /// piece.
     pub(super) fn may_have_unlisted_pieces(&self, erased: u64) -> bool {
         let purges = self.state.blob_purges.list().into_iter();
         let mut purges = purges.filter(|(purge, _)| purge.number > erased && !purge.is_small);
         purges.any(|(_, hashes)| !hashes.iter().any(|hash| self.found.contains(&hash.0)))
     }
 
-    /// Number of the pieces of purged blobs that stay, because other blobs have them too.
+    /// Returns the number of pieces of purged blobs that are retained because other blobs share
+    /// them.
     pub(super) fn shared_pieces(&self) -> usize {
         let pieces = self.purged_pieces.iter();
         pieces

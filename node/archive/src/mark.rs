@@ -1,4 +1,4 @@
-//! The first half of garbage collection: finds out what the refs need of the bucket.
+//! The first half of garbage collection: determines which blobs in the bucket the refs need.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -17,10 +17,10 @@ use super::{
     selection::{Selector, closure_id},
 };
 
-/// Most incomplete refs that one collection heals.
+/// Maximum number of incomplete refs that one garbage collection heals.
 const HEALED_REFS: usize = 100_000;
 
-/// Most closures that are remembered as marked: 7 MB.
+/// Maximum number of closures that are remembered as already marked. This takes 7 MB.
 const REMEMBERED_CLOSURES: usize = 100_000;
 
 /// The result of marking.
@@ -28,14 +28,14 @@ pub(super) struct Marks {
     pub(super) liveness: Liveness,
     /// Archived refs that are incomplete in the packs in use.
     pub(super) incomplete: Vec<(RefKey, Ref)>,
-    /// Number of those that `incomplete` has no space for.
+    /// Number of further incomplete refs that did not fit into `incomplete`.
     pub(super) more_incomplete: u64,
-    /// Why a blob without a mark may be needed nevertheless.
+    /// Reason why an unmarked blob may still be needed, if the marks are not reliable.
     pub(super) doubt: Option<String>,
 }
 
 impl Round<'_> {
-    /// Ends the archiving of refs that nothing keeps, and returns their number.
+    /// Unarchives the refs that no pin or rule retains, and returns their number.
     pub(super) async fn release(&self, now: u64) -> anyhow::Result<u64> {
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut released = 0;
@@ -50,8 +50,8 @@ impl Round<'_> {
         Ok(released)
     }
 
-    /// Marks the closures of archived refs, of waiting ones, which may be written in part, and of
-    /// the archived refs of some backups.
+    /// Marks the closures of archived refs, of refs waiting to be archived (which may be partly
+    /// written), and of the archived refs in `backups`.
     pub(super) async fn mark(&self, now: u64, backups: &[&Backup]) -> anyhow::Result<Marks> {
         let (index, retired) = (&self.writer.catalog.index, self.writer.excluded.clone());
         let liveness = Liveness::new(Arc::clone(index), Arc::clone(&self.state), retired);
@@ -108,7 +108,7 @@ impl Round<'_> {
         let catalog = &self.writer.catalog;
         let blobs = match closure_of(&*self.archive.parts.blobs, catalog, found).await {
             Ok(blobs) => blobs,
-            // Nobody can know its other blobs any more.
+            // The manifest is lost, so the ref's other blobs can no longer be determined.
             Err(SourceError::NotFound(manifest)) => vec![manifest, found.value.digest],
             Err(SourceError::Failed(cause)) => {
                 marks.doubt = Some(format!("a manifest cannot be read: {cause}"));
@@ -125,7 +125,7 @@ impl Round<'_> {
         Ok((closure, marks))
     }
 
-    /// The archived refs of a backup that are not archived now.
+    /// Returns the archived refs of a backup that are no longer archived.
     async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<ArchivedRef>> {
         let consensus = Arc::clone(&self.archive.parts.consensus);
         let has_left = move |saved: &ArchivedRef, _: &_| {
@@ -155,11 +155,12 @@ impl Round<'_> {
         Ok(liveness)
     }
 
-    /// The table of a pack in the index. Without it, nothing can be known to be garbage.
+    /// Returns the table of an indexed pack. A missing table is an error, because without it no
+    /// blob can be proven to be garbage.
     pub(super) async fn table(&self, file: PackFile) -> anyhow::Result<Arc<Table>> {
         let table = self.writer.catalog.table(file).await;
         if !matches!(table, Ok(Some(_))) {
-            // The next listing finds out what became of it.
+            // The next listing determines what happened to the pack.
             self.archive.reader.forget(file).await;
         }
         table?.with_context(|| format!("{} has just been damaged or deleted", file.name()))

@@ -21,8 +21,8 @@ use super::{
 };
 
 const NAME: &str = "archive.json";
-/// Version 2 says that backups have sequence numbers. Releases that cannot see those must not
-/// collect garbage.
+/// Current version of the marker. Version 2 means that backups have sequence numbers. Weir releases
+/// that cannot read those must not collect garbage.
 const VERSION: u32 = 2;
 const MAX_BYTES: usize = 4 << 10;
 
@@ -32,7 +32,7 @@ pub struct Marker {
     weir_archive: u32,
     pub id: ArchiveId,
     cluster: String,
-    /// The object that it was read from.
+    /// ETag of the object from which this marker was read.
     #[serde(skip)]
     e_tag: Option<String>,
 }
@@ -63,9 +63,9 @@ impl Marker {
         Ok(Some(marker))
     }
 
-    /// Makes a cluster the owner, unless the marker is no longer the one that was `found`, or the
-    /// bucket fails one of the requests that an owner needs. Returns warnings about failed requests
-    /// that the archive can work without.
+    /// Makes this cluster the owner of the archive. Fails if the marker has changed since it was
+    /// read as `found`, or if the bucket fails a request that an owner needs. Returns warnings
+    /// about failed requests that the archive can work without.
     pub async fn claim(
         bucket: &Bucket,
         found: Option<&Self>,
@@ -105,7 +105,7 @@ impl Marker {
         self.cluster == cluster.to_string()
     }
 
-    /// The owning cluster, for messages.
+    /// Returns the id of the owning cluster, for messages.
     pub fn owner(&self) -> String {
         printable(&self.cluster).to_string()
     }

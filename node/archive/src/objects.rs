@@ -11,13 +11,13 @@ use super::{
     pack::{Entry, PackFile, Table},
 };
 
-/// Unwanted bytes that are read rather than sending another request.
+/// Maximum gap between two entries that is read and discarded to avoid a separate request.
 const GAP_BYTES: u64 = 256 << 10;
 
-/// Decompressed bytes after which a run ends.
+/// Total decompressed size after which a run of entries ends.
 const RUN_BYTES: u64 = 4 << 20;
 
-/// Decompressed bytes that a check verifies at once.
+/// Total decompressed size of the entries that a check verifies in one batch.
 const CHECK_BYTES: u64 = 1 << 20;
 
 /// Reads consecutive parts of a range of an object.
@@ -29,9 +29,9 @@ struct Cursor {
 
 /// The result of reading a pack back.
 pub(super) enum PackState {
-    /// The table is intact, and so are all entries but these.
+    /// The table is intact, and so are all entries except `damaged`.
     Read { damaged: Vec<Digest> },
-    /// The whole pack is useless, for this reason.
+    /// Nothing can be read from the pack, for the given reason.
     Unreadable(String),
 }
 
@@ -54,8 +54,8 @@ impl Cursor {
         })
     }
 
-    /// Reads a range that begins at or after the end of the previous one. Where the object ends, so
-    /// does the range; a response that breaks off is an error.
+    /// Reads a range that begins at or after the end of the previous one. The range is cut off at
+    /// the end of the object, but an interrupted response is an error.
     async fn read(&mut self, range: Range<u64>) -> Result<Bytes, BucketError> {
         let mut bytes = BytesMut::with_capacity((range.end - range.start) as usize);
         while self.offset < range.end {
@@ -78,7 +78,7 @@ impl Cursor {
     }
 }
 
-/// Reads the table of a pack; of a truncated pack, as much as there is.
+/// Reads the table of a pack. If the pack is truncated, returns the part that exists.
 pub(super) async fn read_table(bucket: &Bucket, file: &PackFile) -> Result<Bytes, BucketError> {
     let range = 0..file.table.size.min(file.size);
     if range.is_empty() {
@@ -88,7 +88,8 @@ pub(super) async fn read_table(bucket: &Bucket, file: &PackFile) -> Result<Bytes
     cursor.read(range).await
 }
 
-/// Splits entries that are sorted by offset into runs that one request reads.
+/// Splits entries, which must be sorted by offset, into runs that can each be read with one
+/// request.
 pub(super) fn runs(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     let mut bytes = 0;
     entries.chunk_by(move |last, next| {
@@ -101,7 +102,7 @@ pub(super) fn runs(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     })
 }
 
-/// Reads a run. Omits the entries that are damaged, or cut off.
+/// Reads a run of entries with one request. Omits the entries that are damaged or truncated.
 pub(super) async fn read_run(
     bucket: &Bucket,
     file: &PackFile,

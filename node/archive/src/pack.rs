@@ -1,4 +1,4 @@
-//! The format of a pack (docs/formats.md). Pure.
+//! Encodes and parses packs (docs/formats.md). Performs no I/O.
 //!
 //! ```text
 //! name    packs/ID-TABLEBYTES-TABLEHASH.pack
@@ -8,7 +8,8 @@
 //! body    the entries in order; one that is shorter than its blob is zstd frames
 //! ```
 //!
-//! The name proves the table, and the table proves every entry, so there are no other checksums.
+//! The name contains the hash of the table, and the table the hash of every entry, so no other
+//! checksums are needed.
 
 use std::ops::Range;
 
@@ -29,10 +30,10 @@ const MAGIC: &[u8] = b"weirpack\x01";
 const HEADER_BYTES: usize = MAGIC.len() + 8 + 4;
 const ROW_BYTES: usize = PACKED_BYTES + 4;
 
-/// Size of a table at which its pack is closed: 84,000 entries.
+/// Table size at which a pack is considered full. This is about 84,000 entries.
 const FULL_TABLE_BYTES: usize = 4 << 20;
 
-/// Largest table that is read. It has space for the list of a blob of 1 TiB.
+/// Maximum size of a table that is read. This is enough for the list of a 1 TiB blob.
 const MAX_TABLE_BYTES: u64 = 256 << 20;
 
 const ZSTD_LEVEL: i32 = 3;
@@ -51,25 +52,25 @@ pub(super) struct Entry {
     pub(super) blob: Digest,
     pub(super) offset: u64,
     pub(super) len: u32,
-    /// Its index in the table.
+    /// Index of the entry in the pack's table.
     pub(super) number: u32,
 }
 
-/// A larger blob, as the entries that it consists of. They may be in any pack.
+/// A blob above 1 MiB, stored as the list of its pieces. The pieces are entries in any pack.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct List {
     pub(super) blob: Digest,
     pub(super) pieces: Vec<Digest>,
 }
 
-/// The contents of a pack.
+/// The table of contents of a pack.
 #[derive(Default, Debug)]
 pub(super) struct Table {
-    /// In the order of their offsets.
+    /// The pack's entries, sorted by offset.
     pub(super) entries: Vec<Entry>,
     /// The blobs of the entries that a truncated pack has lost, in whole or in part.
     pub(super) cut_off: Vec<Digest>,
-    /// Sorted by digest.
+    /// The pack's lists of large blobs, sorted by digest.
     pub(super) lists: Vec<List>,
     /// Indices of `entries`, sorted by digest.
     by_digest: Vec<u32>,
@@ -85,7 +86,7 @@ pub(super) struct PackBuilder {
 }
 
 impl PackFile {
-    /// None for an object that is no pack.
+    /// Parses an object of a listing. Returns `None` if it is not a pack.
     pub(super) fn of(object: &Object) -> Option<Self> {
         let name = object.name.strip_prefix(DIRECTORY)?.strip_prefix('/')?;
         let (id, rest) = name.strip_suffix(".pack")?.split_once('-')?;
@@ -110,12 +111,12 @@ impl Entry {
         self.offset..self.offset + u64::from(self.len)
     }
 
-    /// Bytes that it takes in its pack.
+    /// Returns the bytes that this entry takes in its pack, including its table row.
     pub(super) fn weight(&self) -> u64 {
         ROW_BYTES as u64 + u64::from(self.len)
     }
 
-    /// Decompresses and verifies the stored bytes; none if they are damaged.
+    /// Decompresses and verifies the stored bytes. Returns `None` if they are damaged.
     pub(super) fn decode(&self, stored: Bytes) -> Option<Bytes> {
         let size = self.blob.size as usize;
         let bytes = match stored.len() == size {
@@ -127,13 +128,14 @@ impl Entry {
 }
 
 impl List {
-    /// Bytes that it takes in its pack.
+    /// Returns the bytes that this list takes in its pack.
     pub(super) fn weight(&self) -> u64 {
         (ROW_BYTES + self.pieces.len() * NAME_BYTES) as u64
     }
 }
 
-/// Compresses blobs for a pack, unless the nodes have. One that does not shrink stays as it is.
+/// Compresses blobs for a pack, reusing the frames that the nodes have already compressed. A blob
+/// that does not shrink is stored uncompressed.
 pub(super) fn encode(blobs: Vec<Verified>) -> std::io::Result<Vec<(Digest, Bytes)>> {
     let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
     let mut encoded = Vec::with_capacity(blobs.len());
@@ -152,7 +154,8 @@ pub(super) fn encode(blobs: Vec<Verified>) -> std::io::Result<Vec<(Digest, Bytes
             true => &compressed[..],
             false => blob.bytes(),
         };
-        // A copy, since either may be part of a larger buffer, which the pack must not hold.
+        // Copy the bytes, since they may be part of a larger buffer that the pack must not keep
+        // alive.
         encoded.push((blob.digest(), Bytes::copy_from_slice(stored)));
     }
     Ok(encoded)
@@ -182,7 +185,7 @@ impl PackBuilder {
         self.body_bytes >= pack_bytes || self.entries.len() + self.lists.len() >= FULL_TABLE_BYTES
     }
 
-    /// The pack, its table and its body.
+    /// Finishes the pack, and returns its descriptor, its table and its body.
     pub(super) fn finish(self, id: PackId) -> (PackFile, Verified, Vec<Bytes>) {
         let count = (self.body.len() as u32).to_be_bytes();
         let table = [
@@ -260,7 +263,7 @@ impl Table {
         Some(&self.lists[place.ok()?])
     }
 
-    /// The digests of all entries and lists.
+    /// Returns the digests of all entries and lists.
     pub(super) fn blobs(&self) -> impl Iterator<Item = Digest> {
         let lists = self.lists.iter().map(|list| list.blob);
         self.entries.iter().map(|entry| entry.blob).chain(lists)

@@ -20,16 +20,17 @@ use crate::{
     pack,
 };
 
-/// The start of a node's `archive_trouble` if it can read the bucket but cannot write to it.
+/// Prefix of a node's `archive_trouble` message if the node can read the bucket but cannot write to
+/// it.
 pub const CANNOT_WRITE_BACKUPS: &str = "cannot write backups";
 
-/// The directory of test objects. Nothing else reads it.
+/// Directory in the bucket for test objects. No other code reads it.
 const DIRECTORY: &str = "probes";
 
 /// Time after which a node repeats a successful check, since keys and policies change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// The longest pause after a check that failed or could not run.
+/// Maximum pause after a check that failed or could not run.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Sends every kind of request that the owner of an archive needs, and verifies its effect. The
@@ -102,7 +103,8 @@ async fn expect_content(
     Ok(())
 }
 
-/// Checks one directory, since a bucket's policy can treat each differently.
+/// Checks the permission to write in one directory, since a bucket's policy can differ between
+/// directories.
 async fn try_writing_in(
     bucket: &Bucket,
     directory: &str,
@@ -143,7 +145,7 @@ pub(super) async fn check_writes(archive: Arc<Archive>, task: Task) {
 /// archiver report a bucket or a marker that cannot be read.
 async fn owned_bucket(archive: &Archive, config: Option<&ArchiveConfig>) -> Option<Bucket> {
     let (config, cluster) = (config?, archive.state().cluster?);
-    // Backups use the same client, and so profit from what it learns about the service.
+    // Use the same client as backups, so that they benefit from what it learns about the service.
     let bucket = archive.reader.loaded_bucket(&config.bucket)?;
     let marker = Marker::read(&bucket).await.ok()??;
     (marker.id == config.id && marker.is_owned_by(cluster)).then_some(bucket)

@@ -1,4 +1,4 @@
-//! Questions that admin commands have about blobs in the bucket.
+//! Queries about blobs in the bucket, for admin commands.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use weir_state::{ContentHash, archive::PackId};
 
 use super::{Archive, catalog::Catalog};
 
-/// The archive as a listing has shown it, for the checks of one command.
+/// The archive's state as of one listing, used for all checks of one command.
 pub struct Snapshot<'a> {
     archive: &'a Archive,
     catalog: Catalog,
@@ -26,10 +26,10 @@ impl Archive {
 }
 
 impl Snapshot<'_> {
-    /// Those of the blobs of which the bucket has no copy that can be relied on. With `is_thorough`,
-    /// every copy is read, unless this node has verified it recently.
+    /// Returns the blobs that have no reliable copy in the bucket. If `is_thorough` is set, every
+    /// copy is read, unless this node has verified it recently.
     ///
-    /// Fails if a pack that cannot be read may have one of them.
+    /// Fails if a pack that cannot be read may contain one of these blobs.
     pub async fn absent(&self, blobs: &[Digest], is_thorough: bool) -> anyhow::Result<Vec<Digest>> {
         let absent = self.absent_from(&self.catalog, blobs, is_thorough).await?;
         if absent.is_empty() {
@@ -61,7 +61,8 @@ impl Snapshot<'_> {
             let is_good = |pack, blob| is_used(pack, blob) && !bad.contains(&pack);
             doubtful = catalog.missing(blobs, &is_good).await?;
         }
-        // A retired pack may be a damaged one, and one that is retired as of 0 is being deleted.
+        // Read copies in retired packs, as those may be damaged. A pack with the retirement time 0
+        // is being deleted.
         let stays = |pack, blob| retired_at(pack) != Some(0) && !is_purged(&blob);
         let mut absent = catalog.missing(&doubtful, &stays).await?;
         let gone: BTreeSet<_> = absent.iter().copied().collect();
@@ -81,7 +82,7 @@ impl Snapshot<'_> {
         Ok(absent)
     }
 
-    /// The large blobs that have a piece with one of these hashes.
+    /// Returns the large blobs that have a piece with one of these hashes.
     pub async fn blobs_with_pieces(
         &self,
         hashes: &BTreeSet<ContentHash>,

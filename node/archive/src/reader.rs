@@ -30,34 +30,36 @@ use super::{
     tables::Tables,
 };
 
-/// Shortest time between two listings that reads have asked for.
+/// Minimum time between two listings that are triggered by reads.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
-/// Longest time between two listings.
+/// Maximum time between two listings.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Interval at which a node checks that it can read the bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest wait of the fetch of an archived ref for a listing.
+/// Timeout for the new listing that the fetch of an archived ref may have to wait for.
 const REFRESH_WAIT: Duration = Duration::from_secs(20);
-/// Longest wait of a blob read for the first catalog after the node's start.
+/// Timeout for a blob read that waits for the first catalog after the node has started.
 const FIRST_WAIT: Duration = Duration::from_secs(3);
-/// Time after a failure in which reads fail at once, and after which a listing is tried again.
+/// Time after a failure during which reads fail immediately. The listing is then retried.
 const DOWN_PAUSE: Duration = Duration::from_secs(3);
 
-/// See the [module](self).
+/// Reads blobs from the archive for this node. See the [module](self).
 pub struct ArchiveReader {
     state: watch::Receiver<Arc<ClusterState>>,
     tables: Arc<Tables>,
     pub(super) checks: Arc<Checks>,
-    /// Why this node cannot read the bucket. A blocking mutex: never held across an await.
+    /// Error that prevents this node from reading the bucket. This blocking mutex is never held
+    /// across an await.
     trouble: Mutex<Option<BucketError>>,
-    /// Why this node cannot write backups. A blocking mutex: never held across an await.
+    /// Error that prevents this node from writing backups. This blocking mutex is never held across
+    /// an await.
     write_trouble: Mutex<Option<BucketError>>,
-    /// Held during a refresh.
+    /// Lock that is held while the catalog is refreshed.
     refreshing: tokio::sync::Mutex<()>,
-    /// Changes at the end of every refresh, even a failed one.
+    /// The current catalog. Receivers are notified at the end of every refresh, even a failed one.
     loaded: watch::Sender<Loaded>,
     wanted: Notify,
-    /// A blocking mutex: never held across an await.
+    /// Time and message of the last failure. This blocking mutex is never held across an await.
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 
@@ -66,7 +68,7 @@ struct Loaded {
     catalog: Option<Catalog>,
     /// The bucket that the catalog belongs to.
     config: Option<BucketConfig>,
-    /// Start of the last refresh, and its error.
+    /// Start time of the last refresh, and its error if it failed.
     attempt: Option<(Instant, Option<BucketError>)>,
 }
 
@@ -78,7 +80,7 @@ impl Loaded {
     }
 }
 
-/// The parts of the agreed state whose change makes a new listing necessary.
+/// Returns the parts of the agreed state whose change requires a new listing.
 fn version(state: &ClusterState) -> Option<(BucketConfig, u64, u64)> {
     let archive = state.archive.as_ref()?;
     let (bucket, progress) = (archive.config.bucket.clone(), &archive.progress);
@@ -113,7 +115,8 @@ impl ArchiveReader {
         Catalog::empty(bucket, Arc::clone(&self.tables), Arc::clone(&self.checks))
     }
 
-    /// Why this node cannot read the bucket or write backups; empty if it can, or does not need to.
+    /// Returns why this node cannot read the bucket or write backups, or an empty string if there
+    /// is no problem.
     pub fn trouble(&self) -> String {
         match (&*self.trouble.lock(), &*self.write_trouble.lock()) {
             (Some(error), _) => error.to_string(),
@@ -162,7 +165,7 @@ impl ArchiveReader {
         }
     }
 
-    /// The catalog from a listing that began after this call.
+    /// Lists the bucket, and returns the resulting catalog. The listing begins after this call.
     pub(super) async fn refresh(&self) -> Result<Catalog, BucketError> {
         let _turn = self.refreshing.lock().await;
         let Some((config, ..)) = version(&self.state.borrow()) else {
@@ -191,7 +194,7 @@ impl ArchiveReader {
         refreshed
     }
 
-    /// Takes a pack out of the catalog until the next listing.
+    /// Removes a pack from the catalog until the next listing.
     pub(super) async fn forget(&self, pack: PackFile) {
         let _turn = self.refreshing.lock().await;
         self.loaded.send_modify(|loaded| {
@@ -201,7 +204,7 @@ impl ArchiveReader {
         });
     }
 
-    /// A client of this bucket. Does not wait for a refresh, which may be stuck.
+    /// Returns a client for this bucket. Does not wait for a refresh, which may be stuck.
     pub(super) async fn bucket(&self, config: &BucketConfig) -> Result<Bucket, BucketError> {
         match self.loaded_bucket(config) {
             Some(bucket) => Ok(bucket),
@@ -209,12 +212,13 @@ impl ArchiveReader {
         }
     }
 
-    /// The client that this node's tasks share, once a listing of this bucket has succeeded.
+    /// Returns the client that this node's tasks share, once a listing of this bucket has
+    /// succeeded.
     pub(super) fn loaded_bucket(&self, config: &BucketConfig) -> Option<Bucket> {
         Some(self.loaded.borrow().catalog_of(config)?.bucket)
     }
 
-    /// The current catalog, or a new one if there is none.
+    /// Returns the current catalog, and loads one if there is none.
     pub(super) async fn current(&self) -> Result<Catalog, BucketError> {
         let known = self.loaded.borrow().catalog.clone();
         match known {
@@ -223,7 +227,7 @@ impl ArchiveReader {
         }
     }
 
-    /// The current catalog. Waits only shortly after the node's start.
+    /// Returns the current catalog. Waits for it only if the node has just started.
     async fn catalog(&self) -> Option<Catalog> {
         let mut loaded = self.loaded.subscribe();
         let first = loaded.wait_for(|it| it.catalog.is_some() || it.attempt.is_some());
@@ -231,7 +235,7 @@ impl ArchiveReader {
         loaded.catalog.clone()
     }
 
-    /// The catalog of a new listing, which all callers of the moment share.
+    /// Requests a new listing, and returns its catalog. Concurrent callers share one listing.
     async fn newer_catalog(&self) -> Result<Catalog, SourceError> {
         self.check_up()?;
         let (asked, mut loaded) = (Instant::now(), self.loaded.subscribe());
@@ -265,7 +269,8 @@ impl ArchiveReader {
         SourceError::Failed(cause.to_string())
     }
 
-    /// The catalog, if it may have one of the blobs and the bucket is not known to be down.
+    /// Returns the catalog if it may contain one of the blobs. Fails if the bucket is known to be
+    /// down.
     async fn catalog_with(&self, blobs: &[Digest]) -> Result<Option<Catalog>, SourceError> {
         let has_any = |catalog: &Catalog| blobs.iter().any(|blob| catalog.may_have(*blob));
         match self.catalog().await.filter(has_any) {
@@ -274,7 +279,8 @@ impl ArchiveReader {
         }
     }
 
-    /// Notes an outage. The rejection of one object must not keep others from being read.
+    /// Converts a read error, and records an outage. The rejection of one object is not an outage,
+    /// as it must not block reads of other objects.
     fn read_failed(&self, error: BucketError) -> SourceError {
         self.wanted.notify_one();
         match error.is_rejection() {
@@ -294,7 +300,7 @@ impl ArchiveReader {
         let mut lost = blobs.to_vec();
         lost.retain(|blob| !read.blobs.contains_key(blob) && catalog.may_have(*blob));
         if !lost.is_empty() {
-            // Garbage collection may have moved them.
+            // Garbage collection may have moved these blobs to other packs.
             let moved = self.newer_catalog().await?.read(&lost).await;
             let moved = moved.map_err(|error| self.read_failed(error))?;
             read.blobs.extend(moved.blobs);
@@ -324,7 +330,8 @@ impl BlobSource for ArchiveReader {
         }
     }
 
-    /// Callers expect the blobs to be archived, so a new listing confirms that one is missing.
+    /// Callers expect the blobs to be archived, so a blob is reported as missing only after a new
+    /// listing confirms it.
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
         let missing = match self.catalog().await {
             Some(catalog) => catalog.missing(blobs, ANY_COPY).await?,

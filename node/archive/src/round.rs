@@ -1,4 +1,4 @@
-//! One round of archiving: the span in which a leader's view of the bucket can be relied on.
+//! One round of archiving: the period during which a leader's view of the bucket can be relied on.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -27,30 +27,30 @@ use super::{
     writer::{Gaps, PackWriter},
 };
 
-/// Time after which a round takes no further ref, so that its work is recorded.
+/// Time after which a round starts no further refs, so that its progress gets recorded.
 const WRITE_TIME: Duration = Duration::from_secs(300);
 
-/// Refs in one proposal: with the longest keys 2 MiB.
+/// Number of refs in one Raft proposal. With the longest keys, a proposal takes 2 MiB.
 pub(super) const REF_BATCH_SIZE: usize = 128;
 
 pub(super) const RECONFIGURED: &str = "the archive was reconfigured meanwhile";
 
-/// See the [module](self).
+/// State of one round of archiving. See the [module](self).
 pub(super) struct Round<'a> {
     pub(super) archive: &'a Archive,
     pub(super) config: &'a ArchiveConfig,
     pub(super) number: u64,
-    /// The agreed state at its beginning.
+    /// The agreed state at the beginning of the round.
     pub(super) state: Arc<ClusterState>,
     pub(super) writer: PackWriter,
 }
 
-/// Refs whose closures are in packs that were read back.
+/// Refs whose closures have been written to packs and verified by reading them back.
 #[derive(Default)]
 pub(super) struct Written {
-    /// With their revisions.
+    /// The refs, with their revisions.
     pub(super) refs: BTreeMap<RefKey, u64>,
-    /// `true` if time ran out.
+    /// `true` if refs were skipped because the round ran out of time.
     pub(super) has_more: bool,
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn propose(archive: &Archive, command: Command) -> anyhow::Resu
     }
 }
 
-/// A text as [`ArchiveProgress`] takes it.
+/// Returns a message that is made printable and truncated to fit into [`ArchiveProgress`].
 pub(super) fn short_text(text: impl Display) -> String {
     let mut text = printable(&format!("{text:#}")).into_owned();
     while text.len() > MAX_ERROR_BYTES {
@@ -97,7 +97,7 @@ impl<'a> Round<'a> {
         config: &'a ArchiveConfig,
         number: &mut u64,
     ) -> anyhow::Result<Self> {
-        // Before the proposal, so that retries during an outage do not fill the log.
+        // Check before proposing, so that retries during an outage do not fill the Raft log.
         check_bucket(
             archive,
             &archive.reader.bucket(&config.bucket).await?,
@@ -106,7 +106,8 @@ impl<'a> Round<'a> {
         .await?;
         let step = ArchiveStep::Begin;
         *number = propose(archive, Command::ChangeArchive { step }).await?;
-        // In this order: a pack that is no longer retired in this state is not listed afterwards.
+        // Read the state before listing, so that a deleted pack that this state no longer records
+        // as retired is not listed.
         let state = archive.state();
         let catalog = archive.reader.refresh().await?;
         let is_current = state
@@ -174,7 +175,7 @@ impl<'a> Round<'a> {
         Ok(written)
     }
 
-    /// Writes what the archive is missing of a closure.
+    /// Writes the blobs of a ref's closure that are missing from the archive.
     pub(super) async fn write_ref(&mut self, key: &RefKey, found: &Ref) -> anyhow::Result<Gaps> {
         self.check_current()?;
         let blobs = &*self.archive.parts.blobs;
@@ -194,8 +195,8 @@ impl<'a> Round<'a> {
         self.writer.add(&missing).await
     }
 
-    /// Writes a backup in which these refs are archived, and then records that in Raft. Unless it
-    /// `is_forced`, a backup that says the same of the archive as the newest is not written.
+    /// Writes a backup in which these refs are archived, and then records that in Raft. Unless
+    /// `is_forced` is set, the backup is skipped if its contents equal those of the newest backup.
     pub(super) async fn commit(
         &self,
         refs: &BTreeMap<RefKey, u64>,
@@ -214,7 +215,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Retires packs as of a Unix second.
+    /// Retires packs, with the Unix time `at` as the start of their grace period.
     pub(super) async fn retire(&self, packs: Vec<PackId>, at: u64) -> anyhow::Result<()> {
         if !packs.is_empty() {
             let step = ArchiveStep::Retire {
@@ -227,8 +228,8 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Retires the packs in which the writer has found damage. `true` if there were any: other refs
-    /// may rely on them.
+    /// Retires the packs in which the writer has found damage. Returns `true` if there were any,
+    /// since other refs may depend on them.
     pub(super) async fn retire_damaged(&mut self) -> anyhow::Result<bool> {
         let packs = mem::take(&mut self.writer.damaged);
         let is_any = !packs.is_empty();
@@ -236,7 +237,8 @@ impl<'a> Round<'a> {
         Ok(is_any)
     }
 
-    /// Counts the packs. Fails if some cannot be read.
+    /// Records the number and total size of the packs in `progress`. Fails if some packs cannot be
+    /// read.
     pub(super) fn finish(self, progress: &mut ArchiveProgress) -> anyhow::Result<()> {
         let catalog = self.writer.catalog;
         progress.packs = catalog.files().count() as u64;

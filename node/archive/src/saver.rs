@@ -1,7 +1,8 @@
-//! Writes backups to the bucket: for rounds, and by itself soon after rules or pins have changed.
+//! Writes backups to the bucket, both as part of rounds and soon after rules or pins have changed.
 //!
-//! A round can spend hours on one large ref or on garbage collection, and a revoked token must not
-//! wait for that. So a task of its own watches for such changes, and takes turns with the rounds.
+//! A round can spend hours on one large ref or on garbage collection, and the backup of a token's
+//! revocation must not wait for that. So a separate task watches for such changes. A lock keeps its
+//! backups from overlapping with those of rounds.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,20 +21,21 @@ use crate::{
     round::{RECONFIGURED, REF_BATCH_SIZE, check_bucket, propose},
 };
 
-/// The longest pause leaves 40 s of the promised minute for the backup itself.
+/// Duty cycle of the checks for changes. A change is guaranteed to be backed up within a minute,
+/// and the longest pause leaves 40 s of that for the backup itself.
 const PAUSES: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(20)).at_least(Duration::from_secs(10));
 
-/// What a round asks of a backup.
+/// Parameters of a backup that a round requests.
 pub(super) struct RoundBackup<'a> {
     pub(super) round: u64,
-    /// The refs that become archived with it, and their revisions.
+    /// The refs that become archived with this backup, and their revisions.
     pub(super) refs: &'a BTreeMap<RefKey, u64>,
-    /// `true` if it is written even if it says the same as the newest backup.
+    /// `true` to write the backup even if its contents equal those of the newest backup.
     pub(super) is_forced: bool,
 }
 
-/// Backs up changes while this node leads, until it stops.
+/// Backs up changes while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut worked, mut checked) = (Duration::ZERO, None);
     loop {
@@ -81,15 +83,15 @@ impl Archive {
         Ok(pins == saved.pins)
     }
 
-    /// Writes a backup, unless it would say the same as the newest one. Then records the refs of the
-    /// round as archived.
+    /// Writes a backup, unless its contents would equal those of the newest one. Then records the
+    /// refs of the round as archived.
     pub(super) async fn save(
         &self,
         config: &ArchiveConfig,
         of_round: Option<RoundBackup<'_>>,
     ) -> anyhow::Result<()> {
-        // It is held until the refs are recorded, or the next backup could say that they are not
-        // archived.
+        // Hold the lock until the refs are recorded. Otherwise the next backup could list them as
+        // not archived.
         let _permit = self.saving.lock().await;
         let bucket = self.reader.bucket(&config.bucket).await?;
         let listed = check_bucket(self, &bucket, config).await?;

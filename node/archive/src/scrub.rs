@@ -1,7 +1,7 @@
-//! Finds damage in the bucket in the background, and has it healed.
+//! Finds damage in the bucket in the background, and triggers its repair.
 //!
-//! A damaged pack is retired. The next collection then writes again whatever relied on it, and
-//! reports the refs for which that is not possible.
+//! A damaged pack is retired. The next garbage collection then rewrites the blobs that refs needed
+//! from it, and reports the refs for which that is not possible.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -14,14 +14,15 @@ use weir_state::{
 
 use super::{Archive, objects, round::propose};
 
-/// Interval at which the leader checks whether a pack is due, and shortest time between two reports.
+/// Interval at which the leader checks whether a pack is due for scrubbing. It is also the minimum
+/// time between two damage reports.
 const TICK: Duration = Duration::from_secs(5);
-/// Rest when nothing is left to verify or the bucket fails, and before a missing blob is reported
-/// again.
+/// Pause when nothing is left to verify or the bucket is failing. It is also the time before the
+/// same missing blob is reported again.
 const IDLE: Duration = Duration::from_secs(600);
 const DAY_SECONDS: u64 = 86_400;
 
-/// Scrubs while this node leads, until it stops.
+/// Scrubs the archive while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut states, mut idle) = (archive.parts.consensus.state(), None);
     while states
@@ -39,7 +40,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
             && agreed.scrubbed.is_none_or(|last| {
                 archive.now().abs_diff(last.at) >= last.bytes.saturating_mul(DAY_SECONDS) / rate
             });
-        // A new configuration, and `weir archive sync`, end the rest.
+        // A new configuration or `weir archive sync` ends the pause early.
         let rests = idle.is_some_and(|(request, at): (u64, Instant)| {
             request == agreed.requested && at.elapsed() < IDLE
         });
@@ -53,7 +54,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     }
 }
 
-/// Tells the cluster what this node's reads have found, until the node stops.
+/// Reports the damage that this node's reads have found to the cluster. Runs until the node stops.
 pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
     let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
@@ -79,7 +80,8 @@ pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
 }
 
 impl Archive {
-    /// Verifies the next pack that has entries without a recent verification. `false` if none has.
+    /// Verifies the next pack that has entries without a recent verification. Returns `false` if
+    /// there is no such pack.
     pub(super) async fn scrub_next(&self) -> anyhow::Result<bool> {
         let (catalog, state) = (self.reader.refresh().await?, self.state());
         let Some(agreed) = &state.archive else {

@@ -1,7 +1,8 @@
-//! Which refs enter the archive, and which leave it.
+//! Decides which refs enter the archive and which leave it.
 //!
-//! A ref enters when a pin or a rule with `archive = true` keeps it. It stays while anything keeps
-//! it: its blobs may have left the nodes, so other rules depend on the archive too.
+//! A ref enters when a pin or a rule with `archive = true` retains it. It stays as long as any pin
+//! or rule retains it: its blobs may have been evicted from the nodes, so the other rules depend on
+//! the archive too.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -14,7 +15,7 @@ use weir_state::{ClusterState, Ref, RefKey};
 
 use super::Archive;
 
-/// Most refs that one round archives.
+/// Maximum number of refs that one round archives.
 const ROUND_REFS: usize = 10_000;
 
 /// The result of a scan of all refs.
@@ -22,13 +23,13 @@ const ROUND_REFS: usize = 10_000;
 pub(super) struct Backlog {
     pub(super) archived: u64,
     pub(super) waiting: u64,
-    /// Waiting refs for the next round.
+    /// The waiting refs that the next round will archive.
     pub(super) next: Vec<(RefKey, Ref)>,
-    /// `true` if more refs could be archived than `next` has.
+    /// `true` if more refs are ready to be archived than fit into `next`.
     pub(super) has_more: bool,
 }
 
-/// Evaluates pages of refs at one moment.
+/// Evaluates the retention rules for pages of refs, all at the same point in time.
 pub(super) struct Selector<'a> {
     archive: &'a Archive,
     state: Arc<ClusterState>,
@@ -36,7 +37,7 @@ pub(super) struct Selector<'a> {
     now: u64,
 }
 
-/// Identifies the closure of a ref. The keys of one push share it.
+/// Returns an id for the closure of a ref. All refs from one push have the same id.
 pub(super) fn closure_id(found: &Ref) -> (Digest, u8) {
     let value = &found.value;
     (value.manifest.unwrap_or(value.digest), found.without.bits())
@@ -52,7 +53,8 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Scans all refs. Those whose closure is in `incomplete` are only counted.
+    /// Scans all refs for those that need archiving. Refs whose closure is in `incomplete` are
+    /// counted but not selected.
     pub(super) async fn backlog(
         &self,
         incomplete: &HashSet<(Digest, u8)>,
@@ -73,7 +75,7 @@ impl<'a> Selector<'a> {
         Ok(backlog)
     }
 
-    /// The refs of a page that should be archived and are not.
+    /// Returns the refs of a page that should be archived but are not yet.
     pub(super) async fn entering<'p>(
         &self,
         page: &'p [(RefKey, Ref)],
@@ -89,7 +91,7 @@ impl<'a> Selector<'a> {
         self.select(page, is_candidate, enters).await
     }
 
-    /// The archived refs of a page that nothing keeps any more.
+    /// Returns the archived refs of a page that no pin or rule retains any more.
     pub(super) async fn leaving<'p>(
         &self,
         page: &'p [(RefKey, Ref)],
@@ -101,7 +103,8 @@ impl<'a> Selector<'a> {
             .await
     }
 
-    /// Evaluates the rules only if the page has a candidate, since that asks other nodes.
+    /// Returns the candidates of a page that `is_selected` accepts. Evaluates the rules only if the
+    /// page has a candidate, since that queries other nodes.
     async fn select<'p>(
         &self,
         page: &'p [(RefKey, Ref)],

@@ -1,7 +1,7 @@
 //! Rounds of archiving on one node, with the store, the consensus and the bucket in memory.
 //!
-//! Protects: every archived ref can be read from the bucket alone, whatever garbage collection,
-//! purges, damage and former leaders do.
+//! These tests check that every archived ref can be read from the bucket alone, despite garbage
+//! collection, purges, damage and former leaders.
 
 mod altered_backups;
 mod faults;
@@ -34,7 +34,7 @@ use super::{
     *,
 };
 
-/// Makes packs of 1 MiB.
+/// Memory setting that results in packs of 1 MiB.
 const MEMORY_BYTES: u64 = 4 << 20;
 
 struct Node {
@@ -50,7 +50,7 @@ fn key(name: &str) -> RefKey {
     RefKey::new(RefKind::Blob, "", name, Vec::new())
 }
 
-/// Files of 100 KB with these seeds.
+/// Generates one 100 KB file for each seed.
 fn files(seeds: impl IntoIterator<Item = u64>) -> Vec<Bytes> {
     let seeds = seeds.into_iter();
     seeds.map(|seed| sample(seed, 100_000)).collect()
@@ -61,7 +61,8 @@ impl Node {
         Self::on(Bucket::of(Arc::new(InMemory::new())), grace_seconds).await
     }
 
-    /// All nodes have the same cluster id, as after a start from a snapshot.
+    /// Creates a node that uses this bucket. All nodes have the same cluster id, as after a start
+    /// from a snapshot.
     async fn on(bucket: Bucket, grace_seconds: u32) -> Self {
         let (me, cluster) = (NodeId(1), TestCluster::new(1, Settings::default()));
         let store = cluster.stores[&me].clone();
@@ -151,7 +152,7 @@ impl Node {
         self.archiver.step().await.unwrap();
     }
 
-    /// Names of the packs, and their total size.
+    /// Returns the names of the packs, and their total size.
     async fn packs(&self) -> (BTreeSet<String>, u64) {
         let packs = self.bucket.list(pack::DIRECTORY).await.unwrap();
         let bytes = packs.iter().map(|pack| pack.size).sum();
@@ -170,7 +171,7 @@ impl Node {
         true
     }
 
-    /// What a thorough verification finds wrong.
+    /// Returns the problems that a thorough verification finds.
     async fn findings(&self) -> Vec<Finding> {
         let found = parking_lot::Mutex::new(Vec::new());
         let report = |finding| {

@@ -14,18 +14,19 @@ use super::{
     objects::{self, PackState},
 };
 
-/// Most damaged entries that are tracked one by one. Beyond it, whole packs count as damaged.
+/// Maximum number of damaged entries that are tracked individually. Beyond this, whole packs count
+/// as damaged.
 const DAMAGED_ENTRIES: usize = 100_000;
 
-/// A step of a verification.
+/// A progress update or a problem that a verification reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// One of so many packs was read, with so many bytes.
+    /// One pack was read. `of` is the total number of packs, and `bytes` the number of bytes read.
     Pack {
         of: u64,
         bytes: u64,
     },
-    /// So many more refs were checked.
+    /// This many more refs were checked.
     Refs(u64),
     Damaged {
         name: String,
@@ -41,11 +42,11 @@ pub enum Finding {
 #[derive(Default)]
 pub struct Repairs {
     pub damaged: Vec<PackId>,
-    /// Packs of which nothing can be read, because their table is damaged.
+    /// Packs from which nothing can be read, because their table is damaged.
     pub unreadable: Vec<PackId>,
 }
 
-/// The copies that cannot be read.
+/// The packs and entries that cannot be read.
 #[derive(Default)]
 struct Damage {
     packs: HashSet<PackId>,
@@ -53,8 +54,8 @@ struct Damage {
 }
 
 impl Archive {
-    /// Verifies the archive; without `is_thorough`, only the tables of its packs. Returns the
-    /// damaged packs. Archiving and garbage collection go on meanwhile.
+    /// Verifies the archive, and returns the damaged packs. Unless `is_thorough` is set, only the
+    /// tables of the packs are read. Archiving and garbage collection continue meanwhile.
     pub async fn verify<F: Future<Output = ()>>(
         &self,
         is_thorough: bool,
@@ -80,12 +81,13 @@ impl Archive {
                     damage.packs.insert(file.id);
                     Some(problem)
                 }
-                // Garbage, or else its refs show up as incomplete.
+                // The pack was garbage-collected. If it was still needed, its refs are reported as
+                // incomplete.
                 Err(BucketError::NotFound(_)) => {
                     damage.packs.insert(file.id);
                     None
                 }
-                // It is not known to be damaged, so a repair leaves it alone.
+                // The pack is not known to be damaged, so a repair leaves it alone.
                 Err(error) if error.is_rejection() => {
                     damage.packs.insert(file.id);
                     let (name, problem) = (file.name(), error.to_string());
@@ -137,7 +139,7 @@ impl Archive {
             for (key, found) in page {
                 let mut missing_blobs = self.count_missing(&catalog, &damage, &found).await?;
                 if missing_blobs > 0 && !is_fresh {
-                    // It may have been archived since the listing.
+                    // The ref may have been archived since the listing.
                     (catalog, is_fresh) = (self.reader.refresh().await?, true);
                     missing_blobs = self.count_missing(&catalog, &damage, &found).await?;
                 }

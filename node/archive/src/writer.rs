@@ -1,7 +1,7 @@
 //! Writes blobs into packs, each once, and reads every pack back.
 //!
-//! Bytes come from the nodes, or else from a copy in the archive that must not be relied on any
-//! more. So one writer serves archiving, healing, and the rewriting of packs.
+//! Blobs are read from the nodes, or else from a copy in a pack that is excluded from further use.
+//! So the same writer serves archiving, healing, and the rewriting of packs.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,16 +27,16 @@ use super::{
     pack::{self, List, PackBuilder, Table},
 };
 
-/// Bytes of blobs that are read and compressed together.
+/// Total size of the blobs that are read and compressed in one batch.
 const BATCH_BYTES: u64 = 2 << 20;
 
-/// See the [module](self). What was added is safe only after [`Self::flush`].
+/// Writer of packs; see the [module](self). Added blobs are durable only after [`Self::flush`].
 pub(super) struct PackWriter {
-    /// Includes the packs that were written.
+    /// The archive's catalog, including the packs that this writer has written.
     pub(super) catalog: Catalog,
     /// Packs whose contents do not count as archived.
     pub(super) excluded: HashSet<PackId>,
-    /// Those of them in which this writer has found damage.
+    /// The excluded packs in which this writer has found damage.
     pub(super) damaged: Vec<PackId>,
     blobs: Arc<dyn ClusterBlobs>,
     state: Arc<ClusterState>,
@@ -45,12 +45,12 @@ pub(super) struct PackWriter {
     in_pack: HashSet<Digest>,
 }
 
-/// What could not be written.
+/// Reasons why some blobs could not be written.
 #[derive(Default)]
 pub(super) struct Gaps {
     /// A blob that is purged, or that neither the nodes nor the bucket have.
     pub(super) lost: Option<Digest>,
-    /// Why a blob that may exist cannot be read now.
+    /// Reason why a blob that may still exist cannot be read right now.
     pub(super) unavailable: Option<String>,
 }
 
@@ -67,8 +67,8 @@ impl Gaps {
     }
 }
 
-/// The error for a blob that could be read neither from the nodes nor from the bucket: it is lost
-/// only if both say so.
+/// Combines the errors for a blob that could be read neither from the nodes nor from the bucket.
+/// The blob counts as lost only if both report it as not found.
 pub(super) fn worse(on_nodes: Error, in_bucket: SourceError) -> SourceError {
     match on_nodes {
         Error::NotFound(_) => in_bucket,
@@ -91,7 +91,8 @@ impl PackWriter {
         }
     }
 
-    /// Those of the blobs that have to be written. The archive's copies of the others are verified.
+    /// Returns the blobs that have to be written, after verifying the archive's copies of the
+    /// others.
     pub(super) async fn missing(&mut self, blobs: &[Digest]) -> anyhow::Result<Vec<Digest>> {
         loop {
             let usable = |pack, _| !self.excluded.contains(&pack);
@@ -108,7 +109,8 @@ impl PackWriter {
         }
     }
 
-    /// Adds blobs in this order, as far as they can be read.
+    /// Adds blobs in the given order. Blobs that cannot be read are skipped, and reported in the
+    /// result.
     pub(super) async fn add(&mut self, blobs: &[Digest]) -> anyhow::Result<Gaps> {
         let mut gaps = Gaps::default();
         for batch in batches_by_size(blobs, BATCH_BYTES) {
@@ -131,7 +133,7 @@ impl PackWriter {
         Ok(gaps)
     }
 
-    /// Adds the list of a large blob, unless it is there.
+    /// Adds the list of a large blob, unless the archive already has it.
     pub(super) async fn add_list(&mut self, list: &List) -> anyhow::Result<()> {
         let usable = |pack, _| !self.excluded.contains(&pack);
         if self.catalog.list(list.blob, &usable).await?.is_none() && self.in_pack.insert(list.blob)
@@ -172,7 +174,8 @@ impl PackWriter {
         self.state.blob_purges.contains(&blob.hash)
     }
 
-    /// Reads blobs in this order, and notes those that it omits.
+    /// Reads small blobs in the given order. Blobs that cannot be read are omitted, and recorded in
+    /// `gaps`.
     async fn read_small(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
         let stored = self.blobs.peek_frames_batch(blobs).await;
         let stored: Vec<_> = stored.into_iter().map(Ok).collect();
@@ -190,7 +193,8 @@ impl PackWriter {
         Ok(blobs.iter().filter_map(|blob| read.remove(blob)).collect())
     }
 
-    /// Reads small blobs from any node or from the bucket, and notes those that it omits.
+    /// Reads small blobs from any node or from the bucket. Blobs that cannot be read are omitted,
+    /// and recorded in `gaps`.
     async fn search(&self, blobs: &[Digest], gaps: &mut Gaps) -> anyhow::Result<Vec<Verified>> {
         let mut read = self.blobs.peek_batch(blobs).await;
         let rest = blobs.iter().filter(|blob| !read.contains_key(*blob));
@@ -224,8 +228,8 @@ impl PackWriter {
         Ok(())
     }
 
-    /// Adds the new chunks and the list of a blob that the nodes store as chunks, without reading
-    /// the others. `false` if it has to be read whole.
+    /// Adds a blob that the nodes store as chunks, by writing its list and only the chunks that the
+    /// archive is missing. Returns `false` if the blob has to be read whole instead.
     async fn add_chunked(&mut self, blob: Digest) -> anyhow::Result<bool> {
         let lists = self.blobs.stored_as(&[blob]).await;
         let Some(list) = lists.ok().and_then(|mut lists| lists.remove(&blob)) else {
@@ -248,7 +252,8 @@ impl PackWriter {
         Ok(true)
     }
 
-    /// Cuts a blob into pieces, and adds the new ones and the list.
+    /// Splits a large blob into pieces, and adds its list and the pieces that the archive is
+    /// missing.
     async fn add_large(&mut self, blob: Digest, gaps: &mut Gaps) -> anyhow::Result<()> {
         let mut source = LargeBlob::new(blob);
         let mut pieces = Vec::new();
@@ -276,13 +281,14 @@ impl PackWriter {
     }
 }
 
-/// Reads a large blob as windows of pieces, and verifies the whole before it ends.
+/// Reader that splits a large blob into pieces, one window at a time, and verifies the blob's hash
+/// before returning the last window.
 struct LargeBlob {
     blob: Digest,
     stream: Option<SourceStream>,
-    /// None after the last window.
+    /// Hash state of the whole blob, or `None` after the last window.
     stage: Option<Stage>,
-    /// Bytes after the last cut.
+    /// Bytes after the last chunk boundary, which begin the next window.
     rest: Bytes,
 }
 

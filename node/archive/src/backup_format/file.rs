@@ -17,7 +17,8 @@ use super::{
     seal::Signature,
 };
 
-/// Longest line. The first, with both sets of rules and 1,024 nodes, has a few MiB at most.
+/// Maximum length of a line. The longest is the first, which takes a few MiB with both sets of
+/// rules and 1,024 nodes.
 const LINE_BYTES: u64 = 16 << 20;
 
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
@@ -31,7 +32,7 @@ pub(super) struct End {
     pub(super) signature: Option<Signature>,
 }
 
-/// What is known of a backup once it has been read to its end.
+/// Summary of a backup that has been read to its end.
 pub struct Summary {
     pub head: Head,
     /// The number of refs.
@@ -62,7 +63,8 @@ impl Verified {
         Ok(Self { summary, file })
     }
 
-    /// The refs, from the first on. Only one iterator of a backup can be in use at a time.
+    /// Returns an iterator over the backup's refs. Only one iterator of a backup can be in use at a
+    /// time.
     pub fn refs(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRef>>> {
         let refs = self.body()?.filter_map(|line| match line {
             Ok(Line::Ref(saved)) => Some(Ok(*saved)),
@@ -71,7 +73,7 @@ impl Verified {
         Ok(refs.take(self.summary.count.try_into()?))
     }
 
-    /// The blocks and the history.
+    /// Returns an iterator over the backup's block and history records.
     pub fn records(&self) -> anyhow::Result<impl Iterator<Item = anyhow::Result<SavedRecord>>> {
         Ok(self.body()?.filter_map(|line| match line {
             Ok(Line::Record(record)) => Some(Ok(record)),
@@ -115,7 +117,8 @@ fn parse_line(line: &str, table: &mut ReleaseTable) -> anyhow::Result<Line> {
     }
 }
 
-/// Reads a whole backup, and passes each ref on. They count only if the result is no error.
+/// Reads a whole backup, and calls `visit` for each ref. The refs are valid only if this function
+/// returns `Ok`.
 pub(crate) fn scan(
     source: impl Read,
     mut visit: impl FnMut(SavedRef, &ReleaseTable) -> anyhow::Result<()>,
@@ -175,7 +178,7 @@ pub(crate) fn scan(
     })
 }
 
-/// The lines of a text that may be compressed, without their line ends.
+/// Returns the lines of a text that may be zstd-compressed, without line terminators.
 fn lines<'a>(
     mut source: impl Read + 'a,
 ) -> io::Result<impl Iterator<Item = anyhow::Result<String>> + 'a> {

@@ -1,4 +1,4 @@
-//! The backup format, of `weir backup` and of the archive's bucket.
+//! The backup format, used by `weir backup` and in the archive's bucket.
 //!
 //! ```text
 //!   head       settings, rules, nodes, and the keys that the cluster trusts
@@ -25,8 +25,9 @@ pub use self::{
     writer::Writer,
 };
 
-/// Raised when an older program could read a backup wrongly.
+/// Current version of the backup format. Increase it whenever an older program could misread a
+/// backup.
 pub const VERSION: u32 = 2;
 
-/// The version that clusters write until they are finalized to have releases.
+/// Format version that a cluster writes until it is finalized to a cluster version with releases.
 pub const INLINE_PINS_VERSION: u32 = 1;

@@ -16,15 +16,15 @@ use weir_state::{
 
 use super::{INLINE_PINS_VERSION, Positions, VERSION};
 
-/// Everything but the refs.
+/// The first line of a backup: the cluster's configuration and members, without the refs.
 #[derive(Serialize, Deserialize)]
 pub struct Head {
     pub weir_backup: u32,
     pub cluster: String,
-    /// Unix second; 0 in files of earlier versions.
+    /// Unix time in seconds at which the backup was taken; 0 in files of earlier versions.
     #[serde(default)]
     pub taken_at: u64,
-    /// `true` if no majority has confirmed that the state was current then.
+    /// `true` if no majority confirmed that the state was current when the backup was taken.
     #[serde(default)]
     pub stale: bool,
     pub settings: BTreeMap<String, String>,
@@ -43,19 +43,19 @@ pub struct Head {
     /// The blob that lists the chunks of purged blobs, as `HASH/SIZE`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub purged_chunks: String,
-    /// The backups of the archive that the cluster considered authentic.
+    /// Keys and checksums by which the cluster recognised the archive's backups as authentic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
-    /// The sequence number in its name, if it was read from a bucket; else 0.
+    /// Sequence number in the backup's object name, or 0 if it was not read from a bucket.
     #[serde(skip)]
     pub sequence: u64,
 }
 
-/// A purged blob, by its hash under each digest function.
+/// A purged blob, identified by its hash under each digest function.
 #[derive(Serialize, Deserialize)]
 pub struct BackupPurge {
     pub hashes: Vec<String>,
-    /// Unix second.
+    /// Unix time of the purge, in seconds.
     pub at: u64,
 }
 
@@ -81,16 +81,17 @@ pub struct BackupRef {
     pub expire_at: u64,
     pushed_at: u64,
     pushed_by: String,
-    /// The pin that ends last. It is all that a program without named pins restores. From
-    /// version 2 on, it is the operators' unnamed pin.
+    /// In version 1, the pin that expires last, which is the only one that a program without named
+    /// pins restores. From version 2 on, the operators' unnamed pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<BackupPin>,
-    /// In version 1 and in exports: all pins, if any has a name or an owner.
+    /// All pins of the ref, if any of them has a name or an owner. Used in version 1 and in
+    /// exports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pins: Vec<BackupNamedPin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without: Vec<String>,
-    /// Id of [`Head::archive`], if that has the ref's blobs.
+    /// Id of [`Head::archive`], if the ref's blobs are in that archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) archive: Option<u32>,
     #[serde(default, skip_serializing_if = "Positions::is_empty")]
@@ -105,7 +106,7 @@ pub struct BackupRef {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SavedRecord {
-    /// It takes the next position, counting from 0.
+    /// A release. Releases are numbered by their position in the backup, starting at 0.
     Release {
         name: String,
         owner: String,
@@ -117,9 +118,9 @@ pub enum SavedRecord {
         target: Digest,
         block: Block,
     },
-    /// The entries of a lane come oldest first.
+    /// A history entry. The entries of each lane are written oldest first.
     History { lane: Lane, entry: Box<Entry> },
-    /// A lane has discarded entries up to this Unix second.
+    /// Records that a lane has discarded its entries up to the Unix time `until`, in seconds.
     Discarded { lane: Lane, until: u64 },
 }
 
@@ -138,7 +139,7 @@ struct BackupNamedPin {
 }
 
 impl Head {
-    /// The head for a state that was current at a Unix second.
+    /// Creates the head of a backup of `state`, taken at the Unix time `taken_at`.
     pub fn of(cluster: ClusterId, state: &ClusterState, taken_at: u64) -> Self {
         let settings = state.settings.list_at(state.version).into_iter();
         let nodes = state.members.iter().map(|(id, row)| BackupNode {

@@ -1,4 +1,4 @@
-//! The releases of a backup. Each is held once, and refs name it by its position.
+//! The releases of a backup. Each release is stored once, and refs refer to it by its position.
 
 use std::{collections::BTreeMap, mem, ops::Range};
 
@@ -18,11 +18,11 @@ const MAX_SAVED_RELEASES: usize = 500_000;
 #[derive(Default)]
 pub struct ReleaseTable {
     pins: Vec<(PinId, Pin)>,
-    /// The positions of those pins that rows have had inline.
+    /// Positions of the pins that were moved here from the inline pins of rows.
     inline: BTreeMap<(PinId, Pin), u32>,
 }
 
-/// Positions in a [`ReleaseTable`], as ascending ranges that exclude their ends.
+/// A set of positions in a [`ReleaseTable`], stored as ascending half-open ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Positions(Vec<(u32, u32)>);
@@ -30,7 +30,7 @@ pub struct Positions(Vec<(u32, u32)>);
 /// A ref of a backup of any version.
 #[derive(Clone)]
 pub struct SavedRef {
-    /// It has no pin but the operators' unnamed one.
+    /// The ref's row. The only pin it can contain is the operators' unnamed pin.
     pub row: RefRow,
     pub releases: Positions,
 }
@@ -40,7 +40,7 @@ impl ReleaseTable {
         &self.pins
     }
 
-    /// The releases at these positions.
+    /// Returns the releases at these positions.
     pub fn at(&self, positions: &Positions) -> impl Iterator<Item = &(PinId, Pin)> {
         positions.iter().filter_map(|at| self.pins.get(at as usize))
     }
@@ -95,7 +95,7 @@ impl Positions {
         ranges.flat_map(move |(start, end)| range.start.max(*start)..range.end.min(*end))
     }
 
-    /// `true` if the ranges are in order, and within a table.
+    /// Returns `true` if the ranges are in ascending order and within the bounds of `table`.
     pub(super) fn fit(&self, table: &ReleaseTable) -> bool {
         let bounds = self.0.iter().flat_map(|(start, end)| [*start, *end]);
         let bounds = bounds.map(|bound| bound as usize);
@@ -116,7 +116,7 @@ impl SavedRef {
         self.row.pin.is_some() || !self.releases.is_empty()
     }
 
-    /// The row with these releases as inline pins.
+    /// Returns the ref's row with the given releases added as inline pins.
     pub fn row_with<'a>(&self, releases: impl IntoIterator<Item = &'a (PinId, Pin)>) -> RefRow {
         let mut pins = pins_of_row(&self.row);
         pins.extend(releases.into_iter().map(|(id, pin)| named_pin(id, pin)));

@@ -19,19 +19,19 @@ pub(super) struct Signature {
     ed25519: String,
 }
 
-/// What the last line of an undamaged backup proves about it.
+/// The result of checking the signature in the last line of an undamaged backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seal {
     Signed {
         signer: Fingerprint,
         name: String,
     },
-    /// The backup is in the format from before signatures.
+    /// The backup has the older format, which has no signatures.
     Unsigned {
         checksum: String,
     },
-    /// The format has signatures, but this backup has none. That is normal for a file of a cluster
-    /// without an archive, and never for an object in a bucket.
+    /// The format supports signatures, but this backup has none. This is normal for a file from a
+    /// cluster without an archive, but never for an object in a bucket.
     Absent,
     /// The signature does not match the content.
     Broken,

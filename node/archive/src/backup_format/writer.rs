@@ -20,18 +20,18 @@ use super::{
     seal::Signature,
 };
 
-/// Writer of a backup. It writes each line by itself, so `W` should buffer.
+/// Writer of a backup. It writes each line separately, so `W` should be buffered.
 pub struct Writer<W> {
     out: W,
     sum: Sha256,
     counts: RefCounts,
-    /// Id of the head's archive.
+    /// Id of the archive that the backup's head names, if any.
     archive: Option<u32>,
     has_inline_pins: bool,
     releases: ReleaseTable,
     /// The number of releases whose lines have been written.
     written_releases: usize,
-    /// The position of each release, by its number in the cluster.
+    /// Maps the number of each release in the cluster to its position in the backup.
     positions: BTreeMap<u64, u32>,
 }
 
@@ -56,8 +56,8 @@ impl<W: Write> Writer<W> {
         self.add_row(row, Vec::new())
     }
 
-    /// Adds a stored ref that is in the releases with these numbers. Each release is looked up once
-    /// for the whole backup.
+    /// Adds a stored ref that belongs to the releases with these numbers. Each release is looked up
+    /// only once per backup.
     pub fn add_stored(
         &mut self,
         (key, mut found): (RefKey, Ref),
@@ -79,7 +79,8 @@ impl<W: Write> Writer<W> {
             }
         }
         mem::take(&mut found.releases);
-        // A row shows only the displayed identities, and a revert needs their aliases too.
+        // A row normally has only the display form of identities, but a revert needs their aliases
+        // too.
         let row = RefRow {
             pushed_by: found.value.pushed_by.clone(),
             first_pushed_by: found.first_push.iter().map(|first| &*first.by).collect(),
@@ -110,7 +111,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Totals of the refs so far.
+    /// Returns the totals of the refs written so far.
     pub fn counts(&self) -> RefCounts {
         self.counts
     }

@@ -12,10 +12,10 @@ use weir_state::{
 use super::{Contents, decisions_hash};
 use crate::backup_format::{Head, Writer};
 
-/// Refs that are in memory at once.
+/// Number of refs that are read and written per page.
 pub(super) const PAGE_REFS: usize = 1_000;
 
-/// Records that are in memory at once: 6 MiB at most.
+/// Number of records that are read and written per page. A page takes at most 6 MiB.
 const PAGE_RECORDS: usize = 64;
 
 type TextWriter = Writer<Vec<u8>>;
@@ -26,16 +26,16 @@ pub struct Composer {
     releases: Arc<ReleaseReader<Arc<dyn Consensus>>>,
     /// The state that the head describes.
     pub(crate) state: Arc<ClusterState>,
-    /// For a backup in the bucket: refs that are saved as archived if they still have these
-    /// revisions.
+    /// For a backup in the bucket, the refs to save as archived, provided that they still have
+    /// these revisions.
     pub(crate) archived: Option<BTreeMap<RefKey, u64>>,
     pub(crate) contents: Contents,
-    /// None while another thread uses it.
+    /// The backup's writer, or `None` while a blocking thread is using it.
     writer: Option<TextWriter>,
     next: Section,
 }
 
-/// The part of the backup that comes next, with the last key that has been written of it.
+/// The section of the backup to write next, with the last key already written in it.
 enum Section {
     Refs(Option<RefKey>),
     Records(Option<RecordKey>),
@@ -43,13 +43,13 @@ enum Section {
 }
 
 impl Composer {
-    /// Begins a backup at the Unix second `taken_at`.
+    /// Begins a backup that is taken at the Unix time `taken_at`.
     pub fn begin(
         consensus: Arc<dyn Consensus>,
         taken_at: u64,
         stale: bool,
     ) -> anyhow::Result<Self> {
-        // This comes first, so that a change during the backup leads to another one.
+        // Compute this hash first, so that a change during the backup triggers another backup.
         let mut contents = Contents::default();
         contents.decisions = decisions_hash(&*consensus)?;
         let state = consensus.state().borrow().clone();
@@ -144,10 +144,12 @@ impl Composer {
         .await?
     }
 
-    /// Returns the last lines. `name` is that of the object in the bucket, and empty for a file.
+    /// Returns the last lines of the backup. `name` is the object's name in the bucket, or empty
+    /// for a file.
     pub fn end(&mut self, name: &str) -> anyhow::Result<(Vec<u8>, RefCounts)> {
         let mut writer = self.writer.take().context("the backup was interrupted")?;
-        // It is read last, to cover the entries that were discarded during the backup.
+        // Read the history index last, so that it covers entries that were discarded during the
+        // backup.
         if let Some(index) = self.consensus.applied_record(&RecordKey::HistoryIndex)? {
             writer.add_record(RecordKey::HistoryIndex, index)?;
         }

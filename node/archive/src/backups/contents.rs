@@ -1,4 +1,4 @@
-//! What a backup says, in a form that is small enough to compare it with the next one.
+//! A compact summary of a backup's contents, used to compare it with the next backup.
 
 use std::{
     collections::BTreeMap,
@@ -15,10 +15,10 @@ use weir_state::{
 
 use crate::backup_format::Head;
 
-/// Everything in a backup whose change is a reason to write another one.
+/// Hashes of the parts of a backup whose change requires a new backup.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// A hash of each archived ref, and of each inline pin of one. Ascending once it is finished.
+    /// One hash for each archived ref and for each of its inline pins. Sorted by `finish`.
     hashes: Vec<u64>,
     /// The releases of archived refs, by the hash of the ref.
     releases: BTreeMap<u64, ReleaseSet>,
@@ -51,7 +51,8 @@ impl Contents {
         self.hashes.sort_unstable();
     }
 
-    /// `true` if an earlier backup has an archived ref, or a pin of one, that is missing here.
+    /// Returns `true` if the earlier backup has an archived ref, or a pin of such a ref, that this
+    /// backup does not.
     pub(crate) fn drops(&self, earlier: &Self) -> bool {
         let is_gone = |hash| self.hashes.binary_search(hash).is_err();
         let has_left = |(of_ref, before): (_, &ReleaseSet)| {
@@ -63,7 +64,7 @@ impl Contents {
 }
 
 impl PinsHash {
-    /// Adds a ref. Refs have to come in the order of their keys.
+    /// Adds the pins of a ref to the hash. Refs must be added in the order of their keys.
     pub(crate) fn add(&mut self, key: &RefKey, found: &Ref) {
         if found.has_pins() {
             self.0 = hash((self.0, key, found.value.digest, found.releases.numbers()));
@@ -74,8 +75,8 @@ impl PinsHash {
     }
 }
 
-/// A hash that changes with every decision of an operator, and from the cluster version with a
-/// history also with every pin and unpin. It reads no ref.
+/// Returns a hash that changes with every decision of an operator. In cluster versions with a
+/// history, it also changes with every pin and unpin. Computing it reads no refs.
 ///
 /// It covers the whole head and whole lanes of the history, so that a future kind of rule is backed
 /// up promptly without being listed here.

@@ -1,4 +1,4 @@
-//! The names of backups, their order, and the choice of those to keep. Pure.
+//! Names of backups, their order, and the choice of backups to retain. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -12,32 +12,34 @@ pub(crate) const DIRECTORY: &str = "backups";
 
 const SUFFIX: &str = ".json.zst";
 
-/// The last part of the name of a backup that [`Backup::drops`].
+/// Suffix in the name of a backup for which [`Backup::drops`] is set.
 const DROPS: &str = "drops";
 
 const TIME: &[BorrowedFormatItem] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
-/// Newest backups that stay, however close together they are.
+/// Number of the newest backups that are retained however close together they were taken.
 const NEWEST: usize = 3;
 
 const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
 
-/// A backup as its name describes it. A later one is greater.
+/// A backup in the bucket, as described by its name. Later backups compare as greater.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Backup {
     pub id: BackupId,
-    /// Below the prefix.
+    /// Object name, relative to the archive's prefix.
     pub name: String,
-    /// Unix second.
+    /// Unix time in seconds at which the backup was taken.
     pub(crate) taken_at: u64,
-    /// `true` if the backup before it may have an archived ref, or a pin of one, that it lacks.
+    /// `true` if the previous backup may have an archived ref, or a pin of such a ref, that is
+    /// missing from this one.
     drops: bool,
 }
 
 impl Backup {
-    /// Such as `backups/000000000042-20261102T080000Z-5f0c3a9e12b47d68.json.zst`.
+    /// Creates a backup with a name such as
+    /// `backups/000000000042-20261102T080000Z-5f0c3a9e12b47d68.json.zst`.
     pub(crate) fn new(id: BackupId, taken_at: u64, drops: bool) -> anyhow::Result<Self> {
         let (BackupId { sequence, token }, time) = (id, time_text(taken_at)?);
         let end = if drops {
@@ -54,7 +56,8 @@ impl Backup {
         })
     }
 
-    /// A backup of a cluster version without sequence numbers. These sort by time, then by log index.
+    /// Creates a backup for a cluster version without sequence numbers. Such backups sort by time,
+    /// then by log index.
     pub(crate) fn unnumbered(taken_at: u64, index: u64) -> anyhow::Result<Self> {
         let name = format!("{DIRECTORY}/{}-{index:020}{SUFFIX}", time_text(taken_at)?);
         Ok(Self {
@@ -65,7 +68,7 @@ impl Backup {
         })
     }
 
-    /// None if the name is not that of a backup.
+    /// Parses an object name. Returns `None` if it is not the name of a backup.
     pub fn parse(name: &str) -> Option<Self> {
         if name.len() > MAX_BACKUP_NAME_BYTES {
             return None;
@@ -107,8 +110,8 @@ pub fn split_url(url: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The backups that are the last to have some archived ref, which has left since the Unix second
-/// `oldest`.
+/// Returns the backups that are the last to contain some archived ref that was removed at or after
+/// the Unix time `oldest`.
 pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterator<Item = &Backup> {
     let pairs = newest_first.windows(2);
     pairs
@@ -116,9 +119,12 @@ pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterato
         .map(|it| &it[1])
 }
 
-/// The backups to delete, oldest first. The newest stays, and so do the [`last_of_refs`] with those
-/// that say so. Of the others since `oldest`, these stay: the [`NEWEST`], the last of each hour for a
-/// day before them, and the last of each earlier day.
+/// Returns the backups to delete, oldest first.
+///
+/// The newest backup is always retained, and so are the [`last_of_refs`] and their successors,
+/// whose names mark them as such. Of the other backups since `oldest`, these are retained: the
+/// [`NEWEST`], the last of each hour during the day before the newest, and the last of each earlier
+/// day.
 pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
     let needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
     let (mut surplus, mut periods) = (Vec::new(), BTreeSet::new());

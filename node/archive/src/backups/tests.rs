@@ -1,4 +1,4 @@
-//! Backups in a bucket in memory.
+//! Tests of backups, using an in-memory bucket.
 
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
@@ -20,7 +20,7 @@ fn key(number: usize) -> RefKey {
     RefKey::new(RefKind::Blob, "", format!("urn:{number:05}"), Vec::new())
 }
 
-/// A cluster with an archive and this many refs.
+/// Creates a cluster with an archive and this many refs.
 async fn cluster(refs: usize) -> Arc<MemoryConsensus> {
     let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
     let consensus = consensus.unwrap();
@@ -43,7 +43,7 @@ async fn cluster(refs: usize) -> Arc<MemoryConsensus> {
     Arc::new(consensus)
 }
 
-/// Returns the name of the backup.
+/// Writes a backup, and returns its name.
 async fn write(
     bucket: &Bucket,
     consensus: &Arc<MemoryConsensus>,

@@ -12,12 +12,12 @@ use super::{Bucket, BucketError};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Replaces {
     Nothing,
-    /// The object with this ETag, if the service has them.
+    /// An object with this ETag, or `None` if the service provides no ETags.
     Object(Option<String>),
 }
 
 impl Replaces {
-    /// The ways to write the object, strictest first.
+    /// Returns the write modes to try, strictest first.
     fn modes(&self) -> Vec<PutMode> {
         let if_match = |e_tag: &str| {
             PutMode::Update(UpdateVersion {
@@ -37,8 +37,8 @@ impl Replaces {
 }
 
 impl Bucket {
-    /// Writes an object unless it has changed. A service without conditional writes just writes it,
-    /// and a lost response looks like a conflict, so callers read the object back.
+    /// Writes an object unless it has changed. A service without conditional writes writes it
+    /// regardless, and a lost response looks like a conflict, so callers must read the object back.
     pub(crate) async fn put_if(
         &self,
         name: &str,
@@ -46,7 +46,8 @@ impl Bucket {
         replaces: Replaces,
     ) -> Result<(), BucketError> {
         for (attempt, mode) in replaces.modes().into_iter().enumerate() {
-            // A weaker form is justified only if the service has rejected a condition that holds.
+            // Fall back to a weaker mode only if the service rejected a condition that actually
+            // holds.
             if attempt > 0 && self.get_for_update(name).await?.1 != replaces {
                 break;
             }

@@ -1,4 +1,5 @@
-//! Access keys from a file or from the environment. Errors never quote either.
+//! Reads access keys from a file or from the environment. Error messages never quote their
+//! contents.
 
 use std::{
     fs::{self, File},
@@ -22,15 +23,17 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Age at which keys are read again, so that rotating them needs no restart.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The current keys of a source.
+/// Provider of the current access keys from a file or the environment.
 pub(super) struct Credentials {
     source: CredentialSource,
-    /// Locked while they are read, so that concurrent requests read them once.
+    /// The keys, and the time at which they were read. Locked during the read, so that concurrent
+    /// requests read them only once.
     cached: Mutex<(Instant, Arc<AwsCredential>)>,
 }
 
 impl Credentials {
-    /// Blocks to read the keys of a file, or else of the environment.
+    /// Reads the keys from the source's file, or from the environment if it names none. Blocks the
+    /// thread.
     pub(super) fn load(source: &CredentialSource) -> anyhow::Result<Self> {
         Ok(Self {
             cached: Mutex::new((Instant::now(), Arc::new(read(source)?))),
@@ -112,7 +115,7 @@ fn parse(text: &str, profile: &str) -> anyhow::Result<AwsCredential> {
     keys(value).with_context(|| format!("profile {profile}"))
 }
 
-/// A value without its quotes, or else without a comment after it.
+/// Returns a value without its quotes or, if it is unquoted, without a trailing comment.
 fn unquoted(text: &str) -> &str {
     let text = text.trim();
     for (open, close) in [('"', '"'), ('\'', '\''), ('“', '”')] {

@@ -1,4 +1,5 @@
-//! Addresses of buckets as operators type them. Errors do not quote them: they may hold a secret.
+//! Parses the bucket URLs that operators enter. Error messages do not quote a URL, as it may
+//! contain a secret.
 
 use std::fmt;
 
@@ -9,12 +10,14 @@ use weir_state::archive::BucketConfig;
 
 const SCHEME: &str = "s3://";
 
-/// S3 allows 1,024 bytes for the prefix and the name of an object together.
+/// Maximum length of the prefix. S3 allows 1,024 bytes for the prefix and the name of an object
+/// together.
 const MAX_PREFIX_BYTES: usize = 512;
 
 const NO_CREDENTIALS: &str = "a URL must not contain credentials; use --credentials";
 
-/// `s3://BUCKET/PREFIX`. As with Amazon's tools, the prefix is not percent-decoded.
+/// A bucket and a prefix, written as `s3://BUCKET/PREFIX`. As with Amazon's tools, the prefix is
+/// not percent-decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Location {
     pub(super) bucket: String,
@@ -22,7 +25,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// `true` if a text is meant as a location, rather than as a file.
+    /// Returns `true` if a text starts with `s3://`, and so refers to a bucket rather than a file.
     pub fn is_meant(text: &str) -> bool {
         without_scheme(text).is_some()
     }
@@ -61,7 +64,7 @@ impl Location {
         Url::parse(endpoint.trim()).is_ok_and(|url| url.path().trim_matches('/') == self.bucket)
     }
 
-    /// The location in a configuration, if its endpoint and region are valid too.
+    /// Returns the location in a configuration, after also validating its endpoint and region.
     pub fn of(config: &BucketConfig) -> anyhow::Result<Self> {
         config.endpoint.as_deref().map(parse_endpoint).transpose()?;
         ensure!(
@@ -81,7 +84,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// Checks the URL of a service, and returns its normal form.
+/// Validates the URL of an S3 service, and returns it in normalised form.
 pub(super) fn parse_endpoint(text: &str) -> anyhow::Result<String> {
     const EXPECTED: &str =
         "expected an endpoint such as https://s3.example.org or http://127.0.0.1:9000";

@@ -49,8 +49,9 @@ use self::{
 /// Time without a byte sent or received after which a request fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The standard retries, in the library's terms. Its timeout includes the first attempt, which may be
-/// a pack on a slow link. A request that has waited long without progress is not repeated.
+/// Weir's standard retry policy, expressed for `object_store`. The timeout is long because it
+/// includes the first attempt, which may transfer a pack over a slow link. A request that has
+/// stalled is not retried.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Backoff::FIRST,
@@ -61,19 +62,22 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(3_600),
 };
 
-/// Most versions of an object that one attempt deletes. Weir writes one, or a few if it retries.
+/// Maximum number of versions of an object that one attempt deletes. Weir writes one version, or a
+/// few if it retries.
 const MAX_VERSIONS: usize = 16;
 
-/// Longest text that is taken from an error of the library.
+/// Maximum number of characters taken from an error message of the library.
 const MAX_ERROR_CHARS: usize = 200;
 
-/// A failed request. The text names the cause for operators, and has no credentials.
+/// Error of a request to the bucket. The message names the cause for operators, and contains no
+/// credentials.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BucketError {
     /// The bucket has responded, and has no object of this name.
     #[error("{0} is not in the bucket")]
     NotFound(String),
-    /// The bucket works, and has rejected this request, such as for a locked or cold object.
+    /// The bucket is working but rejected this request, for example because the object is locked or
+    /// in cold storage.
     #[error("{text}")]
     Rejected { status: u16, text: String },
     #[error("{0}")]
@@ -97,7 +101,7 @@ pub(crate) type ObjectStream = BoxStream<'static, Result<Bytes, BucketError>>;
 /// An entry of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Object {
-    /// Below the prefix, such as `packs/…`.
+    /// Object name relative to the archive's prefix, such as `packs/…`.
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) tag: Tag,
@@ -115,21 +119,23 @@ impl Tag {
     }
 }
 
-/// A client of the bucket. Cheap to clone. Every request ends soon after the bucket stops making
+/// A client of the bucket, cheap to clone. Every request fails soon after the bucket stops making
 /// progress.
 #[derive(Clone)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     without_checksums: Arc<WithoutChecksums>,
     prefix: Path,
-    /// None for a store that is not S3.
+    /// Client for deleting object versions, or `None` if the store is not S3.
     versions: Option<Arc<Versions>>,
-    /// `true` if the endpoint ends with the bucket's name, as the dashboard of R2 shows it.
+    /// `true` if the endpoint ends with the bucket's name, which is how Cloudflare R2's dashboard
+    /// displays it.
     repeats_name: bool,
 }
 
 impl Bucket {
-    /// Checks the configuration and the presence of credentials. Sends no request.
+    /// Creates a client, after checking the configuration and that credentials are present. Sends
+    /// no request.
     pub async fn open(config: &BucketConfig) -> Result<Self, BucketError> {
         let config = config.clone();
         let opened = spawn_blocking(move || {
@@ -140,7 +146,7 @@ impl Bucket {
         opened.map_err(|error| BucketError::Failed(format!("{error:#}")))
     }
 
-    /// Blocks to read the credentials.
+    /// Builds the client. Blocks the thread while it reads the credentials.
     fn build(
         config: &BucketConfig,
         stall_timeout: Duration,
@@ -153,7 +159,7 @@ impl Bucket {
             .with_region(&config.region)
             .with_http_connector(transport.clone())
             .with_retry(RETRIES)
-            // Not every service has it.
+            // Not every service supports bulk deletion.
             .with_disable_bulk_delete(true);
         builder = match &config.endpoint {
             Some(endpoint) => builder.with_endpoint(location::parse_endpoint(endpoint)?),
@@ -185,7 +191,7 @@ impl Bucket {
         })
     }
 
-    /// A client of any store, such as `object_store::memory::InMemory`.
+    /// Creates a client for any object store, such as `object_store::memory::InMemory`.
     #[cfg(any(test, feature = "testing"))]
     pub fn of(store: Arc<dyn ObjectStore>) -> Self {
         let prefix = Path::default();
@@ -212,7 +218,8 @@ impl Bucket {
         let (store, path) = (Arc::clone(&self.store), self.path(name)?);
         let payload = buffers.into_iter().collect();
         let mut put = async move { store.put_opts(&path, payload, mode.into()).await }.boxed();
-        // The first poll hashes the whole payload for the signature: too long for an async thread.
+        // The first poll hashes the whole payload for the signature, which takes too long for an
+        // async thread.
         let begun = spawn_blocking(move || (put.as_mut().now_or_never(), put)).await;
         let result = match begun.map_err(|error| BucketError::Failed(error.to_string()))? {
             (Some(result), _) => result,
@@ -229,14 +236,14 @@ impl Bucket {
         Ok(Tag::of(written.e_tag.as_deref()))
     }
 
-    /// Reads an object, or a range of it, with one request. A range ends at the object's end at
-    /// the latest.
+    /// Reads an object, or a range of it, with one request. A range is cut off at the end of the
+    /// object.
     pub async fn get(
         &self,
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<ObjectStream, BucketError> {
-        // HTTP cannot express it.
+        // HTTP cannot express an empty range.
         if range.as_ref().is_some_and(Range::is_empty) {
             return Ok(stream::empty().boxed());
         }
@@ -271,7 +278,7 @@ impl Bucket {
         Ok((object.into_stream().map_err(failed).boxed(), replaces))
     }
 
-    /// The objects in a directory, such as `packs`, by name.
+    /// Lists the objects in a directory, such as `packs`, sorted by name.
     pub(crate) async fn list(&self, directory: &str) -> Result<Vec<Object>, BucketError> {
         let mut listing = self.store.list(Some(&self.path(directory)?));
         let mut objects = Vec::new();
@@ -323,7 +330,7 @@ impl Bucket {
         )))
     }
 
-    /// `true` if the service has just asked for fewer requests.
+    /// Returns `true` if the service has recently throttled a request.
     pub(crate) fn is_throttled(&self) -> bool {
         let versions = self.versions.as_ref();
         versions.is_some_and(|it| it.transport.is_throttled())
@@ -335,8 +342,8 @@ impl Bucket {
     }
 }
 
-/// Describes an error by its innermost cause. That is the explanation of [`transport`] or
-/// [`credentials`], if they have one; the library wraps it in URLs and retry counts.
+/// Describes an error by its innermost cause, which is the explanation from [`transport`] or
+/// [`credentials`] if there is one. The library's own message wraps it in URLs and retry counts.
 fn failure(verb: &str, name: &str, error: &(dyn Error + 'static)) -> BucketError {
     let cause = innermost(error);
     let short: String = cause.to_string().chars().take(MAX_ERROR_CHARS).collect();

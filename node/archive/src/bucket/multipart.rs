@@ -38,7 +38,7 @@ impl WithoutChecksums {
     }
 }
 
-/// The request that follows the last part.
+/// The request that ends a multipart upload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
     Complete,
@@ -64,7 +64,8 @@ impl Bucket {
         self.upload(name, parts, Ending::Abort).await
     }
 
-    /// Uploads in the way that worked last, and in the other way if the service rejects that.
+    /// Uploads with or without checksum headers, whichever worked last, and tries the other way if
+    /// the service rejects that.
     async fn upload<'a>(
         &self,
         name: &str,
@@ -111,7 +112,7 @@ impl Bucket {
         if sent.is_ok() && ending == Ending::Complete {
             return Ok(None);
         }
-        // The parts would otherwise be billed forever.
+        // Abort the upload, or its parts would be billed forever.
         let abort_error = upload.abort().await.err();
         sent.map(|()| abort_error.map(|error| failure("abort the upload of", name, &error)))
     }

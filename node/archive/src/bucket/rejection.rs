@@ -1,4 +1,4 @@
-//! Error responses of S3 as short texts.
+//! Converts S3 error responses to short messages.
 //!
 //! Only the error code and the region are taken from a response. The rest may repeat the access
 //! key, the session token and the signature.
@@ -7,8 +7,9 @@ use http::{HeaderMap, StatusCode};
 
 use super::location::is_name;
 
-/// `true` if a response says that the bucket exists and the object does not. The status alone does
-/// not: a missing bucket, or a proxy without a route, must not look like lost packs.
+/// Returns `true` if a response says that the bucket exists and the object does not. Status 404
+/// alone is not enough: a missing bucket, or a proxy without a route, must not be mistaken for lost
+/// packs.
 pub(super) fn is_missing_object(status: StatusCode, body: &str) -> bool {
     status == StatusCode::NOT_FOUND && element(body, "Code") == Some("NoSuchKey")
 }
@@ -22,14 +23,14 @@ pub(super) struct Rejection {
     pub(super) text: String,
 }
 
-/// `true` if the service works, and asks for fewer requests.
+/// Returns `true` if the response asks the client to slow down.
 pub(super) fn is_throttling(status: StatusCode, body: &str) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS
         || element(body, "Code").is_some_and(|code| code.starts_with("SlowDown"))
 }
 
-/// Why a successful response to a listing cannot be relied on, if it cannot. The library takes any
-/// page without a continuation token for the last one.
+/// Returns the reason why a successful listing response cannot be relied on, if there is one. The
+/// library treats any page without a continuation token as the last page.
 pub(super) fn listing_defect(body: &str) -> Option<&'static str> {
     if !body.contains("ListBucketResult") {
         return Some("the endpoint does not respond like an S3 service");
@@ -85,7 +86,7 @@ pub(super) fn with_code(cause: &str, status: StatusCode, body: &str) -> String {
     }
 }
 
-/// The text of an XML element, if it is one word.
+/// Returns the text of an XML element, if it is a single word.
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once('<')?;

@@ -1,7 +1,8 @@
 //! Temporary keys from a cloud's credential service. The library requests and renews them.
 //!
-//! It would choose a service by the settings that it finds, and falls back to instance metadata. So
-//! it gets the complete settings of the one that the operator has named, or is not used at all.
+//! Left to itself, the library chooses a service by the settings that it finds, and falls back to
+//! instance metadata. So it is either given the complete settings of the service that the operator
+//! named, or not used at all.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -25,19 +26,20 @@ const RELATIVE_URI: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
 const FULL_URI: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
 const AUTHORIZATION_FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
 
-/// The agents of ECS and EKS, which have no TLS.
+/// Addresses of the credential agents of ECS and EKS, which do not support TLS.
 const AGENTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "[fd00:ec2::23]"];
 
 /// A credential service with its settings.
 #[derive(PartialEq, Debug)]
 pub(super) struct Role {
-    /// For messages.
+    /// Name of the service, for error messages.
     service: &'static str,
     settings: Vec<(Key, String)>,
 }
 
 impl Role {
-    /// Reads the variables of a source; none for a source of fixed keys. Sends no request.
+    /// Reads the environment variables of a credential source. Returns `None` for a source with
+    /// static keys. Sends no request.
     pub(super) fn of(
         source: &CredentialSource,
         variable: impl Fn(&str) -> Option<String>,
@@ -71,7 +73,8 @@ impl Role {
                 ("STS", settings)
             }
             (CredentialSource::Container, Some(path)) => {
-                // It is appended to an address, which anything else could change.
+                // The value is appended to the agent's address, so anything other than a path could
+                // change the host.
                 let is_path = path.starts_with('/') && path.parse::<http::Uri>().is_ok();
                 ensure!(is_path, "{RELATIVE_URI} must be a path that begins with /");
                 (
@@ -130,7 +133,8 @@ impl Role {
     }
 }
 
-/// A URL to which a token may be sent.
+/// Validates a URL that a token will be sent to. It must use HTTPS unless the host is loopback or
+/// an ECS or EKS agent.
 fn checked_url(variable: &str, text: &str) -> anyhow::Result<String> {
     let url = Url::parse(text)
         .ok()
@@ -145,7 +149,8 @@ fn checked_url(variable: &str, text: &str) -> anyhow::Result<String> {
     Ok(url.into())
 }
 
-/// Names the service in errors, and checks its keys.
+/// Wraps the library's credential provider, to name the service in errors and to validate the keys
+/// it returns.
 struct Provider {
     service: &'static str,
     library: AwsCredentialProvider,

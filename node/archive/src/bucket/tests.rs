@@ -1,4 +1,4 @@
-//! The client against a scripted HTTP server.
+//! Tests of the bucket client against a scripted HTTP server.
 
 use std::net::SocketAddr;
 
@@ -23,7 +23,8 @@ struct Fake {
 }
 
 impl Fake {
-    /// `respond` gets the number of earlier requests. Without a response, the server hangs.
+    /// Starts the server. `respond` receives the number of earlier requests; if it returns no
+    /// response, the server hangs.
     async fn start(
         stall_timeout: Duration,
         respond: impl Fn(usize) -> Option<Response> + Clone + Send + Sync + 'static,

@@ -40,22 +40,23 @@ use weir_net::{
 
 use super::rejection::{self, Rejection};
 
-/// Bytes of an upload that count as progress. hyper would take a whole pack at once.
+/// Size of the pieces in which an upload is passed to hyper, so that its progress is visible. hyper
+/// would otherwise take a whole pack in one step.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Longest error response that is examined.
+/// Maximum size of an error response body that is examined.
 const MAX_REJECTION_BYTES: usize = 64 << 10;
 
-/// Longest page of a listing: 1,000 objects with the longest names take 2 MiB.
+/// Maximum size of one page of a listing. 1,000 objects with the longest names take 2 MiB.
 const MAX_LISTING_BYTES: usize = 16 << 20;
 
-/// Longest pause between the attempts of a throttled request.
+/// Maximum pause between the attempts of a throttled request.
 const LONGEST_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 
-/// A throttled request is repeated for this many stall timeouts.
+/// How long a throttled request is retried, as a multiple of the stall timeout.
 const THROTTLE_FACTOR: u32 = 4;
 
-/// A connection attempt that takes longer to fail is not repeated.
+/// A failed connection attempt is retried only if it failed within this time.
 const QUICK_FAILURE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
@@ -65,7 +66,8 @@ pub(super) struct Transport {
     throttle_timeout: Duration,
     /// `false` if the server is a credential service.
     is_bucket: bool,
-    /// The last time that a request was throttled. A blocking mutex: never held across an await.
+    /// Time at which a request was last throttled. This blocking mutex is never held across an
+    /// await.
     throttled: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -91,7 +93,8 @@ impl Transport {
         })
     }
 
-    /// The server in messages. Those about a credential service begin with its name.
+    /// Returns how error messages refer to the server. Messages about a credential service already
+    /// begin with its name.
     fn server(&self) -> &'static str {
         if self.is_bucket { "the bucket" } else { "it" }
     }
@@ -131,7 +134,8 @@ impl Transport {
         })
     }
 
-    /// A response body that fails if it stalls. Only the time spent waiting for it counts.
+    /// Wraps a response body so that it fails if it stalls. Only the time spent waiting for data
+    /// counts.
     fn watch(&self, body: Incoming) -> HttpResponseBody {
         let (server, limit) = (self.server(), self.stall_timeout);
         let frames = stream::try_unfold(body, move |mut body| async move {
@@ -152,7 +156,8 @@ impl HttpConnector for Transport {
 
 #[async_trait]
 impl HttpService for Transport {
-    /// Turns error responses into errors here, since the library would quote their bodies.
+    /// Sends a request. Error responses are converted to errors here, because the library would
+    /// quote their bodies.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (started, mut backoff) = (Instant::now(), Backoff::up_to(LONGEST_THROTTLE_PAUSE));
         loop {
@@ -194,7 +199,7 @@ impl HttpService for Transport {
     }
 }
 
-/// The body of a successful response, unless it is a listing that leaves objects out.
+/// Returns the body of a successful response, or an error if it is a listing that omits objects.
 async fn checked(
     request: &HttpRequest,
     body: HttpResponseBody,
@@ -216,7 +221,8 @@ async fn checked(
     }
 }
 
-/// The library retries the kinds `Connect` and `Request`, and never `Unknown`.
+/// Creates an error for the library, which retries the kinds `Connect` and `Request` but never
+/// `Unknown`.
 fn problem(kind: HttpErrorKind, text: String) -> HttpError {
     HttpError::new_boxed(kind, text.into())
 }
@@ -226,13 +232,14 @@ fn stalled(server: &str, limit: Duration) -> HttpError {
     problem(HttpErrorKind::Unknown, text)
 }
 
-/// Every request of the archive can be repeated.
+/// Creates the error for a broken connection. It is retried, since every request of the archive is
+/// safe to repeat.
 fn interrupted(server: &str, cause: &dyn std::error::Error) -> HttpError {
     let text = format!("the connection to {server} failed: {cause}");
     problem(HttpErrorKind::Request, text)
 }
 
-/// A request body that reports each step that the connection takes from it.
+/// A request body that reports progress each time the connection takes a piece from it.
 struct Upload {
     body: HttpRequestBody,
     rest: Bytes,

@@ -11,7 +11,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::transport::Transport;
 
-/// What it takes to sign and send a request.
+/// Client that signs and sends requests to delete object versions.
 pub(super) struct Versions {
     pub(super) transport: Transport,
     pub(super) credentials: AwsCredentialProvider,

@@ -1,5 +1,5 @@
-//! Protects: a cluster notices every way of altering its backups, and changes reach a backup without
-//! a round.
+//! Tests that a cluster detects every way of altering its backups, and that changes are backed up
+//! without a round.
 
 use serde_json::Value;
 use weir_state::{NewPin, PinId, archive::BackupId};
@@ -34,7 +34,7 @@ impl Node {
         Head::of(state.cluster.unwrap(), &state, 1)
     }
 
-    /// The backups that the status names after a background audit.
+    /// Runs a background audit, and returns the backups that the status then reports as altered.
     async fn altered(&self) -> Vec<String> {
         self.archive.audit(Depth::Background).await.unwrap();
         let signing = self.archive.state().archive.clone().unwrap().signing;

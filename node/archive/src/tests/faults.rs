@@ -1,4 +1,5 @@
-//! Protects: later history and damage cost no more than they must, and a purge leaves no piece.
+//! Tests that later history and damage cause no avoidable loss, and that a purge leaves no piece of
+//! the blob behind.
 
 use weir_state::ClusterVersion;
 
@@ -10,7 +11,7 @@ impl Node {
         bytes.map_ok(Vec::from).try_concat().await.unwrap()
     }
 
-    /// The pack that has some bytes, and their offset.
+    /// Returns the name of the pack that contains these bytes, and their offset.
     async fn find(&self, bytes: &[u8]) -> Option<(String, usize)> {
         for name in self.packs().await.0 {
             let pack = self.object(&name).await;
@@ -21,7 +22,7 @@ impl Node {
         None
     }
 
-    /// Changes the pack that has a file.
+    /// Modifies the pack that contains a file.
     async fn damage(&self, file: &[u8], change: impl FnOnce(&mut Vec<u8>, usize)) {
         let (name, at) = self.find(file).await.unwrap();
         let mut pack = self.object(&name).await;
@@ -210,7 +211,7 @@ async fn a_purge_stays_pending_while_a_pack_without_a_table_may_hold_its_blob() 
     node.sync().await;
     node.damage(&secret, |pack, _| {
         pack[20] ^= 1;
-        // Another size, so that the table is read again.
+        // Change the pack's size, so that its table is read again.
         pack.push(0);
     })
     .await;

@@ -1,4 +1,5 @@
-//! Protects: a role's keys are used and renewed, and a source with missing variables is an error.
+//! Tests that a role's keys are used and renewed, and that a source with missing variables is an
+//! error.
 //!
 //! The library's defaults are real addresses. So only roles whose URL is a mock on loopback are
 //! given to it, and all others are compared as text.
@@ -77,8 +78,8 @@ fn a_source_takes_only_its_own_variables() {
     assert_eq!(settings(CredentialSource::Environment), None);
 }
 
-/// The response of the mock to a request with this target and authorization. Its keys are named
-/// after the token, and have expired already, so each use renews them.
+/// Returns the mock's response to a request with this target and authorization. The keys are named
+/// after the token and have already expired, so each use renews them.
 fn respond(request: &str) -> (StatusCode, String) {
     let token = ["first", "second"]
         .into_iter()
