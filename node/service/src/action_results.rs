@@ -1,10 +1,10 @@
-//! Action cache: results of actions, by the hash of the action and the instance. The size of an
-//! action is no part of its name, since HTTP clients do not tell it.
+//! Action cache: action results, keyed by the action's hash and the instance. The action's size is
+//! not part of the key, since HTTP clients do not send it.
 //!
-//! A result is answered only if every blob that it names is readable, now with a renewed lease:
-//! some clients fail a build, and others go on with empty files, when one is missing. Whatever
-//! is in doubt is a miss, after which clients run the action. A certain miss is passed on to the
-//! upstreams, unless an operator removed the result.
+//! A result is served only if every blob that it references is readable, and the leases of those
+//! blobs are renewed. If one were missing, some clients would fail the build and others would
+//! continue with empty files. Any uncertain lookup is a miss, after which the client runs the
+//! action. A confirmed miss is passed on to the upstreams, unless an operator removed the result.
 
 mod update;
 
@@ -43,13 +43,13 @@ use crate::{
     sources::{Miss, Reply},
 };
 
-/// Largest answer with contents inside; clients take messages up to 4 MiB.
+/// Maximum size of a response with inlined contents. Clients accept messages up to 4 MiB.
 const RESPONSE_BYTES: usize = 3 << 20;
 
-/// Longest name of a program that is kept.
+/// Maximum length of the client tool name that is stored with a result.
 const TOOL_BYTES: usize = 256;
 
-/// The results of actions, as callers may use them.
+/// The action cache service: reads and stores action results, subject to the caller's permissions.
 #[derive(Clone)]
 pub struct ActionResults {
     finder: ResultFinder,
@@ -61,7 +61,7 @@ pub struct ActionResults {
     max_bytes: u64,
 }
 
-/// Contents that a client wants inside the answer, to spare a call for each.
+/// The outputs that a client wants inlined in the response, to save a call for each.
 #[derive(Default, Debug)]
 pub struct Inline {
     pub stdout: bool,
@@ -75,7 +75,7 @@ impl Inline {
         !self.stdout && !self.stderr && self.files.is_empty()
     }
 
-    /// Memory to reserve for the contents.
+    /// Returns the memory to reserve for the inlined contents.
     fn reserved_bytes(&self) -> u64 {
         match self.is_empty() {
             true => 0,
@@ -108,13 +108,14 @@ impl ActionResults {
         }
     }
 
-    /// For those who look at results without a caller.
+    /// Returns a finder for reading results without a caller, and so without permission checks.
     pub fn finder(&self) -> ResultFinder {
         self.finder.clone()
     }
 
-    /// The result of an action, encoded, with the permit for its memory; a miss if it is not known
-    /// or lacks a blob. HTTP clients do not send the size of the action.
+    /// Returns the encoded result of an action, with the permit for its memory. Returns a miss if
+    /// there is no result or one of its blobs is missing. `action_size` is `None` for HTTP clients,
+    /// which do not send it.
     #[instrument(level = "debug", skip_all, fields(%caller, %action))]
     pub async fn get(
         &self,
@@ -174,7 +175,8 @@ impl ActionResults {
         Ok(Ok((filled, permit)))
     }
 
-    /// Finds a stored result, and compares a copy with its upstream's if that is due.
+    /// Finds a stored result. If it was copied from an upstream and a refresh is due, compares it
+    /// with the upstream's result.
     async fn find_refreshed(
         &self,
         caller: &Caller,
@@ -201,7 +203,8 @@ impl ActionResults {
         Ok(found)
     }
 
-    /// Finds a result at the upstreams. The caller holds no memory meanwhile, since they may be slow.
+    /// Looks up a result at the upstreams. No memory permit is held during the lookup, since
+    /// upstreams may be slow.
     async fn find_upstream(
         &self,
         caller: &Caller,
@@ -212,14 +215,15 @@ impl ActionResults {
     ) -> Reply<(Bytes, MemoryPermit)> {
         let result = self.mirror.find(caller, action, action_size, incomplete);
         let result = result.await?;
-        // The result, and its copy in the response.
+        // Reserve memory for the result and for its copy in the response.
         let bytes = 2 * result.len() as u64 + inline.reserved_bytes();
         let permit = self.reads.reserve(caller, bytes).await;
         Ok((result, permit.map_err(|_| Miss::Unconfirmed)?))
     }
 
-    /// Finds a result within the memory budget. If it needs more than was reserved and has to wait for that, the lookup
-    /// starts again with a larger permit: no call may wait for memory while it holds some.
+    /// Finds a result within the memory budget. If the result needs more memory than was reserved
+    /// and that is not available immediately, the lookup restarts with a larger permit, because no
+    /// call may wait for memory while it holds some.
     async fn find(
         &self,
         caller: &Caller,
@@ -235,7 +239,8 @@ impl ActionResults {
                 .as_ref()
                 .map_or(0, |it| memory_bytes(it) + inline.reserved_bytes());
             if needed > reserved {
-                // At least doubled, so that updates in between cannot keep it going.
+                // At least double the reservation, so that concurrent updates cannot make this loop
+                // run forever.
                 reserved = needed.max(2 * reserved);
                 match share.try_acquire(needed) {
                     Some(larger) => permit = larger,
@@ -249,8 +254,8 @@ impl ActionResults {
         }
     }
 
-    /// Adds the contents that the client wants, as long as the answer stays small. What cannot
-    /// be read now the client reads itself.
+    /// Inlines the outputs that the client requested, as long as the response stays small enough.
+    /// Outputs that cannot be read now are left for the client to read itself.
     async fn fill(
         &self,
         caller: &Caller,
@@ -277,7 +282,8 @@ impl ActionResults {
             let digest = small(&message.stderr_digest);
             streams.extend(digest.map(|digest| (result_bytes::STDERR_RAW, digest)));
         }
-        // Contents are added by path: to each file that has it, whatever room is left.
+        // Contents are inserted into every file with a matching path, regardless of the size limit.
+        // So inline only paths that occur once.
         let mut uses: HashMap<_, usize> = inline.files.iter().map(|path| (path, 0)).collect();
         for file in &message.output_files {
             uses.entry(&file.path).and_modify(|count| *count += 1);
@@ -310,7 +316,8 @@ impl ActionResults {
     }
 }
 
-/// Name of a client's program as records keep it: what can be printed of it.
+/// Returns the name of a client's tool as it is stored in records: truncated, and without control
+/// characters.
 pub fn tool_name(name: &str) -> String {
     let printable = name.chars().filter(|character| !character.is_control());
     let name: String = printable.take(TOOL_BYTES / 4).collect();

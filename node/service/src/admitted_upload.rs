@@ -1,7 +1,8 @@
-//! An upload within the memory budget.
+//! An upload that stays within the node's memory budget.
 //!
-//! It streams to the owners if it can keep the memory for that. Otherwise its bytes wait in a backlog,
-//! until it can or until they are all there. The owners know nothing of it meanwhile.
+//! The upload streams to the blob's owners if it can reserve the memory for that. Otherwise its
+//! bytes wait in a backlog until the memory is available or the whole blob has arrived. The owners
+//! are not contacted in the meantime.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use weir_server::listen::{
 
 use super::compression::{Decompressing, decoder_bytes};
 
-/// What an upload is for, and how its bytes come.
+/// The destination of an upload, and whether its bytes arrive compressed.
 pub(super) struct Target {
     pub(super) store: Arc<dyn BlobStore>,
     pub(super) digest: Digest,
@@ -41,12 +42,13 @@ enum State {
         upload: Box<dyn Upload>,
         permit: MemoryPermit,
     },
-    /// Somebody else has stored the blob meanwhile.
+    /// Another upload has stored the blob in the meantime.
     Present,
 }
 
 impl Target {
-    /// Memory of its stream: the bytes that the owners buffer, or that are kept to be sent again.
+    /// Returns the memory needed to stream the upload: the bytes that the owners buffer or that are
+    /// held for resending, plus the decoder if it is compressed.
     fn memory_bytes(&self) -> u64 {
         let size = self.digest.size;
         let decoder = if self.is_compressed {
@@ -69,7 +71,7 @@ impl Target {
 }
 
 impl AdmittedUpload {
-    /// Begins an upload; none if the blob is present.
+    /// Begins an upload. Returns `None` if the blob is already present.
     pub(super) async fn begin(
         target: Target,
         lease: Lease,
@@ -107,7 +109,7 @@ impl AdmittedUpload {
         }
     }
 
-    /// Begins to stream, with the bytes that have waited.
+    /// Starts streaming to the owners, beginning with the bytes in the backlog.
     async fn catch_up(&mut self, permit: MemoryPermit) -> Result<(), Error> {
         let opened = self.target.open(permit).await?;
         let before = std::mem::replace(&mut self.state, opened);
@@ -150,7 +152,8 @@ impl Upload for AdmittedUpload {
         let State::Streaming { upload, permit } = self.state else {
             return Ok(());
         };
-        // A small blob reaches the disks only now, so this is when it has to wait for its turn.
+        // A small blob is written to disk only on commit, so it has to acquire its working memory
+        // now.
         let size = self.target.digest.size;
         let _turn = match permit.is_kept() && size <= SMALL_BLOB_BYTES {
             true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),

@@ -1,4 +1,5 @@
-//! Archived refs whose blobs have left the nodes: served from the archive, and copied back.
+//! Serves archived refs whose blobs were evicted from the nodes, and copies those blobs back from
+//! the archive.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -15,13 +16,14 @@ use super::{
     sources::SourceError,
 };
 
-/// Time after which a check counts as a miss, unless the bucket is throttling.
+/// Timeout for checking a ref against the archive, after which the lookup is a miss. It is extended
+/// while the bucket is throttling requests.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Decides whether archived refs can be served.
 pub(super) struct ArchivedRefs {
     sources: Sources,
-    /// Copies back into the cluster.
+    /// Background jobs that copy closures back into the cluster.
     restores: Jobs<ClosureId, ()>,
 }
 
@@ -31,8 +33,8 @@ impl ArchivedRefs {
         Arc::new(Self { sources, restores })
     }
 
-    /// `true` if the archive responds and has every blob of the ref that the cluster is missing.
-    /// Those are then copied back in the background.
+    /// Returns `true` if the archive responds and has every blob of the ref that the cluster is
+    /// missing. Those blobs are then copied back in the background.
     pub(super) async fn serve(&self, found: &Ref) -> bool {
         let Some(archive) = self.sources.archive() else {
             return false;
@@ -76,7 +78,7 @@ async fn check_in_time(
     let mut checking = pin!(check(transfers, archive, found));
     loop {
         match timeout(CHECK_TIMEOUT, &mut checking).await {
-            // Each throttled request has a limit of its own.
+            // Keep waiting: each throttled request has its own timeout.
             Err(_) if archive.blobs.is_throttled() => {}
             checked => return checked.map_err(SourceError::failed)?,
         }

@@ -1,4 +1,4 @@
-//! Batches of whole blobs, with one result for each.
+//! Reads and stores batches of whole blobs, with one result for each blob.
 
 use bytes::Bytes;
 use tracing::instrument;
@@ -16,17 +16,17 @@ use super::{
     compression::Content,
 };
 
-/// Most bytes that are hashed on the call's own thread (some 80 µs). More are hashed on
-/// blocking threads, so that other calls do not wait.
+/// Maximum number of bytes that are hashed on the call's own thread, which takes about 80 µs.
+/// Larger batches are hashed on blocking threads, so that other calls do not wait.
 pub(super) const INLINE_HASH_BYTES: u64 = 128 << 10;
 
-/// Bytes that one blocking thread hashes: enough to outweigh waking it, little enough to
-/// spread a full batch over the cores.
+/// Bytes that one blocking thread hashes. This is enough to outweigh the cost of waking the thread,
+/// and small enough to spread a full batch over the cores.
 const HASH_PIECE_BYTES: u64 = 1 << 20;
 
 impl Blobs {
-    /// Reads whole blobs into memory; one result each, in order. The protocol has
-    /// bounded their size.
+    /// Reads whole blobs into memory, and returns one result per digest, in order. The protocol
+    /// handler has already limited their total size.
     #[instrument(level = "debug", skip_all, fields(%caller, blobs = digests.len()))]
     pub async fn read_batch(
         &self,
@@ -48,7 +48,7 @@ impl Blobs {
                 let lost = || Err(BlobError::Internal("a store omitted a result".into()));
                 small.next().unwrap_or_else(lost)
             } else {
-                // Few of them fit into a batch.
+                // Only a few large blobs fit into a batch, so they are read one by one.
                 match store.get(*digest, ByteRange::ALL).await {
                     Ok(stream) => collect(stream).await,
                     Err(error) => Err(error),
@@ -58,8 +58,8 @@ impl Blobs {
         Ok(responses)
     }
 
-    /// Verifies and stores blobs; one result each, in order. The protocol has bounded their size
-    /// when they are decompressed.
+    /// Verifies and stores blobs, and returns one result per blob, in order. The protocol handler
+    /// has already limited their total decompressed size.
     #[instrument(level = "debug", skip_all, fields(%caller, blobs = blobs.len()))]
     pub async fn store_batch(
         &self,
@@ -74,7 +74,7 @@ impl Blobs {
             .map(|(digest, content)| content.growth(*digest));
         let _memory = match growth.sum() {
             0 => None,
-            // Of responses, since the call holds some of the budget of requests.
+            // Use the response budget, since the call already holds part of the request budget.
             bytes => Some(
                 self.limits
                     .responses
@@ -106,8 +106,8 @@ impl Blobs {
                 outcomes[index] = outcome;
             }
         }
-        // At most 64 of these fit into a batch, and few clients send any, so one
-        // after the other is quick enough.
+        // At most 64 large blobs fit into a batch, and few clients send any, so storing them
+        // sequentially is fast enough.
         for (index, blob) in large {
             outcomes[index] = put_blob(&*self.store, blob).await.map(drop);
         }

@@ -1,5 +1,5 @@
-//! Blobs for callers: presence and reads. Batches are in `batches`, streamed
-//! uploads in `uploads`.
+//! The blob service: presence checks and reads. Batches are in `batches`, and streamed uploads in
+//! `uploads`.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -26,10 +26,11 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// The blobs of the cluster, as callers may use them.
+/// The blob service: access to the cluster's blobs, subject to the caller's permissions.
 pub struct Blobs {
     pub(super) store: Arc<dyn BlobStore>,
-    /// Reads go through these; presence checks and uploads do not.
+    /// The archive and upstreams that reads fall back to. Presence checks and uploads do not use
+    /// them.
     pub(super) sources: Sources,
     /// The chunking layer below `store`. It does not hide purged blobs.
     pub(super) chunked: Option<Chunked>,
@@ -38,11 +39,11 @@ pub struct Blobs {
     pub(super) settings: ClusterSettings,
     pub(super) limits: Arc<Limits>,
     max_blob_bytes: u64,
-    /// Largest Directory that is sent as part of a tree.
+    /// Maximum size of a Directory message that is sent as part of a tree.
     pub(super) max_directory_bytes: u64,
 }
 
-/// The blobs of a caller with these names.
+/// Returns the digests translated into the caller's keyspace.
 pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Digest]> {
     let space = caller.keyspace();
     match digests.iter().all(|digest| digest.space == space) {
@@ -86,7 +87,7 @@ impl Blobs {
         }
     }
 
-    /// Finds the digests that are missing. The leases of all others are renewed.
+    /// Returns the digests of the missing blobs, and renews the leases of all others.
     #[instrument(level = "debug", skip_all, fields(%caller, digests = digests.len()))]
     pub async fn find_missing(
         &self,
@@ -103,7 +104,8 @@ impl Blobs {
             .collect())
     }
 
-    /// Finds the blob with this hash; none only if it is certainly absent.
+    /// Returns the digest of the blob with this hash. Returns `None` only if the blob is certainly
+    /// absent.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub async fn find(&self, caller: &Caller, blob: BlobHash) -> Result<Option<Digest>, Error> {
         caller.check_pull()?;
@@ -112,13 +114,14 @@ impl Blobs {
         Ok(size.map(|size| blob.with_size(size)))
     }
 
-    /// `true` if a blob is readable, now with a renewed lease; `false` only if it is certainly
-    /// absent. One that too few owners have is stored again in the background.
+    /// Returns `true` if a blob is readable, and renews its lease. Returns `false` only if it is
+    /// certainly absent. A blob that too few owners have is stored again in the background.
     pub async fn is_present(&self, caller: &Caller, digest: Digest) -> Result<bool, Error> {
         Ok(self.first_absent(caller, &[digest]).await?.is_none())
     }
 
-    /// As [`Self::is_present`] for several blobs. Returns one that is certainly absent.
+    /// Checks several blobs like [`Self::is_present`], and returns one that is certainly absent, if
+    /// any.
     pub(super) async fn first_absent(
         &self,
         caller: &Caller,
@@ -159,7 +162,7 @@ impl Blobs {
         Ok(share.admit_download(digest.size).await?)
     }
 
-    /// Rejects a blob that is larger than what is announced to clients.
+    /// Rejects a blob that exceeds the maximum size announced to clients.
     pub fn check_size(&self, digest: Digest) -> Result<(), Error> {
         if digest.size > self.max_blob_bytes {
             return Err(Error::TooLarge(self.max_blob_bytes));

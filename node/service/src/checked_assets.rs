@@ -1,4 +1,4 @@
-//! Checks of stored files against the checksums of requests, with a cache of the outcomes.
+//! Verifies stored files against the checksums in requests, and caches the outcomes.
 
 use std::num::NonZeroUsize;
 
@@ -15,14 +15,16 @@ use weir_core::{
 
 use crate::origin::{Checksums, Verifier};
 
-/// Most outcomes, at about 250 bytes each.
+/// Maximum number of cached outcomes. Each takes about 250 bytes.
 const OUTCOMES: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
 
-/// Most files that are read at once, on a large node. Each takes up to 1 MiB of buffers.
+/// Maximum number of files that are read concurrently on a large node. Each read takes up to 1 MiB
+/// of buffers.
 const READS: usize = 32;
 
 pub(crate) struct CheckedAssets {
-    /// By the file and a fingerprint of the checksums. A blocking mutex: held for map operations.
+    /// Cached outcomes, keyed by the file's digest and a fingerprint of the checksums. This
+    /// blocking mutex is held only for map operations.
     outcomes: Mutex<LruCache<(Digest, [u8; 32]), bool>>,
     reads: Semaphore,
 }
@@ -35,7 +37,8 @@ impl CheckedAssets {
         }
     }
 
-    /// `true` if the file matches one of the checksums. It is read unless its digest tells.
+    /// Returns `true` if the file matches one of the checksums. The file is read only if its digest
+    /// is not enough to decide.
     pub(crate) async fn matches(
         &self,
         store: &dyn BlobStore,

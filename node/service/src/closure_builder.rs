@@ -23,13 +23,14 @@ use weir_state::refs::manifest::{self, ArtifactParts};
 
 use crate::{directories, read_repair, settings::ClusterSettings};
 
-/// Digests in one FindMissing call: 4 MiB on the wire between nodes.
+/// Number of digests in one FindMissing call. They take 4 MiB on the wire between nodes.
 const LOOKUP_BATCH_SIZE: usize = 100_000;
 
-/// Limit of the walks of one push, which holds its turn meanwhile.
+/// Maximum number of times that the closure of one push is walked. The push holds its permit for
+/// all of them.
 const WALKS: usize = 3;
 
-/// The references in a push.
+/// The blobs and directories that a push references in addition to its target.
 #[derive(Clone, Default, Debug)]
 pub struct Roots {
     pub blobs: Vec<Digest>,
@@ -49,7 +50,7 @@ pub enum Target {
 pub(crate) enum ClosureError {
     /// The target of the ref is not in the store.
     TargetAbsent(Digest),
-    /// The target of a directory ref is neither Directory nor Tree.
+    /// The target of a directory ref is neither a Directory nor a Tree message.
     NotADirectory(Digest),
     /// The closure contains this blob, which is purged.
     Purged(Digest),
@@ -63,7 +64,7 @@ impl From<Error> for ClosureError {
 }
 
 impl Roots {
-    /// The same references in this keyspace.
+    /// Returns the same references in another keyspace.
     pub(crate) fn within(mut self, space: Keyspace) -> Self {
         for digest in self.blobs.iter_mut().chain(&mut self.directories) {
             digest.space = space;
@@ -73,7 +74,7 @@ impl Roots {
 }
 
 impl Target {
-    /// The same target in this keyspace.
+    /// Returns the same target in another keyspace.
     pub(crate) fn within(self, space: Keyspace) -> Self {
         match self {
             Self::Blob(digest) => Self::Blob(digest.within(space)),
@@ -88,15 +89,15 @@ impl Target {
     }
 }
 
-/// Treatment of an absent blob in a closure.
+/// How a closure walk treats an absent blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Absent {
-    /// It is a leaf.
+    /// The blob is treated as a leaf, and the walk continues.
     Left,
     Refused,
 }
 
-/// The directories that a walk could not read, as too few nodes answered.
+/// The directories that a walk could not read because too few nodes responded, each with its error.
 type Unread = HashMap<Digest, Error>;
 
 /// Builds closures and stores their manifests.
@@ -106,15 +107,15 @@ pub(crate) struct ClosureBuilder {
     chunked: Option<Chunked>,
     settings: ClusterSettings,
     limits: ClosureLimits,
-    /// Treatment of absent references by [`Self::build`].
+    /// How [`Self::build`] treats absent references.
     absent: Absent,
     /// The bytes of the target, if the caller has read them already.
     message: Option<Bytes>,
-    /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
-    /// would make BuildStream skip the artifact.
+    /// Limits the number of concurrent walks. A walk waits for its permit without a deadline,
+    /// because RESOURCE_EXHAUSTED would make BuildStream skip the artifact.
     turns: Arc<Semaphore>,
-    /// Memory for messages that are larger than a batch, in KiB: as much for all walks together
-    /// as one may read.
+    /// Memory budget in KiB for messages that are larger than a batch. All walks together get as
+    /// much as a single walk may read.
     large_kib: Arc<Semaphore>,
 }
 
@@ -141,7 +142,7 @@ impl ClosureBuilder {
         }
     }
 
-    /// A builder for which any absent blob is an error.
+    /// Returns a builder for which any absent blob is an error.
     pub(super) fn strict(&self) -> Self {
         Self {
             absent: Absent::Refused,
@@ -149,7 +150,7 @@ impl ClosureBuilder {
         }
     }
 
-    /// A builder for one target, whose bytes it does not have to read again.
+    /// Returns a builder that uses `message` as the target's bytes instead of reading them again.
     pub(super) fn with_message(&self, message: Bytes) -> Self {
         Self {
             message: Some(message),
@@ -157,8 +158,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// Lists the blobs below `roots`, whose directories must be readable from `store`. It takes no
-    /// turn: that store may be slow, and pushes must not wait for it.
+    /// Lists the blobs below `roots`, whose directories must be readable from `store`. This
+    /// acquires no permit, because that store may be slow and pushes must not wait for it.
     pub(super) async fn resolve(
         &self,
         store: Arc<dyn BlobStore>,
@@ -173,8 +174,8 @@ impl ClosureBuilder {
         Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
-    /// Walks the references of a push, grants this lease to all blobs that are present,
-    /// and stores their manifest. Returns its digest; none if the ref needs no blob but
+    /// Walks the references of a push, grants this lease to all blobs that are present, and stores
+    /// their manifest. Returns the manifest's digest, or `None` if the ref needs no blob other than
     /// its target.
     ///
     /// Absent references are left out of the manifest: clients list directories that
@@ -215,8 +216,8 @@ impl ClosureBuilder {
         Ok(Some(manifest))
     }
 
-    /// Stores the manifest of all blobs below these directories, which must be present. Whether
-    /// the others are is not looked at.
+    /// Stores the manifest of all blobs below these directories. The directories must be present;
+    /// the presence of the files is not checked.
     pub(crate) async fn list(
         &self,
         space: Keyspace,
@@ -233,12 +234,12 @@ impl ClosureBuilder {
         Ok(put_blob(&*self.store, Verified::of_within(manifest, space)).await?)
     }
 
-    /// `true` if the store is full, and that is why a closure was not stored: its manifest
-    /// was rejected, or its target would be.
+    /// Returns `true` if a closure was not stored because the store is full: either its manifest
+    /// was rejected, or an upload of its target would be.
     pub(crate) async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         match error {
             ClosureError::Store(error) => matches!(error, Error::Exhausted(_)),
-            // An upload that is begun and dropped leaves nothing behind.
+            // Probe by beginning an upload and dropping it, which leaves nothing behind.
             ClosureError::TargetAbsent(digest) => {
                 let mut probe = self.store.put(*digest).await.map(drop);
                 // A chunked upload reserves no space when it begins.
@@ -251,8 +252,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// Parts of the references of an artifact; none if the target is no artifact, or
-    /// cannot be read now.
+    /// Returns the artifact parts that each of the target's references belongs to. The result is
+    /// empty if the target is not an artifact or cannot be read now.
     async fn artifact_parts(&self, target: Target) -> HashMap<Digest, ArtifactParts> {
         match target {
             Target::Blob(digest) if digest.size <= SMALL_BLOB_BYTES => {
@@ -267,8 +268,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// The part of the closure of a push that is present. Walks again if that has a directory
-    /// which could not be read: nothing below it would be checked or kept.
+    /// Returns the blobs of a push's closure that are present. Repeats the walk if a present
+    /// directory could not be read, since nothing below it would be checked or retained.
     async fn walk_present(
         &self,
         target: Target,
@@ -316,7 +317,8 @@ impl ClosureBuilder {
             while !rest.is_empty() {
                 let batch = BatchLimits::STORE.first(rest);
                 rest = &rest[batch.len()..];
-                // The walk has checked the size against the same limit, so this wait ends.
+                // The walk has checked the size against the same limit, so this wait cannot last
+                // forever.
                 let _memory = match batch {
                     [one] if one.size > directories::READ_BATCH_BYTES => {
                         Some(self.large_kib.acquire_many(kib(one.size)).await)
@@ -332,9 +334,9 @@ impl ClosureBuilder {
                             return Err(ClosureError::TargetAbsent(*digest));
                         }
                         Ok(None) => continue,
-                        // Unknown for now. Clients list directories that they
-                        // never uploaded, and a node that is down must not stop
-                        // their pushes.
+                        // The directory's presence cannot be determined now. Clients list
+                        // directories that they never uploaded, and a node that is down must not
+                        // stop their pushes.
                         Err(error)
                             if is_indeterminate(&error)
                                 && absent == Absent::Left
@@ -357,8 +359,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// The part of a closure that is present, now with renewed leases. An error if the
-    /// presence of the target is unknown.
+    /// Returns the blobs of a closure that are present, and renews their leases. Fails if the
+    /// presence of the target cannot be determined.
     async fn present(
         &self,
         target: Digest,
@@ -396,7 +398,8 @@ impl ClosureBuilder {
     }
 }
 
-/// Gives a message to a walk; a large one on a blocking thread, since that can take seconds.
+/// Passes a message to a walk for parsing. A large message is parsed on a blocking thread, since
+/// that can take seconds.
 async fn take(
     mut walk: ClosureWalk,
     digest: Digest,
@@ -417,13 +420,13 @@ fn kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
-/// `true` if a read failed only because too few nodes answered.
+/// Returns `true` if a read failed only because too few nodes responded.
 pub(super) fn is_indeterminate(error: &Error) -> bool {
     matches!(error, Error::NoQuorum(_) | Error::Unreachable { .. })
 }
 
-/// FindMissing for any number of digests, in bounded calls. Returns the indices of the
-/// missing ones.
+/// Runs FindMissing for any number of digests, in batches of limited size. Returns the indices of
+/// the missing digests.
 pub(crate) async fn missing(
     store: &dyn BlobStore,
     digests: &[Digest],

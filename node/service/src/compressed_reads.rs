@@ -5,7 +5,8 @@
 //! A blob in a batch is always a single frame: one-shot decoders often take the size in the first
 //! header for the whole.
 //!
-//! Nothing is kept between two pieces of a stream, so it needs no more memory than a plain one.
+//! No state is held between two pieces of a stream, so it needs no more memory than an uncompressed
+//! one.
 
 use std::future::ready;
 
@@ -29,21 +30,22 @@ use super::{
     compression::Content,
 };
 
-/// Level 3, the usual one, takes up to twice the time for a tenth less.
+/// zstd compression level. The default, level 3, takes up to twice as long for output that is a
+/// tenth smaller.
 const LEVEL: i32 = 1;
 
-/// Most bytes that are compressed on the call's own thread (some 200 µs).
+/// Maximum number of bytes that are compressed on the call's own thread, which takes about 200 µs.
 const INLINE_BYTES: usize = 64 << 10;
 
-/// The first bytes of a zstd frame.
+/// The magic number that begins a zstd frame.
 const MAGIC: u32 = 0xfd2f_b528;
 
-/// Largest block of a zstd frame.
+/// Maximum size of a block in a zstd frame.
 const BLOCK_BYTES: usize = 128 << 10;
 
 impl Blobs {
-    /// Reads a blob from `offset` on, as zstd. A piece may exceed the size of a buffer by some
-    /// bytes of headers.
+    /// Reads a blob from `offset` to its end as a zstd stream. A piece of the stream may exceed the
+    /// usual buffer size by a few header bytes.
     pub async fn read_compressed(
         &self,
         caller: &Caller,
@@ -82,7 +84,8 @@ impl Blobs {
         ))
     }
 
-    /// As [`Self::read_batch`], with each blob as one zstd frame where that is smaller.
+    /// Reads blobs like [`Self::read_batch`], but returns each blob as one zstd frame if that is
+    /// smaller.
     pub async fn read_batch_compressed(
         &self,
         caller: &Caller,
@@ -116,7 +119,7 @@ fn content_of(digest: Digest, frames: Vec<Frame>) -> Result<Content, BlobError> 
     }
 }
 
-/// Runs work on so many bytes; `None` if the node is too busy for it.
+/// Runs compression work on `bytes` bytes of input. Returns `None` if the node is too busy.
 async fn try_compress<T: Send + 'static>(
     compressors: &Compressors,
     bytes: usize,
@@ -128,7 +131,7 @@ async fn try_compress<T: Send + 'static>(
     }
 }
 
-/// Compresses the plain blobs that become smaller by it.
+/// Compresses the uncompressed blobs of a batch, unless that would not make them smaller.
 async fn compress_batch(blobs: &mut [Result<Content, BlobError>], compressors: &Compressors) {
     let plain = blobs.iter().enumerate();
     let plain = plain.filter_map(|(index, blob)| match blob {
@@ -184,9 +187,10 @@ fn compress_piece(plain: &Bytes) -> Bytes {
     frames.collect::<Vec<_>>().concat().into()
 }
 
-/// One zstd frame with a raw block for each slice, for a download that has no memory to compress.
+/// Wraps slices in one zstd frame with a raw block for each, for a download that has no memory for
+/// compression.
 fn raw_blocks(slices: BlobStream) -> BlobStream {
-    /// No size and no checksum, and a window of [`BLOCK_BYTES`].
+    /// Frame header descriptors: no content size, no checksum, and a window of [`BLOCK_BYTES`].
     const DESCRIPTORS: [u8; 2] = [0, 7 << 3];
     let block = |bytes: &[u8], is_last| {
         let mut block = Vec::with_capacity(3 + bytes.len());
@@ -202,14 +206,16 @@ fn raw_blocks(slices: BlobStream) -> BlobStream {
 }
 
 fn put_raw_block(frame: &mut Vec<u8>, block: &[u8], is_last: bool) {
-    // The size, two zero bits for a raw block, and a bit for the last one.
+    // The block header has the size, two zero bits for a raw block, and one bit that marks the last
+    // block.
     frame.put_uint_le((block.len() as u64) << 3 | u64::from(is_last), 3);
     frame.put_slice(block);
 }
 
-/// A zstd frame that has these bytes in raw blocks (RFC 8878, section 3.1.1).
+/// Returns a zstd frame that contains these bytes uncompressed, in raw blocks (RFC 8878, section
+/// 3.1.1).
 fn raw_frame(plain: &[u8]) -> Bytes {
-    /// A single segment, whose size follows in four bytes.
+    /// Frame header descriptor: a single segment, whose size follows in four bytes.
     const DESCRIPTOR: u8 = 0b1010_0000;
     let blocks = plain.len().div_ceil(BLOCK_BYTES).max(1);
     let mut frame = Vec::with_capacity(9 + 3 * blocks + plain.len());

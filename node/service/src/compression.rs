@@ -10,7 +10,7 @@
 //! - a digest names the uncompressed bytes, which are verified like all others;
 //! - no more than the size in the digest is ever decompressed, whatever was sent;
 //! - memory is bounded, and comes from the budget of all calls (`decoder_bytes`);
-//! - no other call waits longer than some 100 µs for it.
+//! - decompression blocks other calls for no more than about 100 µs at a time.
 
 use std::io;
 
@@ -20,27 +20,29 @@ use tokio::task::yield_now;
 use weir_core::{Digest, Error, blob::Upload, types::error::Mismatch};
 use zstd::stream::raw::{self, DParameter, InBuffer, Operation, OutBuffer};
 
-/// Largest window that an upload may ask for, as a power of two: 8 MiB, which every decoder has
-/// to offer (RFC 8878) and all levels up to 19 keep to.
+/// Base-2 logarithm of the largest zstd window that an upload may use: 8 MiB. Every decoder has to
+/// support this size (RFC 8878), and no level up to 19 exceeds it.
 const WINDOW_LOG: u32 = 23;
 
-/// Memory of a decoder without its window.
+/// Memory that a decoder needs in addition to its window.
 const DECODER_BYTES: u64 = 256 << 10;
 
-/// Largest piece that comes out of a decoder, after some 100 µs. Other calls go on between two.
+/// Maximum size of one piece of decoder output, which takes about 100 µs to produce. Other calls
+/// can run between two pieces.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Bytes that an upload may have beside four for each byte of its blob, which is what single
-/// bytes take that are flushed one by one. Without a limit, empty frames could go on for ever.
+/// Compressed bytes that an upload may contain beyond four per byte of its blob, which is the cost
+/// of flushing each byte separately. Without a limit, a client could send empty frames forever.
 const EXTRA_INPUT_BYTES: u64 = 1 << 20;
 
-/// Memory of the decoder of a blob. No more of the window is ever used than the blob has bytes.
+/// Returns the memory needed to decode a blob of this size. The decoder never uses more of its
+/// window than the blob's size.
 #[must_use]
 pub fn decoder_bytes(size: u64) -> u64 {
     size.min(1 << WINDOW_LOG) + DECODER_BYTES
 }
 
-/// An upload whose bytes come compressed.
+/// An upload that decompresses its input and passes it on to a plain upload.
 pub(super) struct Decompressing {
     decoder: Decoder,
     plain: Box<dyn Upload>,
@@ -80,11 +82,11 @@ pub struct Decoder {
     piece: Vec<u8>,
     piece_bytes: usize,
     written: u64,
-    /// Compressed bytes that may still come.
+    /// Number of compressed bytes that the client may still send.
     input_left: u64,
-    /// `true` if the last piece may have had no room for all that can be decompressed.
+    /// `true` if the last piece was full, so that the decoder may have more output pending.
     has_more: bool,
-    /// `true` where the input may end.
+    /// `true` at a frame boundary, which is the only place where the input may end.
     is_between_frames: bool,
 }
 
@@ -93,7 +95,7 @@ impl Decoder {
         Self::with_pieces(digest, PIECE_BYTES)
     }
 
-    /// A decoder whose pieces have at most so many bytes.
+    /// Creates a decoder whose output pieces have at most `piece_bytes` bytes.
     pub fn with_pieces(digest: Digest, piece_bytes: usize) -> Result<Self, Error> {
         let mut context = raw::Decoder::new().map_err(internal)?;
         let window = DParameter::WindowLogMax(WINDOW_LOG);
@@ -110,12 +112,12 @@ impl Decoder {
         })
     }
 
-    /// Decompresses until a piece is full, and takes what it has read from `input`; none when
-    /// all of that is used up.
+    /// Consumes `input` until an output piece is full, and returns that piece. Returns `None` once
+    /// the input is used up.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>, Error> {
         while self.has_more || !input.is_empty() {
             if self.piece.capacity() == 0 {
-                // One more byte than there should be, to notice it.
+                // Allow one byte more than expected, to detect input that is too long.
                 let left = self.digest.size - self.written + 1;
                 let left = usize::try_from(left).unwrap_or(usize::MAX);
                 self.piece = Vec::with_capacity(left.min(self.piece_bytes));
@@ -148,7 +150,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Ends the input; the last piece, which may be empty.
+    /// Ends the input, and returns the last piece, which may be empty.
     pub fn finish(self) -> Result<Bytes, Error> {
         if !self.is_between_frames {
             return Err(self.refuse("the last frame is truncated"));
@@ -177,7 +179,7 @@ pub enum Content {
 }
 
 impl Content {
-    /// Number of bytes when it is decompressed.
+    /// Returns the size of the blob when decompressed.
     pub fn size(&self, digest: Digest) -> u64 {
         match self {
             Self::Plain(bytes) => bytes.len() as u64,
@@ -185,7 +187,7 @@ impl Content {
         }
     }
 
-    /// Number of bytes that it has more when it is decompressed.
+    /// Returns the number of bytes by which decompression enlarges the content.
     pub(super) fn growth(&self, digest: Digest) -> u64 {
         match self {
             Self::Plain(_) => 0,
@@ -193,7 +195,7 @@ impl Content {
         }
     }
 
-    /// The blob itself. The caller has bounded the size in its digest.
+    /// Returns the uncompressed blob. The caller must have limited the size in its digest.
     pub(super) fn into_plain(self, digest: Digest) -> Result<Bytes, Error> {
         match self {
             Self::Plain(bytes) => Ok(bytes),
@@ -204,12 +206,12 @@ impl Content {
 
 fn decompress(digest: Digest, mut input: Bytes) -> Result<Bytes, Error> {
     let mut decoder = Decoder::with_pieces(digest, usize::MAX)?;
-    // With room for one byte too many, a piece is never full.
+    // The piece has space for one extra byte, so it never becomes full.
     decoder.next(&mut input)?;
     decoder.finish()
 }
 
-/// An error of zstd that no client can cause, such as a lack of memory.
+/// Converts a zstd error that no client can cause, such as running out of memory.
 fn internal(error: io::Error) -> Error {
     Error::Internal(format!("zstd: {error}"))
 }

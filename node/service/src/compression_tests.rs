@@ -21,7 +21,7 @@ fn decode(digest: Digest, input: &Bytes, piece: usize) -> Result<Vec<u8>, Error>
     Ok(blob)
 }
 
-/// Bytes that compress well in some places.
+/// Generates bytes of which only some regions compress well.
 fn mixed(seed: u64, size: usize) -> Bytes {
     let random = sample(seed, size);
     let repeat = |block: &[u8]| match block[0] % 3 {
@@ -90,7 +90,7 @@ fn windows_and_empty_frames_have_a_limit() {
     );
 }
 
-/// A client may send messages without bytes.
+/// A client may send messages without data.
 #[test]
 fn empty_input_is_no_error() {
     let blob = mixed(1, 300_000);
@@ -138,7 +138,8 @@ mod long {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(60))]
 
-        /// Any blob, level and window, in any pieces and frames, with or without its size in them.
+        /// Decompression works for any blob, level and window, however the input is split into
+        /// pieces and frames, and whether or not the frames state their size.
         #[test]
         fn whatever_was_compressed_is_decompressed(
             seed: u64,

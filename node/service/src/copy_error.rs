@@ -4,7 +4,7 @@ use weir_core::Error;
 
 use super::{closure_builder::ClosureError, sources::SourceError};
 
-/// A failure, by whether another attempt may help. The cause is for logs.
+/// Error of a copy, classified by whether a retry may help. The message is meant for logs.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
     /// The source or the cluster failed.
@@ -33,7 +33,7 @@ impl From<Error> for CopyError {
     }
 }
 
-/// For a closure whose blobs were just copied.
+/// Converts an error from building a closure whose blobs were just copied.
 impl From<ClosureError> for CopyError {
     fn from(error: ClosureError) -> Self {
         match error {

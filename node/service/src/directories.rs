@@ -12,9 +12,9 @@ use weir_reapi::tree::BatchLimits;
 
 pub(super) const READ_BATCH_BYTES: u64 = BatchLimits::STORE.bytes;
 
-/// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other
-/// error is the result of that digest alone, and does not mean absence. The caller has checked
-/// their sizes.
+/// Reads a batch of blobs, and returns for each digest its bytes, or `None` if the blob is absent.
+/// Any other error applies only to that digest, and does not mean that the blob is absent. The
+/// caller must have checked the sizes.
 pub(crate) async fn read_batch(
     store: &dyn BlobStore,
     batch: &[Digest],
@@ -49,7 +49,7 @@ pub(crate) async fn read_whole(
     match store.get(digest, ByteRange::ALL).await {
         Ok(stream) if digest.size <= READ_BATCH_BYTES => present(collect(stream).await),
         Ok(stream) => {
-            // A buffer that grows would take up to twice the size.
+            // Preallocate, because a growing buffer could take up to twice the size.
             let whole = Vec::with_capacity(digest.size as usize);
             let whole = stream.try_fold(whole, |mut whole, block| {
                 whole.extend_from_slice(&block);

@@ -1,6 +1,7 @@
-//! Assets by URI and qualifiers: from the CAS by checksum, from refs, or downloaded.
+//! Finds assets by URI and qualifiers: in the CAS by checksum, through refs, or by downloading
+//! them.
 //!
-//! | The request has | Needed for a download | A ref is kept |
+//! | The request has | Needed for a download | A ref is stored |
 //! |---|---|---|
 //! | a checksum | `pull`: the caller gets only bytes that it could name | always: it is verified |
 //! | none | `store` | with `push`, if the origin got no header and no query |
@@ -43,13 +44,13 @@ pub(crate) struct DownloadParts {
     pub(crate) consensus: Arc<dyn Consensus>,
 }
 
-/// Content that is in the CAS, with a lease.
+/// An asset whose content is in the CAS and has a lease.
 #[derive(Clone, Copy)]
 pub struct Asset {
-    /// Index of its URI in the request.
+    /// Index of the asset's URI in the request.
     pub index: usize,
     pub digest: Digest,
-    /// Unix second until which it stays.
+    /// Unix time in seconds until which the content stays available.
     pub expires_at: Option<u64>,
 }
 
@@ -69,7 +70,7 @@ impl From<Hit> for Asset {
     }
 }
 
-/// Why a download gave no asset. Every caller that shared it gets a clone.
+/// Error of a download. Every caller that shared the download gets a clone.
 #[derive(Clone)]
 pub enum DownloadError {
     Origins(Failures),
@@ -93,8 +94,8 @@ impl Downloads {
         }
     }
 
-    /// Finds the blob that the request's checksum names, whatever its age, and renews its lease.
-    /// Asks nobody outside the cluster.
+    /// Finds the blob that matches the request's checksum, regardless of its age, and renews its
+    /// lease. Contacts no upstream or origin.
     pub async fn find_by_checksum(
         &self,
         caller: &Caller,
@@ -107,7 +108,7 @@ impl Downloads {
             ..
         } = &*self.parts;
         let checksums = request.checksums()?;
-        // The lookup of refs reports a missing permission, and a cluster that cannot respond.
+        // Missing permissions and cluster failures are reported by the ref lookup that follows.
         if caller.check_pull().is_err() || settings.is_index_only(caller.instance()) {
             return None;
         }
@@ -119,7 +120,8 @@ impl Downloads {
                 continue;
             };
             let digest = blob.with_size(size);
-            // The fetch of a ref also renews the blobs that were pushed along with it.
+            // Prefer the ref if there is one, because fetching it also renews the blobs that were
+            // pushed with it.
             if self.has_ref(caller, &request.names)
                 && let Ok(RefLookup::Hit(hit)) =
                     finder.find_local(caller, &request.names, None).await
@@ -140,8 +142,9 @@ impl Downloads {
         None
     }
 
-    /// Lets the retention rules apply to a file that was first downloaded for a caller who may not
-    /// push, once a caller who may push asks for it. Otherwise whoever came first would decide.
+    /// Makes the retention rules apply to a file that was first downloaded for a caller without
+    /// push permission, once a caller with that permission requests it. Otherwise the first
+    /// requester would decide whether the file is retained.
     async fn retain_for_pusher(&self, caller: &Caller, request: &AssetRequest<'_>) {
         if caller.check(Permission::Push) != Ok(Permit::Keep) {
             return;
@@ -164,8 +167,8 @@ impl Downloads {
         }
     }
 
-    /// Finds a ref that was pushed, or kept by a download. Credentials and headers never go to an
-    /// upstream.
+    /// Finds a ref that was pushed, or stored by a download. Credentials and headers are never sent
+    /// to an upstream.
     pub async fn find_ref(
         &self,
         caller: &Caller,
@@ -182,7 +185,8 @@ impl Downloads {
         {
             found = RefLookup::Miss;
         }
-        // Earlier releases made headers part of the key. The later push wins, as with one key.
+        // Earlier releases made headers part of the key. If both refs exist, the later push wins,
+        // as it would with a single key.
         if let Some(names) = request.names_with_headers()
             && self.has_ref(caller, &names)
             && let RefLookup::Hit(old) = finder.find_local(caller, &names, oldest).await?
@@ -206,7 +210,8 @@ impl Downloads {
         Ok(found)
     }
 
-    /// `true` unless a client has pushed the ref: it may be an origin's response to other headers.
+    /// Returns `true` if the ref may stem from a download rather than a client's push. Its content
+    /// may then be an origin's response to different headers.
     fn may_be_download(&self, request: &AssetRequest<'_>, hit: &Hit) -> bool {
         let (uri, state) = (&request.names.uris[hit.index], self.parts.consensus.state());
         let is_allowed = origin::is_allowed(uri, &state.borrow().settings.downloads);
@@ -239,9 +244,9 @@ impl Downloads {
         if matches { found } else { RefLookup::Miss }
     }
 
-    /// Downloads a blob. None if downloads are off, or the request is not for a plain file on the
-    /// web. Equal requests share one download, which outlives its callers: a client whose deadline
-    /// or `timeout` has passed finds it running, or done, when it retries.
+    /// Downloads a blob. Returns `None` if downloads are disabled or the request is not for a plain
+    /// file on the web. Equal requests share one download, which outlives its callers: a client
+    /// whose deadline or `timeout` has passed finds it running or finished when it retries.
     pub async fn download(
         &self,
         caller: &Caller,
@@ -287,7 +292,8 @@ impl Downloads {
         ))
     }
 
-    /// `true` if this node has applied a ref of one of these names, complete or not.
+    /// Returns `true` if this node has applied a ref with one of these names, whether or not its
+    /// closure is complete.
     fn has_ref(&self, caller: &Caller, names: &RefNames<'_>) -> bool {
         let is_applied = |key| matches!(self.parts.consensus.applied_ref(key), Ok(Some(_)));
         names.keys(caller).iter().any(is_applied)
@@ -295,7 +301,7 @@ impl Downloads {
 }
 
 impl DownloadParts {
-    /// Unix second until which a lease that is granted after this call lasts, at least.
+    /// Returns the earliest Unix time at which a lease that is granted after this call can end.
     fn lease_end(&self) -> u64 {
         unix_now() + u64::from(self.consensus.state().borrow().settings.lease_seconds)
     }

@@ -7,15 +7,15 @@ use weir_server::listen::admission::memory_budget::Overloaded;
 
 use super::publish::index_setting;
 
-/// The error of a call, before any protocol has put it into words.
+/// Error of a service call, independent of the protocol that reports it.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// From the store or from Raft. [`weir_core::Error::Invalid`] is also that of
-    /// invalid arguments.
+    /// An error from the store or from Raft. Invalid arguments are also reported this way, as
+    /// [`weir_core::Error::Invalid`].
     #[error(transparent)]
     Cluster(#[from] weir_core::Error),
 
-    /// The caller has no right to do this.
+    /// The caller does not have the required permission.
     #[error(transparent)]
     Denied(#[from] Denied),
 
@@ -23,7 +23,7 @@ pub enum Error {
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
 
-    /// A blob is larger than what is announced to clients.
+    /// A blob exceeds the maximum size announced to clients.
     #[error("blob is over the limit of {0} bytes (api.max_blob_bytes, or what a node can hold)")]
     TooLarge(u64),
 
@@ -36,7 +36,7 @@ pub enum Error {
     )]
     TargetAbsent { digest: Digest, instance: String },
 
-    /// An action result is larger than this node stores.
+    /// An action result exceeds the maximum size that this node stores.
     #[error(
         "the action result is over the limit of {0} bytes; raise api.max_result_bytes, or declare \
          the outputs as a directory"
@@ -51,20 +51,20 @@ pub enum Error {
     #[error("tree root {0} not found")]
     RootAbsent(Digest),
 
-    /// An upload goes on at an offset, but its beginning is not kept here.
+    /// A client resumed an upload at an offset, but the bytes before that offset are not available.
     #[error("write_offset is {0}, but nothing of this upload is kept here; start at 0")]
     NotResumable(u64),
 }
 
 impl Error {
-    /// An invalid argument.
+    /// Creates the error for an invalid argument.
     pub fn invalid(message: impl Into<String>) -> Self {
         weir_core::Error::Invalid(message.into()).into()
     }
 }
 
-/// Puts an error of the store or of Raft into words for a client, with what to do. Logs it as an
-/// error if a human must look.
+/// Returns the message for a client about an error of the store or of Raft, including what to do.
+/// Also logs the error, at level ERROR if it needs an operator's attention.
 pub fn explain(error: &weir_core::Error) -> String {
     use weir_core::Error;
     match error {

@@ -1,7 +1,7 @@
 //! gRPC status codes of the services' errors. The orphan rule puts them here, beside the errors.
 //!
-//! OK means done and durable. UNAVAILABLE means that it may have happened, and
-//! that trying again is safe. Every other code means that it did not happen.
+//! OK means that the operation is complete and durable. UNAVAILABLE means that it may have taken
+//! effect, and that retrying is safe. Every other code means that it did not take effect.
 
 use tonic::{Code, Status};
 use weir_core::Error;
@@ -10,10 +10,10 @@ use weir_server::listen::grpc_status::retry_later;
 use crate::sources::{ABSENT_KEY, Miss};
 use crate::{downloads::Busy, error::explain};
 
-/// A push whose target is absent is NOT_FOUND: clients know this code for an absent blob,
-/// do not retry without an upload, and learn that nothing happened. The tempting
-/// alternatives have other meanings: FAILED_PRECONDITION belongs to Execute and
-/// UpdateActionResult, and INVALID_ARGUMENT answers probes for the service.
+/// A push whose target is absent gets NOT_FOUND: clients know this code for an absent blob, do not
+/// retry without an upload, and learn that nothing happened. The tempting alternatives have other
+/// meanings: FAILED_PRECONDITION belongs to Execute and UpdateActionResult, and INVALID_ARGUMENT is
+/// the response to probes for the service.
 impl From<crate::Error> for Status {
     fn from(error: crate::Error) -> Self {
         use crate::Error::{
@@ -27,7 +27,7 @@ impl From<crate::Error> for Status {
             TargetAbsent { .. } | RootAbsent(_) => Self::not_found(error.to_string()),
             OutputAbsent(_) => Self::failed_precondition(error.to_string()),
             TooLarge(_) | ResultTooLarge(_) => Self::invalid_argument(error.to_string()),
-            // After this code clients ask QueryWriteStatus.
+            // On this code, clients call QueryWriteStatus.
             NotResumable(_) => Self::aborted(error.to_string()),
         }
     }
@@ -39,7 +39,8 @@ impl From<Busy> for Status {
     }
 }
 
-/// Converts an error to the status for a client; logs it as an error if a human must look.
+/// Converts an error to the status for a client. Also logs it, at level ERROR if it needs an
+/// operator's attention.
 pub fn from_error(error: &Error) -> Status {
     Status::new(code(error), explain(error))
 }
@@ -63,7 +64,8 @@ fn code(error: &Error) -> Code {
 }
 
 impl Miss {
-    /// A NOT_FOUND from which a mirror can tell whether the absence is confirmed.
+    /// Converts a miss to NOT_FOUND, with metadata that shows a mirroring cluster whether the
+    /// absence is confirmed.
     pub fn into_status(self, message: impl Into<String>) -> Status {
         let mut status = Status::not_found(message);
         if self == Self::Absent {

@@ -13,13 +13,14 @@ use weir_server::config::ApiConfig;
 
 use super::{copy_error::CopyError, single_flight::SingleFlight};
 
-/// Jobs of one queue that run at once.
+/// Maximum number of jobs of one queue that run concurrently.
 const RUNNING_JOBS: usize = 4;
 
-/// Queues that divide the memory for jobs: of mirrored refs, mirrored results and archived refs.
+/// Number of queues that share the memory budget for jobs: one each for mirrored refs, mirrored
+/// results and archived refs.
 const QUEUES: u64 = 3;
 
-/// Memory of a job apart from its key and value, which is mostly its task.
+/// Memory that a job takes in addition to its key and value, mostly for its task.
 const JOB_BYTES: usize = 1 << 10;
 
 /// Pauses before the retries of a job that failed.
@@ -29,10 +30,10 @@ const BACKOFF: [Duration; 3] = [
     Duration::from_secs(25),
 ];
 
-/// The queue. Each job has a value that lookups can read until it ends. Dropping the queue cancels
-/// its jobs.
+/// A queue of background jobs. Each job has a value that lookups can read until the job ends.
+/// Dropping the queue cancels its jobs.
 pub(super) struct Jobs<K, V> {
-    /// Each with `true` while it pauses after a failed attempt.
+    /// Each job's value, and a flag that is `true` while the job pauses after a failed attempt.
     flights: SingleFlight<K, (V, bool)>,
     capacity_bytes: usize,
     free_bytes: Arc<Semaphore>,
@@ -42,10 +43,10 @@ pub(super) struct Jobs<K, V> {
 
 /// A job to submit.
 pub(super) struct Job<V> {
-    /// What is copied, for logs.
+    /// Description of what is copied, for logs.
     pub(super) subject: String,
     pub(super) value: V,
-    /// Memory that its key and value take.
+    /// Memory that the job's key and value take.
     pub(super) bytes: usize,
     /// Completes when the job may start.
     pub(super) delay: BoxFuture<'static, ()>,
@@ -69,7 +70,7 @@ where
         }
     }
 
-    /// The value of the job with this key, if it has not ended.
+    /// Returns the value of the job with this key, if the job has not ended.
     pub(super) fn pending(&self, key: &K) -> Option<V> {
         Some(self.flights.join(key)?.borrow().0.clone())
     }
@@ -81,7 +82,7 @@ where
         }
     }
 
-    /// Queues a job, unless its key has one or the queue is full.
+    /// Queues a job, unless a job with this key already exists or the queue is full.
     pub(super) fn submit(&self, key: K, job: Job<V>) {
         let Job {
             subject,

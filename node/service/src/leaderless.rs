@@ -10,20 +10,20 @@ use tokio::time::{Instant, sleep};
 use weir_core::{Error, types::error::QuorumError};
 use weir_state::consensus::Consensus;
 
-/// Time without a leader after which nobody waits for Raft any more.
+/// Time without a leader after which calls stop waiting for Raft.
 const ELECTION_GRACE: Duration = Duration::from_millis(1_500);
 
-/// Time that a lookup gets without a leader; a miss is promised within 2 s.
+/// Timeout for a lookup while there is no leader. Weir guarantees a miss within 2 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_800);
 
-/// Interval in which a waiting call checks for a leader. Calls that end sooner never do.
+/// Interval at which a waiting call checks for a leader. Calls that finish sooner never check.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Gap between two checks after which the second counts as a new outage: a leader may have come
-/// and gone unseen.
+/// If two checks are further apart than this, the second starts a new outage, because there may
+/// have been a leader in between.
 const OUTAGE_GAP: Duration = Duration::from_secs(10);
 
-/// Tracks how long this node has been without a leader. Clones share it.
+/// Tracks how long this node has been without a leader. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Leaderless {
     consensus: Arc<dyn Consensus>,
@@ -58,8 +58,8 @@ impl Leaderless {
         }
     }
 
-    /// Runs a lookup. Fails if it has taken [`LOOKUP_TIMEOUT`] and there is no leader: then the
-    /// nodes that it waits for are probably out of reach too.
+    /// Runs a lookup. Fails if it has taken [`LOOKUP_TIMEOUT`] and there is no leader, because the
+    /// nodes that it waits for are then probably unreachable too.
     pub(super) async fn limit_lookup<T, E: From<Error>>(
         &self,
         lookup: impl Future<Output = Result<T, E>>,

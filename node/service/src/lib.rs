@@ -1,4 +1,4 @@
-//! Services of the client port (blobs, refs, pushes), apart from the protocols that call them.
+//! Services of the client port (blobs, refs, pushes), independent of the protocols that call them.
 //!
 //! Guarantees: OK means durable; every call is bounded by [`ApiConfig`]; each function takes
 //! a [`Caller`](weir_server::listen::caller::Caller), whose instance name was checked, and fails
@@ -97,7 +97,7 @@ pub struct ServiceParts<'a> {
     pub chunked: Option<Chunked>,
     pub consensus: Arc<dyn Consensus>,
     pub action_cache: ActionCache,
-    /// Receives refs that have lost a blob, to be withdrawn.
+    /// Channel for refs that have lost a blob, which are candidates for removal.
     pub suspects: mpsc::Sender<Suspect>,
     pub refusals: publish::RejectionSource,
     pub limits: Arc<Limits>,

@@ -1,12 +1,12 @@
 //! Publishes refs: stores the closure first, then the ref, never the other way round.
 //!
-//! For instances in the setting `refs.index_only`, other servers keep the blobs, and only
-//! the ref is stored.
+//! For instances in the setting `refs.index_only`, other servers store the blobs, and only the ref
+//! is stored here.
 //!
-//! While a full store rejects uploads, a push that refers to a rejected blob is answered OK
-//! and not kept (docs/adr/0006): clients skip the rejected upload and still push the ref,
-//! and end their build if that fails. The same goes for a push that contains a purged blob
-//! (docs/adr/0022), and for one that would replace a protected ref (docs/adr/0041).
+//! While a full store rejects uploads, a push that refers to a rejected blob is acknowledged with
+//! OK but not stored (docs/adr/0006): clients skip the rejected upload and still push the ref, and
+//! abort their build if that fails. The same applies to a push that contains a purged blob
+//! (docs/adr/0022), and to one that would replace a protected ref (docs/adr/0041).
 
 mod guard;
 
@@ -42,19 +42,19 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// Finds out whether a node of the cluster has just rejected an upload for want of room.
+/// Function that reports whether any node has recently rejected an upload because it is full.
 pub type RejectionSource = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Outcome of a push that is answered OK.
+/// Outcome of a push that is acknowledged with OK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Published {
     Kept,
-    /// For this reason: the store has no space for the blobs that it refers to, one of them is
-    /// purged, it would replace a protected ref, or an access rule says so.
+    /// The push was dropped, for the given reason: the store has no space for its blobs, one of
+    /// them is purged, it would replace a protected ref, or an access rule discards it.
     NotKept(&'static str),
 }
 
-/// The state of the cluster on which a closure was built.
+/// The parts of the cluster's state that a closure was built against.
 #[derive(Clone, Copy)]
 struct Basis {
     lease: Lease,
@@ -62,7 +62,7 @@ struct Basis {
     purge: u64,
 }
 
-/// A push whose closure is stored, and that is not proposed yet.
+/// A push whose closure is stored, but that has not been proposed to Raft yet.
 struct Prepared<'a> {
     push: Push,
     target: Target,
@@ -103,19 +103,20 @@ impl Publisher {
         }
     }
 
-    /// Counter of the pushes that were answered OK and not kept.
+    /// Returns the counter of pushes that were acknowledged but dropped because the store is full.
     pub fn unkept(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.unkept)
     }
 
-    /// Counters of the pushes that were dropped to protect a ref.
+    /// Returns the counters of pushes that were dropped to protect a ref.
     pub fn dropped(&self) -> DroppedPushes {
         self.dropped.clone()
     }
 
-    /// Checks that a push of this caller would not fail for lack of a Raft quorum or of a write
-    /// quorum of volumes (docs/adr/0017). A full cluster passes, since its pushes end no build,
-    /// and so does a caller without the right to push, who is told that by the push itself.
+    /// Checks that a push by this caller would not fail for a missing Raft quorum or a missing
+    /// write quorum of volumes (docs/adr/0017). A full cluster passes, since its pushes do not
+    /// abort builds. So does a caller without push permission, who gets that error from the push
+    /// itself.
     pub async fn probe(&self, caller: &Caller) -> Result<(), Error> {
         match caller.check(Permission::Push) {
             Ok(Permit::Skip) => return Ok(()),
@@ -136,9 +137,9 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sets all names to the target in one step, apart from pinned ones, which stay as they are.
-    /// On OK the refs are durable on a majority and applied here, and their closure is durable,
-    /// unless the answer is [`Published::NotKept`].
+    /// Atomically points all names at the target, except pinned refs, which stay unchanged. On
+    /// success the refs are durable on a majority and applied on this node, and their closure is
+    /// durable, unless the result is [`Published::NotKept`].
     #[instrument(
         level = "debug",
         skip_all,
@@ -204,8 +205,9 @@ impl Publisher {
         }
     }
 
-    /// Publishes the copy of an upstream's ref by the rules for pushes. A ref that a client pushed
-    /// stays too, unless it is a failed build. Every blob below `roots` must be present.
+    /// Publishes the copy of an upstream's ref under the same rules as a push. In addition, it
+    /// never replaces a ref that a client pushed, unless that is a failed build. Every blob below
+    /// `roots` must be present.
     pub(super) async fn mirror(
         &self,
         key: &RefKey,
@@ -225,7 +227,8 @@ impl Publisher {
     }
 
     /// Publishes the ref of a file that this node has downloaded. The caller needs no permission,
-    /// since the ref does not rest on its word. But rules retain it only if the caller may push.
+    /// since the content does not come from the caller. But retention rules apply to the ref only
+    /// if the caller may push.
     pub(super) async fn keep_download(
         &self,
         caller: &Caller,
@@ -233,7 +236,8 @@ impl Publisher {
         file: Digest,
     ) -> Result<(), CopyError> {
         let (target, roots, mut flags) = (Target::Blob(file), Roots::default(), RefFlags::empty());
-        // The download of a file that is retained already has to mark its blob.
+        // If the ref is already retained, it stays so, and the new blob has to get a retention
+        // mark.
         let held = self.consensus.applied_ref(&key)?;
         if caller.check(Permission::Push) != Ok(Permit::Keep)
             && self.consensus.state().borrow().has_releases()
@@ -248,7 +252,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// A push without a manifest.
+    /// Creates a push that has no manifest yet.
     fn draft(
         &self,
         names: Vec<PushedName>,
@@ -275,7 +279,7 @@ impl Publisher {
         }
     }
 
-    /// Finds out what kind of build a push is, and stores its closure.
+    /// Determines what kind of build a push contains, and stores its closure.
     async fn prepare<'a>(
         &self,
         closures: &ClosureBuilder,
@@ -298,7 +302,8 @@ impl Publisher {
             push.value.manifest = closures.build(target, roots, basis.lease).await?;
         }
         if inspected.is_err() {
-            // The target is present by now. If it still cannot be read, it might be a failure.
+            // The target is present by now, so inspect it again. An unreadable target is an error,
+            // because it might be a failed build.
             match self.guard.inspect(&mut push.names, target.digest()).await {
                 Ok(_) | Err(weir_core::Error::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -340,8 +345,8 @@ impl Publisher {
         }
     }
 
-    /// Builds the closure of new refs again if their basis has changed. If it contains a purged
-    /// blob, removes the refs and fails.
+    /// Rebuilds the closure of newly published refs if a retention pass or a purge has happened
+    /// since it was built. If it contains a purged blob, removes the refs and fails.
     async fn catch_up(
         &self,
         names: Vec<PushedName>,
@@ -350,8 +355,8 @@ impl Publisher {
         roots: &Roots,
         basis: Basis,
     ) -> Result<(), ClosureError> {
-        // A retention pass that has ended meanwhile did not see the ref, and the next one may
-        // come to it late. Nor did the search of a purge that has begun meanwhile.
+        // A retention pass that ended in the meantime did not see the ref, and the next one may
+        // reach it late. The search of a purge that began in the meantime did not see it either.
         let now = self.basis(&names);
         if now.lease.pass <= basis.lease.pass && now.purge == basis.purge {
             return Ok(());
@@ -373,21 +378,23 @@ impl Publisher {
         Ok(())
     }
 
-    /// `true` if a closure was not stored since the cluster is full. A client that is rejected a
-    /// large blob skips the rest, also a target that would fit, and maybe through another node.
+    /// Returns `true` if a closure was not stored because the cluster is full. Once a large blob is
+    /// rejected, a client skips its remaining uploads, even a target that would fit, and the
+    /// rejection may have happened on another node.
     async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         self.closures.is_out_of_space(error).await
             || (matches!(error, ClosureError::TargetAbsent(_)) && (self.refusals)().await)
     }
 }
 
-/// Logs a push that contains a purged blob: whoever sent it still has the content.
+/// Drops a push that contains a purged blob. This is logged, because the sender still has the
+/// content.
 fn discard(blob: Digest, caller: &Caller) -> Published {
     tracing::warn!(%blob, %caller, "a push contains a purged blob and is not kept");
     Published::NotKept("it contains a purged blob")
 }
 
-/// The value of `refs.index_only` that selects one instance.
+/// Returns the value of `refs.index_only` that selects this instance.
 pub fn index_setting(instance: &str) -> &str {
     match instance {
         "" => "*",
@@ -395,7 +402,7 @@ pub fn index_setting(instance: &str) -> &str {
     }
 }
 
-/// The error of a push whose closure was not stored.
+/// Converts the error of a push whose closure was not stored.
 pub(super) fn refuse(error: ClosureError, caller: &Caller) -> Error {
     match error {
         ClosureError::TargetAbsent(digest) => Error::TargetAbsent {

@@ -19,11 +19,11 @@ use weir_reapi::tree::BatchLimits;
 
 use super::{closure_builder::is_indeterminate, directories};
 
-/// Finds the absent ones among unconfirmed blobs. Those that can be read are stored again.
+/// Returns the unconfirmed blobs that are really absent. Those that can be read are stored again.
 ///
-/// If nodes that may hold a blob do not answer, its presence is unknown. That is an error
-/// for blobs that `must_be_known`; others count as absent, since clients list references
-/// that they never uploaded, and a node that is down must not stop their pushes.
+/// If nodes that may hold a blob do not respond, its presence is unknown. That is an error for
+/// blobs that `must_be_known`. Others count as absent, since clients list references that they
+/// never uploaded, and a node that is down must not stop their pushes.
 pub(super) async fn find_absent(
     store: &dyn BlobStore,
     must_be_known: impl Fn(Digest) -> bool,
@@ -49,8 +49,8 @@ pub(super) async fn find_absent(
     }
 }
 
-/// Stores readable blobs again. Gives up at the first failure, since the others would
-/// meet the same nodes.
+/// Stores readable blobs again. Stops at the first failure, since the remaining blobs would go to
+/// the same nodes.
 pub(super) async fn restore(store: &dyn BlobStore, digests: Vec<Digest>) {
     let note = |_, outcome: Result<(), Error>| outcome.map_or_else(Break, Continue);
     if let Break(error) = store_again(store, digests, note).await {
@@ -58,7 +58,8 @@ pub(super) async fn restore(store: &dyn BlobStore, digests: Vec<Digest>) {
     }
 }
 
-/// Reads blobs and stores them again, until `note` breaks.
+/// Reads blobs and stores them again, passing each outcome to `note`. Stops when `note` returns
+/// `Break`.
 async fn store_again<B>(
     store: &dyn BlobStore,
     digests: Vec<Digest>,
@@ -120,8 +121,8 @@ mod tests {
 
     use super::*;
 
-    /// Confirms nothing that was not stored through it, reads everything but
-    /// what it cannot tell of.
+    /// A store that confirms only the blobs stored through it. It can read all other blobs, except
+    /// those whose presence is unknown.
     struct Moving {
         elsewhere: MemoryStore,
         untold: Vec<Digest>,
@@ -198,7 +199,7 @@ mod tests {
                 .unwrap();
             assert_eq!(absent, HashSet::from([never, never_large, untold]));
             assert_eq!(*store.stored.lock().unwrap(), [small, large]);
-            // Of its target a push must know.
+            // The presence of a push's target must be known.
             let error = super::super::find_absent(&store, |_| true, vec![untold]).await;
             assert!(matches!(error, Err(Error::NoQuorum(_))), "{error:?}");
             let absent = super::super::find_absent(&store, |_| true, vec![never])

@@ -1,5 +1,5 @@
-//! Detection of elements that are not reproducible. It happens during the second push, because
-//! afterwards no ref names the first artifact.
+//! Detects elements that are not reproducible. This has to happen during the second push, because
+//! afterwards no ref points to the first artifact.
 
 use weir_core::{
     Digest,

@@ -1,4 +1,4 @@
-//! What every lookup in the action cache and the key-value cache goes through.
+//! State shared by all lookups in the action cache and the key-value cache.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use weir_server::{
 
 use super::{Error, leaderless::Leaderless, readable::ReadCheck};
 
-/// Memory that is reserved to read a record, whose size is not known beforehand. Few are larger, and
-/// with this a lookup never queues behind bulk transfers.
+/// Memory that is reserved to read a record, whose size is not known beforehand. Few records are
+/// larger, and a reservation this small never queues behind bulk transfers.
 pub(super) const RECORD_BYTES: u64 = 128 << 10;
 
 /// The checks, limits and counters of lookups. Cheap to clone.

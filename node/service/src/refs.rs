@@ -1,13 +1,13 @@
-//! Ref lookup, in the read mode of the cluster (`refs.reads`, promise P4).
+//! Ref lookup, in the read mode of the cluster (`refs.reads`, guarantee P4).
 //!
-//! A ref is shown only while its closure is complete. For instances in the setting
-//! `refs.index_only`, other servers keep the blobs, and closures are not checked.
+//! A ref is served only while its closure is complete. For instances in the setting
+//! `refs.index_only`, other servers store the blobs, and closures are not checked.
 //!
 //! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
 //! passed on to the upstreams.
 //!
-//! Clients build what is a miss, and end their build on any error. So in the mode `available`
-//! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
+//! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
+//! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
 
 pub mod visibility;
 
@@ -47,7 +47,7 @@ pub struct RefFinder {
     consensus: Arc<dyn Consensus>,
     settings: ClusterSettings,
     completeness: Arc<CompletenessChecker>,
-    /// Receives refs that have lost a blob, to be withdrawn.
+    /// Channel for refs that have lost a blob, which are candidates for removal.
     suspects: mpsc::Sender<Suspect>,
     leaderless: Leaderless,
     archived: Arc<ArchivedRefs>,
@@ -55,8 +55,8 @@ pub struct RefFinder {
     lookups: Lookups,
 }
 
-/// The refs of one call: one for each URI, with the same qualifiers, in the instance of
-/// the caller.
+/// The names of the refs in one call: one for each URI, all with the same qualifiers and in the
+/// caller's instance.
 #[derive(Clone, Debug)]
 pub struct RefNames<'a> {
     pub kind: RefKind,
@@ -70,14 +70,15 @@ impl RefNames<'_> {
         self.uris.iter().map(key).collect()
     }
 
-    /// Notes the outcome of the call under its first name, which is BuildStream's strong key.
+    /// Records the outcome of the call in the build log under the first URI, which is BuildStream's
+    /// strong key.
     pub(super) fn note(&self, caller: &Caller, outcome: Outcome) {
         let name = || self.uris.first().map(|uri| without_secrets(uri));
         caller.note(Noted::Refs, outcome, || name().unwrap_or_default());
     }
 }
 
-/// A URL without its user information and its query, which may be a signature.
+/// Returns a URL without its user information and its query, which may be a signature.
 pub fn without_secrets(uri: &str) -> String {
     let Some((scheme, rest)) = uri.split_once("://") else {
         return uri.to_owned();
@@ -88,22 +89,23 @@ pub fn without_secrets(uri: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-/// Conditions of a client's fetch.
+/// The keys that a client's fetch looks up, and the conditions that a ref has to meet.
 #[derive(Clone, Copy)]
 struct Asked<'a> {
     keys: &'a [RefKey],
     space: Keyspace,
-    /// Unix second of the earliest push.
+    /// Unix time in seconds of the oldest push that the client accepts.
     oldest: Option<u64>,
 }
 
 /// A ref that was found.
 #[derive(Debug)]
 pub struct Hit {
-    /// Index of its URI in the request.
+    /// Index of the ref's URI in the request.
     pub index: usize,
     pub value: RefValue,
-    /// Unix second until which the content stays, as far as this cluster decides it.
+    /// Unix time in seconds until which the content stays available, if this cluster determines
+    /// that.
     pub expires_at: Option<u64>,
 }
 
@@ -121,8 +123,8 @@ pub enum RefLookup {
 
 /// The state of one lookup.
 struct Progress {
-    /// Revisions that were found incomplete: the keys of one push share a closure, which is
-    /// checked once, and not again for each key or after the barrier.
+    /// Closures that were found to be incomplete. The keys of one push share a closure, so it is
+    /// checked only once, and not again for each key or after the read barrier.
     hidden: Vec<ClosureId>,
     /// The reason to report if the current step fails.
     step: Unconfirmed,
@@ -150,14 +152,14 @@ impl RefFinder {
         }
     }
 
-    /// The counter of lookups.
+    /// Returns the counters of lookups.
     pub fn lookups(&self) -> Lookups {
         self.lookups.clone()
     }
 
     /// Finds the ref of the first name that has one, in the cluster or else at its upstreams.
     ///
-    /// Refs that were pushed before the Unix second `oldest` are ignored.
+    /// Refs that were pushed before the Unix time `oldest` are ignored.
     pub async fn find(
         &self,
         caller: &Caller,
@@ -168,7 +170,8 @@ impl RefFinder {
         self.look_up(caller, names, oldest, mirror).await
     }
 
-    /// As [`Self::find`], for names that must not leave the cluster.
+    /// Finds a ref like [`Self::find`], but without querying upstreams. This is for names that must
+    /// not leave the cluster.
     pub(super) async fn find_local(
         &self,
         caller: &Caller,
@@ -197,7 +200,8 @@ impl RefFinder {
             Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
             checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
         }
-        // To pull, BuildStream names one key at a time.
+        // When pulling, BuildStream looks up one key at a time, so a lookup of several keys
+        // precedes a push.
         if let [first, _, ..] = names.uris
             && first.starts_with(PREFIX)
         {
@@ -243,7 +247,8 @@ impl RefFinder {
         found
     }
 
-    /// Looks in the cluster's own refs, in the read mode `available` or else linearizably.
+    /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and
+    /// otherwise linearizably.
     async fn find_stored(
         &self,
         asked: Asked<'_>,
@@ -258,7 +263,8 @@ impl RefFinder {
         self.find_applied(asked, progress).await
     }
 
-    /// Looks in the applied refs and, before it returns none, once more after a read barrier.
+    /// Searches the refs that this node has applied. On a miss, searches again after a read
+    /// barrier.
     async fn find_available(
         &self,
         asked: Asked<'_>,
@@ -274,7 +280,7 @@ impl RefFinder {
         self.find_applied(asked, progress).await
     }
 
-    /// Looks in the refs that this node has applied.
+    /// Searches the refs that this node has applied.
     async fn find_applied(
         &self,
         asked: Asked<'_>,
@@ -315,7 +321,8 @@ impl RefFinder {
                     let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
                     return Ok(Some(hit(Some(end))));
                 }
-                // Its blobs may be evicted, and the bucket may come back.
+                // Do not report an archived ref for removal: its blobs may have been evicted, and
+                // the bucket may become reachable again.
                 Completeness::Lacks(_) if is_archived => hidden.push(found.closure_id()),
                 Completeness::Lacks(absent) => {
                     hidden.push(found.closure_id());

@@ -1,9 +1,9 @@
 //! Log of the refs that were removed, so that a node can say why something is gone.
 //!
-//! Each node writes down what it applies: a JSON document a line, in `removed/new.jsonl`. When
-//! that has grown large it becomes `old.jsonl`, and what was there before goes. Both together
-//! name some 200,000 refs. Nothing depends on these files: a crash may lose the last lines, and
-//! a node that was away takes over the refs of others without them.
+//! Each node logs the removals that it applies, one JSON document per line, in `removed/new.jsonl`.
+//! When that file is full it replaces `old.jsonl`. Together they hold about 200,000 refs. Nothing
+//! depends on these files: a crash may lose the last lines, and a node that was offline may catch
+//! up on the refs without logging their removals.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -27,32 +27,32 @@ use weir_state::{
 const NEW: &str = "new.jsonl";
 const OLD: &str = "old.jsonl";
 
-/// Length at which a file becomes the old one.
+/// Size at which `new.jsonl` is rotated to `old.jsonl`.
 const FILE_BYTES: u64 = 32 << 20;
 
-/// Removals that wait to be written. What finds no room is not written down.
+/// Maximum number of removals that wait to be written. Further removals are not logged.
 const WAITING: usize = 1_024;
 
 /// A ref that was removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[doc(hidden)]
 pub struct RemovedRef {
-    /// Unix second at which this node heard of it.
+    /// Unix time in seconds at which this node learned of the removal.
     pub at: u64,
     pub(crate) index: u64,
     pub key: RefKey,
     pub why: String,
 }
 
-/// Reads the log of a node. Cheap to clone.
+/// Reader of a node's log of removed refs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RemovalLog {
     dir: Arc<Path>,
 }
 
 impl RemovalLog {
-    /// Opens the log in a directory. Returns it with the function that writes to it, in the
-    /// background. To be called within a Tokio runtime.
+    /// Opens the log in a directory. Returns the log and a function that appends to it in the
+    /// background. Must be called within a Tokio runtime.
     #[must_use]
     pub fn open(dir: PathBuf) -> (Self, RemovedRefsSink) {
         let log = Self { dir: dir.into() };
@@ -98,13 +98,14 @@ impl RemovalLog {
         Ok(())
     }
 
-    /// The last removal of each ref that fits, in the order of their keys. Blocks.
+    /// Returns the last removal of each ref that `fits` accepts, sorted by key. Blocks the thread.
     #[doc(hidden)]
     pub fn find(&self, fits: impl Fn(&RefKey) -> bool) -> io::Result<Vec<RemovedRef>> {
         self.scan(|_| true, fits)
     }
 
-    /// As [`Self::find`] for these URIs, but several times as fast: it parses few lines.
+    /// Returns the last removals of these URIs. This is several times faster than [`Self::find`],
+    /// because it parses only the lines that contain one of them.
     #[doc(hidden)]
     pub fn find_uris(&self, instance: &str, uris: &[String]) -> io::Result<Vec<RemovedRef>> {
         let quoted: Vec<_> = uris
@@ -195,7 +196,7 @@ mod tests {
         let gone = |name: &str, why: &str| (name.to_owned(), why.to_owned());
         remove(3, &["a", "b"], "evicted");
         remove(5, &["a"], "an operator");
-        // Told again after a restart.
+        // The same removal is reported again after a restart.
         remove(3, &["a"], "evicted");
         assert_eq!(find(""), [gone("a", "an operator"), gone("b", "evicted")]);
         let odd = r#"x","q":"\"#;

@@ -1,8 +1,8 @@
-//! Action results as bytes, which are kept and returned as clients send them.
+//! Edits encoded action results, which are stored and returned exactly as clients sent them.
 //!
-//! Decoded and encoded again a result would lose the fields of newer clients. So what is added
-//! to an answer is added to the bytes: the last value of a field counts, and fields of a message
-//! may come in any order.
+//! Decoding and re-encoding a result would lose fields that only newer clients know. So additions
+//! to a response are made directly on the bytes. This works because in Protobuf the last value of a
+//! field counts, and fields may come in any order.
 
 use std::collections::HashMap;
 
@@ -10,23 +10,23 @@ use bytes::{Bytes, BytesMut};
 use prost::{DecodeError, encoding};
 use weir_proto::fields::fields;
 
-/// Numbers of fields in an ActionResult.
+/// Protobuf field numbers in an ActionResult.
 const OUTPUT_FILES: u32 = 2;
 pub(super) const STDOUT_RAW: u32 = 5;
 pub(super) const STDERR_RAW: u32 = 7;
 const EXECUTION_METADATA: u32 = 9;
 
-/// Numbers of fields in an OutputFile.
+/// Protobuf field numbers in an OutputFile.
 const PATH: u32 = 1;
 const CONTENTS: u32 = 5;
 
-/// Number of fields in an encoded message, up to the first malformed one. Whoever decodes the
-/// message reports that.
+/// Returns the number of fields in an encoded message, up to the first malformed one. The error is
+/// reported later, when the message is decoded.
 pub(super) fn count_fields(message: &Bytes) -> usize {
     fields(message).flatten().count()
 }
 
-/// Adds the metadata of the execution, empty, where a result has none: Buck2 insists on it.
+/// Adds empty execution metadata to a result that has none, because Buck2 requires the field.
 pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
     let mut has_metadata = false;
     for field in fields(&result) {
@@ -38,14 +38,14 @@ pub(super) fn with_metadata(result: Bytes) -> Result<Bytes, DecodeError> {
     Ok(with_bytes(&result, EXECUTION_METADATA, &Bytes::new()))
 }
 
-/// Adds a field of bytes.
+/// Appends a `bytes` field to an encoded message.
 pub(super) fn with_bytes(message: &[u8], number: u32, value: &Bytes) -> Bytes {
     let mut out = BytesMut::from(message);
     encoding::bytes::encode(number, value, &mut out);
     out.freeze()
 }
 
-/// Adds the contents of output files, by their paths.
+/// Inlines the contents of output files, which are given by path.
 pub(super) fn with_contents(
     result: &Bytes,
     contents: &HashMap<String, Bytes>,

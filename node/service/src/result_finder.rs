@@ -1,6 +1,6 @@
-//! Search for the result of an action, and for all blobs that it names.
+//! Finds the result of an action, and checks the blobs that it references.
 //!
-//! A result is whole only if all of them are readable, now with a renewed lease.
+//! A result is complete only if all these blobs are readable. The check renews their leases.
 
 use std::sync::Arc;
 
@@ -29,10 +29,10 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// Space in a record for all but the result.
+/// Bytes reserved in a record for the fields other than the result.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
-/// Finds results. Cheap to clone.
+/// Reads and writes the records of action results. Cheap to clone.
 #[derive(Clone)]
 pub struct ResultFinder {
     pub cache: ActionCache,
@@ -44,18 +44,18 @@ pub struct ResultFinder {
 /// Outcome of the search for the result of an action.
 #[derive(Debug)]
 pub enum Finding {
-    /// With the result, encoded as it was stored.
+    /// The result and all its blobs are present. `result` is encoded as it was stored.
     Complete { record: ActionRecord, result: Bytes },
-    /// No node has it.
+    /// No node has a result for the action.
     Absent,
-    /// An operator has removed it, though nodes still hold it.
+    /// An operator has removed the result, though nodes still hold its record.
     Removed { record: ActionRecord },
-    /// It lacks a blob.
+    /// A blob that the result needs is missing.
     Incomplete { record: ActionRecord, blob: Digest },
 }
 
 impl Finding {
-    /// The result, if it is complete.
+    /// Returns the encoded result, if it is complete.
     pub(super) fn into_result(self) -> Option<Bytes> {
         match self {
             Self::Complete { result, .. } => Some(result),
@@ -65,14 +65,14 @@ impl Finding {
 }
 
 impl ResultFinder {
-    /// The time that records are dated with. Purges select by it, so a node's own clock would hide
-    /// its writes from them.
+    /// Returns the cluster time, which is used for the timestamps of records. Purges select records
+    /// by timestamp, so writes stamped with a node's own clock could escape them.
     pub(super) fn now(&self) -> u64 {
         cluster_now(&*self.consensus)
     }
 
-    /// `true` if an operator has removed a result after it was written or has purged content
-    /// inside it, or if a client has removed its value.
+    /// Returns `true` if a record no longer counts: an operator has removed it or purged content
+    /// that it inlines, or a client has deleted its value.
     pub fn is_removed(&self, record: &ActionRecord) -> bool {
         if record.value.as_ref().is_some_and(|value| value.removed) {
             return true;
@@ -82,8 +82,8 @@ impl ResultFinder {
             || self.settings.inlines_purged(record)
     }
 
-    /// Encodes a record to be stored. One with purged content inside becomes a removal: stores
-    /// would discard it, and the record that it replaces would be served again.
+    /// Encodes a record for storage. A record that inlines purged content is replaced with a
+    /// tombstone; otherwise stores would discard it, and the previous record would be served again.
     pub(super) fn encode(&self, record: &ActionRecord) -> Bytes {
         if !self.settings.inlines_purged(record) {
             return record.encode_to_vec().into();
@@ -118,7 +118,7 @@ impl ResultFinder {
         self.cache.put_optimistic(action.space, key, record).await
     }
 
-    /// The newest record of an action, whatever is in it.
+    /// Returns the newest record of an action, even if it is removed or incomplete.
     pub async fn newest(
         &self,
         instance: &str,
@@ -134,7 +134,7 @@ impl ResultFinder {
         Ok(is_asked.then_some(record))
     }
 
-    /// A record of an action with all but what is to be remembered of it.
+    /// Creates a record for an action with the caller's metadata, but without a result or value.
     pub(super) fn new_record(
         &self,
         caller: &Caller,
@@ -152,15 +152,15 @@ impl ResultFinder {
         }
     }
 
-    /// Finds the result of an action, and whether its blobs are present. An error means that
-    /// too few nodes answer to tell.
+    /// Finds the result of an action, and checks that its blobs are present. Fails if too few nodes
+    /// respond to decide.
     pub async fn find(&self, instance: &str, action: BlobHash) -> Result<Finding, Error> {
         let record = self.newest(instance, action).await?;
         let readable = ReadCheck::new(Arc::clone(&self.store));
         self.check(record, action, &readable, None).await
     }
 
-    /// Finds out whether the newest record of an action is a result whose blobs are readable.
+    /// Checks whether the newest record of an action is a result whose blobs are all readable.
     pub(super) async fn check(
         &self,
         record: Option<ActionRecord>,
@@ -168,7 +168,8 @@ impl ResultFinder {
         readable: &ReadCheck,
         checked: Option<&CheckedResults>,
     ) -> Result<Finding, Error> {
-        // An action may have the hash of a key by bad intent alone.
+        // Ignore key-value records. Only a malicious client would request an action with the hash
+        // of a key.
         let Some(record) = record.filter(|record| record.value.is_none()) else {
             return Ok(Finding::Absent);
         };
@@ -207,8 +208,9 @@ impl ResultFinder {
     }
 }
 
-/// Memory that it takes to check and send the result of a record: the result, its digests and its
-/// copy in the response, and the manifest as bytes, as digests and in calls to owners.
+/// Returns the memory needed to check and send the result of a record. That covers the result, its
+/// digests and its copy in the response, and the manifest as bytes, as digests and in calls to
+/// owners.
 pub(super) fn memory_bytes(record: &ActionRecord) -> u64 {
     let size = |digest| packed(digest).ok().flatten().map_or(0, |blob| blob.size);
     let result_bytes = record.result.len() as u64 + size(&record.result_blob);

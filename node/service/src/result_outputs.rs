@@ -1,4 +1,4 @@
-//! The blobs that an action result names.
+//! Extracts the blobs that an action result references.
 //!
 //! Every lookup needs them. Decoding the whole result would take many times its size, so only
 //! digests and inline contents are read.
@@ -9,13 +9,13 @@ use weir_core::{Digest, Error, Keyspace};
 use weir_proto::reapi;
 use weir_reapi::digest;
 
-/// A blob that a result names.
+/// A blob that an action result references.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Output {
     pub(super) digest: Digest,
-    /// The output directory whose Tree it is, or whose root.
+    /// `true` if the blob is the Tree or root Directory of an output directory.
     pub(super) is_directory: bool,
-    /// Its bytes if they are inside the result, else empty.
+    /// The blob's bytes if the result inlines them; otherwise empty.
     pub(super) contents: Bytes,
 }
 
@@ -36,7 +36,7 @@ struct Outputs {
     stderr_digest: Option<reapi::Digest>,
 }
 
-/// The same of an OutputFile.
+/// The fields of an OutputFile that concern blobs.
 #[derive(Message)]
 struct File {
     #[prost(message, optional, tag = "2")]
@@ -45,7 +45,7 @@ struct File {
     contents: Bytes,
 }
 
-/// The same of an OutputDirectory.
+/// The fields of an OutputDirectory that concern blobs.
 #[derive(Message)]
 struct Directory {
     #[prost(message, optional, tag = "3")]
@@ -54,8 +54,8 @@ struct Directory {
     root_directory_digest: Option<reapi::Digest>,
 }
 
-/// The blobs that a result names, except the empty one. Those with inline contents are among
-/// them: a client may read any output by its digest.
+/// Returns the blobs that a result references, except the empty blob. Inlined outputs are included,
+/// because a client may read any output by its digest.
 pub(super) fn outputs(result: &Bytes, space: Keyspace) -> Result<Vec<Output>, Error> {
     let invalid = |error: String| Error::Invalid(format!("the result cannot be read: {error}"));
     let result = Outputs::decode(result.clone()).map_err(|error| invalid(error.to_string()))?;
@@ -78,7 +78,8 @@ pub(super) fn outputs(result: &Bytes, space: Keyspace) -> Result<Vec<Output>, Er
                 is_directory,
                 contents,
             }),
-            // The contents are all that a client can use then.
+            // Tolerate a malformed digest if the output is inlined, since the client can still use
+            // the contents.
             Err(_) if !contents.is_empty() => {}
             Err(error) => return Err(invalid(error.to_string())),
         }

@@ -1,9 +1,9 @@
-//! Resumable uploads: interrupted uploads, kept for a short time until their client
-//! comes back.
+//! Resumable uploads: interrupted uploads are held for a short time, so that their client can
+//! continue them.
 //!
-//! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped
-//! first, which leaves nothing behind in the store. The table is local; `uploads` says
-//! how a client goes on through another node. Chunked uploads need no entry.
+//! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped first, which
+//! leaves nothing behind in the store. The table is local to a node; `uploads` describes how a
+//! client resumes through another node. Chunked uploads need no entry.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ pub(crate) struct ResumableUploads {
 struct Table {
     uploads: HashMap<String, Entry>,
     bytes: u64,
-    /// Number of the next entry; smaller is older.
+    /// Sequence number of the next entry. Older entries have smaller numbers.
     next: u64,
 }
 
@@ -36,7 +36,7 @@ struct Entry {
     _expiry: Expiry,
 }
 
-/// The task that drops an upload when its time is up; aborted with the entry.
+/// Handle of the task that drops an upload when it expires. Dropping the handle aborts the task.
 struct Expiry(AbortHandle);
 
 impl Drop for Expiry {
@@ -55,7 +55,8 @@ impl ResumableUploads {
         })
     }
 
-    /// Keeps an upload of which `offset` bytes were accepted.
+    /// Holds an interrupted upload, of which `offset` bytes were accepted, so that it can be
+    /// resumed.
     pub(crate) fn keep(self: &Arc<Self>, name: String, upload: Box<dyn Upload>, offset: u64) {
         if offset > self.max_bytes || self.max_uploads == 0 {
             return;
@@ -100,13 +101,14 @@ impl ResumableUploads {
         table.remove(name).map(|entry| entry.upload)
     }
 
-    /// Drops an upload, as its client begins anew.
+    /// Drops an interrupted upload, because its client is starting over.
     pub(crate) fn forget(&self, name: &str) {
         let entry = self.table.lock().remove(name);
         drop(entry);
     }
 
-    /// Number of accepted bytes of an upload; 0 if it is not here.
+    /// Returns the number of accepted bytes of an interrupted upload, or 0 if this node does not
+    /// hold it.
     pub(crate) fn offset(&self, name: &str) -> u64 {
         self.table
             .lock()

@@ -22,7 +22,7 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// The settings that the blob service reads.
+    /// Returns the settings handle of the blob service.
     pub fn of(blobs: &Blobs) -> Self {
         blobs.settings.clone()
     }
@@ -33,12 +33,12 @@ impl ClusterSettings {
         Self { state, rules }
     }
 
-    /// The id of the cluster; none until this node knows it.
+    /// Returns the id of the cluster, or `None` until this node knows it.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.state.borrow().cluster
     }
 
-    /// The lease that reads, uploads and FindMissingBlobs grant.
+    /// Returns the lease that reads, uploads and FindMissingBlobs grant.
     pub(crate) fn lease(&self) -> Lease {
         Lease::of(self.state.borrow().settings.lease_seconds)
     }
@@ -49,8 +49,8 @@ impl ClusterSettings {
         state.settings.write_quorum > 1 && state.members.len() > 1
     }
 
-    /// The lease that a push to these keys grants the closure: with the mark of a retention
-    /// pass if a rule keeps any of them.
+    /// Returns the lease that a push to these keys grants to its closure. The lease carries the
+    /// mark of the next retention pass if a rule retains any of the keys.
     pub(crate) fn lease_of_push(&self, names: &[PushedName]) -> Lease {
         let (rules, mut lease) = (self.rules.rules(), self.lease());
         if names
@@ -62,11 +62,12 @@ impl ClusterSettings {
         lease
     }
 
-    /// The keys of a push, with what the retention rules say about them.
+    /// Returns the keys of a push, each with the protection that the retention rules give it.
     pub(crate) fn pushed_names(&self, keys: Vec<RefKey>, flags: RefFlags) -> Vec<PushedName> {
         let rules = self.rules.rules();
         let name = |key| PushedName {
-            // An index cannot tell weak keys and failures from what has to stay.
+            // An index-only instance cannot read artifacts, so it cannot distinguish weak keys and
+            // failed builds from refs that need protection.
             protection: rules
                 .protection(&key)
                 .filter(|_| !self.is_index_only(&key.instance)),
@@ -77,18 +78,21 @@ impl ClusterSettings {
         keys.into_iter().map(name).collect()
     }
 
-    /// The lease that a fetch grants the closure of a ref, as [`Self::lease_of_push`].
+    /// Returns the lease that a fetch grants to the closure of a ref. It carries a retention mark
+    /// as in [`Self::lease_of_push`].
     pub(crate) fn lease_of_fetch(&self, key: &RefKey, found: &Ref) -> Lease {
         self.rules.lease(key, Some(found))
     }
 
-    /// `true` if a removal covers a result whose writer knew those up to `known`.
+    /// Returns `true` if a removal of results applies to this result. `known` is the newest removal
+    /// that its writer had seen.
     pub(crate) fn is_purged(&self, result: WrittenResult<'_>, known: u64) -> bool {
         self.state.borrow().purges.cover(result, known)
     }
 
-    /// The identity to store with a caller's write. Nodes of earlier releases would not match it
-    /// against a purge if it had aliases.
+    /// Returns the identity to store with a caller's write. Aliases are included only once the
+    /// cluster version allows it, because nodes of earlier releases could not match them against a
+    /// purge.
     pub(crate) fn writer(&self, caller: &Caller) -> String {
         match self.state.borrow().has_releases() {
             true => caller.connection().identity.with_aliases(),
@@ -96,22 +100,23 @@ impl ClusterSettings {
         }
     }
 
-    /// Revision of the newest removal of results.
+    /// Returns the revision of the newest removal of results.
     pub(crate) fn newest_purge(&self) -> u64 {
         self.state.borrow().purges.newest()
     }
 
-    /// Calls `read` with the purges of blobs. Changes of the state wait for it: keep it short.
+    /// Calls `read` with the list of purged blobs. State updates are blocked meanwhile, so `read`
+    /// must be quick.
     pub(crate) fn with_blob_purges<T>(&self, read: impl FnOnce(&BlobPurges) -> T) -> T {
         read(&self.state.borrow().blob_purges)
     }
 
-    /// Number of the latest purge of a blob.
+    /// Returns the number of the latest blob purge.
     pub(crate) fn latest_blob_purge(&self) -> u64 {
         self.with_blob_purges(BlobPurges::latest)
     }
 
-    /// `true` if a record has a purged blob inside.
+    /// Returns `true` if a record inlines the content of a purged blob.
     pub(crate) fn inlines_purged(&self, record: &ActionRecord) -> bool {
         let state = self.state.borrow();
         if state.blob_purges.is_empty() {
@@ -141,13 +146,12 @@ impl ClusterSettings {
         state.upstreams.values().any(|it| it.covers(instance))
     }
 
-    /// The read mode of refs (`refs.reads`).
+    /// Returns the read mode of refs (`refs.reads`).
     pub(crate) fn ref_reads(&self) -> ReadMode {
         self.state.borrow().settings.ref_reads
     }
 
-    /// `true` if other servers keep the blobs of an instance's refs
-    /// (`refs.index_only`).
+    /// Returns `true` if other servers store the blobs of an instance's refs (`refs.index_only`).
     pub(crate) fn is_index_only(&self, instance: &str) -> bool {
         self.state.borrow().settings.is_index_only(instance)
     }

@@ -1,4 +1,4 @@
-//! Work in progress that concurrent requests share, by key.
+//! Deduplicates concurrent work by key, so that equal requests share one execution (a flight).
 
 use std::{collections::HashMap, hash::Hash, ops::Deref, sync::Arc};
 
@@ -7,7 +7,8 @@ use tokio::sync::watch;
 
 type Table<K, V> = Arc<Mutex<HashMap<K, watch::Receiver<V>>>>;
 
-/// At most one flight per key. Its leader publishes a value, which any number of followers watch.
+/// Table of running flights, at most one per key. The leader of a flight publishes a value, which
+/// any number of followers watch.
 pub(super) struct SingleFlight<K, V>(Table<K, V>);
 
 /// The sending side of a flight. Dropping it ends the flight; followers keep its last value.
@@ -73,7 +74,8 @@ impl<K: Hash + Eq, V> Drop for Leader<K, V> {
     }
 }
 
-/// Waits until `read` finds something in the value of a flight; `None` if the flight ends first.
+/// Waits until `read` returns `Some` for the value of a flight. Returns `None` if the flight ends
+/// first.
 pub(super) async fn wait_for<V, T>(
     flight: &mut watch::Receiver<V>,
     read: impl Fn(&V) -> Option<T>,

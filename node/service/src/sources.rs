@@ -1,5 +1,4 @@
-//! Interfaces of the places outside the cluster that a miss is served from: upstreams and the
-//! archive.
+//! Interfaces of the external sources from which a miss can be served: upstreams and the archive.
 
 use std::sync::Arc;
 
@@ -12,15 +11,15 @@ use weir_proto::reapi::ActionResult;
 use weir_server::listen::caller::Caller;
 use weir_state::{RefKind, upstreams::Upstream};
 
-/// Most bytes in one [`BlobSource::read_batch`].
+/// Maximum total size of the blobs in one [`BlobSource::read_batch`] call.
 pub const SOURCE_BATCH_BYTES: u64 = 4 << 20;
 
-/// A failure of a source. For a client, each is a miss.
+/// Error of a read from a source. Clients see every such error as a miss.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SourceError {
     #[error("blob {0} not found")]
     NotFound(Digest),
-    /// The cause is for logs and operators.
+    /// The source failed. The message is meant for logs and operators.
     #[error("{0}")]
     Failed(String),
 }
@@ -31,7 +30,7 @@ impl SourceError {
     }
 }
 
-/// A failure of the cluster during a transfer.
+/// Converts a failure of the cluster during a transfer.
 impl From<Error> for SourceError {
     fn from(error: Error) -> Self {
         Self::failed(error)
@@ -41,31 +40,33 @@ impl From<Error> for SourceError {
 /// The bytes of a blob, in non-empty buffers of at most 1 MiB.
 pub type SourceStream = BoxStream<'static, Result<Bytes, SourceError>>;
 
-/// Blobs outside the cluster. The caller verifies the bytes; the source applies the timeouts, and
-/// fails at once while it is known to be down. Digests keep their local keyspace.
+/// A source of blobs outside the cluster. The caller verifies the bytes. The source applies the
+/// timeouts, and fails immediately while it is known to be down. Digests keep their local keyspace.
 #[async_trait]
 pub trait BlobSource: Send + Sync + 'static {
-    /// Reads blobs of at most 1 MiB each and `SOURCE_BATCH_BYTES` together. One result per digest.
+    /// Reads blobs of at most 1 MiB each and `SOURCE_BATCH_BYTES` in total. Returns one result per
+    /// digest.
     async fn read_batch(&self, blobs: &[Digest]) -> Vec<Result<Bytes, SourceError>>;
 
     /// Reads a whole blob of any size.
     async fn read(&self, blob: Digest) -> Result<SourceStream, SourceError>;
 
-    /// The chunks of a large blob, which can be read as blobs; none if they are not known.
+    /// Returns the chunks of a large blob, each of which can be read as a blob, or `None` if they
+    /// are not known.
     async fn chunks(&self, _blob: Digest) -> Option<Vec<Digest>> {
         None
     }
 
-    /// Those of the blobs that the source does not have.
+    /// Returns the blobs that the source does not have.
     async fn find_missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError>;
 
     /// Reports that the bytes of a blob did not match its digest.
     fn report_mismatch(&self, blob: Digest);
 
-    /// Reports that the source lacks a blob that it should have.
+    /// Reports that a blob is missing from the source although it should be there.
     fn report_gap(&self, _blob: Digest) {}
 
-    /// `true` if the source works, and is slow because it asks for fewer requests.
+    /// Returns `true` if the source is working but slow, because it is throttling requests.
     fn is_throttled(&self) -> bool {
         false
     }
@@ -73,8 +74,9 @@ pub trait BlobSource: Send + Sync + 'static {
     /// Sorts blobs into the order in which they are cheapest to read.
     async fn sort(&self, _blobs: &mut [Digest]) {}
 
-    /// Waits for a turn, and returns the source for one transfer of a background copy. That yields
-    /// to all others, until `unwanted` is cancelled. None if the source treats all alike.
+    /// Waits for a permit, and returns a low-priority source for one transfer of a background copy.
+    /// That transfer yields to all others until `unwanted` is cancelled. Returns `None` if the
+    /// source has no priorities.
     async fn in_background(&self, _unwanted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
         None
     }
@@ -83,13 +85,13 @@ pub trait BlobSource: Send + Sync + 'static {
 /// Metadata key with which Weir confirms that a NOT_FOUND does not stem from an outage.
 pub const ABSENT_KEY: &str = "weir-absent";
 
-/// Metadata key of a NOT_FOUND that is no proof of absence, with the reason.
+/// Metadata key that marks a NOT_FOUND as not proving absence. Its value is the reason.
 pub const UNCONFIRMED_KEY: &str = "weir-unconfirmed";
 
 /// The outcome of looking up a ref or an action result.
 pub type Reply<T> = Result<T, Miss>;
 
-/// A miss, by what a mirror may conclude from it.
+/// A cache miss, classified by whether a mirroring cluster may conclude that the entry is absent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Miss {
     /// The server has confirmed that it does not have the entry.
@@ -101,7 +103,7 @@ pub enum Miss {
 /// A ref of an upstream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UpstreamRef {
-    /// Index of its URI in the request.
+    /// Index of the ref's URI in the request.
     pub index: usize,
     pub digest: Digest,
 }
@@ -113,8 +115,9 @@ pub trait UpstreamCache: BlobSource {
 
     fn config(&self) -> &Upstream;
 
-    /// Finds the ref of the first URI that has one. `oldest` is the Unix second of the earliest
-    /// push that the client accepts. For a URL, this lasts as long as the upstream downloads it.
+    /// Finds the ref of the first URI that has one. `oldest` is the Unix time of the oldest push
+    /// that the client accepts. For a URL, the call lasts as long as the upstream takes to download
+    /// it.
     async fn find_ref(
         &self,
         kind: RefKind,
@@ -123,7 +126,7 @@ pub trait UpstreamCache: BlobSource {
         oldest: Option<u64>,
     ) -> Result<Reply<UpstreamRef>, SourceError>;
 
-    /// Finds the result of an action. HTTP clients do not send its size.
+    /// Finds the result of an action. `size` is `None` for HTTP clients, which do not send it.
     async fn find_result(
         &self,
         action: BlobHash,
@@ -133,8 +136,9 @@ pub trait UpstreamCache: BlobSource {
 
 /// The upstreams of the cluster.
 pub trait Upstreams: Send + Sync + 'static {
-    /// Those that cover the caller's instance, by name. None if the request has passed through
-    /// this cluster before, or through too many others. Cheap if there are none.
+    /// Returns the upstreams that cover the caller's instance, sorted by name. Returns none if the
+    /// request has already passed through this cluster, or through too many others. The call is
+    /// cheap if there are no upstreams.
     fn for_caller(&self, caller: &Caller) -> Vec<Arc<dyn UpstreamCache>>;
 }
 

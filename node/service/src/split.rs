@@ -20,15 +20,15 @@ use super::{
 
 mod concatenate;
 
-/// Memory that a splice counts for each byte of its blob, up to one batch: two batches, each as
-/// received and as decoded. By default that lets eight large splices run at once.
+/// Memory charged to a splice for each byte of its blob, up to the size of one batch: it holds two
+/// batches, each as received and as decoded. By default this allows eight concurrent large splices.
 const SPLICE_COPIES: u64 = 4;
 
 /// Splits and splices blobs. Cheap to clone.
 #[derive(Clone)]
 pub struct Splitter {
     blobs: Arc<Blobs>,
-    /// `api.chunking`.
+    /// Value of the configuration key `api.chunking`.
     is_enabled: bool,
 }
 
@@ -43,11 +43,13 @@ impl Splitter {
         self.layer().is_some()
     }
 
-    /// The chunks of a blob, each confirmed by a write quorum and leased. `None` if there is any
-    /// doubt, or if there are more than `max_chunks`: the client then reads the whole blob.
+    /// Returns the chunks of a blob, each confirmed by a write quorum and leased. Returns `None` if
+    /// any chunk is unconfirmed or there are more than `max_chunks`; the client then reads the
+    /// whole blob.
     ///
-    /// Bazel 8.7 falls back to that for a miss only, so no failure of the store is an error here.
-    /// And it silently corrupts its output if a listed chunk turns out to be missing.
+    /// Bazel 8.7 falls back to a whole read only on a miss, so no failure of the store is returned
+    /// as an error here. It also silently corrupts its output if a listed chunk turns out to be
+    /// missing.
     #[instrument(level = "debug", skip_all, fields(%caller, size = blob.size))]
     pub async fn split(
         &self,
@@ -69,8 +71,9 @@ impl Splitter {
         Ok(chunks.filter(|chunks| chunks.len() <= max_chunks && !self.is_purged(chunks)))
     }
 
-    /// Stores the concatenation of `chunks`, which may be any blobs, and renews their leases. On OK
-    /// the blob is durable, or not to be kept. Dropping the future stops the work.
+    /// Stores the concatenation of `chunks`, which may be any blobs, and renews their leases. On
+    /// success the blob is durable, unless it is purged or an access rule discards it. Dropping the
+    /// future stops the work.
     #[instrument(level = "debug", skip_all, fields(%caller, size = blob.size, chunks = chunks.len()))]
     pub async fn splice(
         &self,
@@ -118,7 +121,8 @@ impl Splitter {
         })
     }
 
-    /// Fails unless all chunks are present. Their leases keep them while they are read.
+    /// Fails unless all chunks are present. Renews their leases, which protects them from eviction
+    /// while they are read.
     async fn check_present(&self, caller: &Caller, chunks: &[Digest]) -> Result<(), Error> {
         let mut distinct = chunks.to_vec();
         distinct.sort_unstable();

@@ -1,13 +1,13 @@
-//! Directory messages below a root, in pages.
+//! Reads the Directory messages below a root, in pages.
 //!
-//! Directories go level by level, each once. A page token is the number of
-//! directories sent before it: the walk is repeated from the root and skips
-//! them. The tempting alternative, to keep the state of the walk between calls,
-//! would have to be bounded, shared between nodes and expired.
+//! Directories are returned level by level, each once. A page token is the number of directories
+//! sent before it: the walk is repeated from the root and skips them. The tempting alternative, to
+//! keep the state of the walk between calls, would have to be bounded, shared between nodes and
+//! expired.
 //!
-//! Directories are returned as the bytes that are stored. Decoded and encoded again
-//! they might differ (fields of newer clients), and no longer hash to the digest
-//! under which their parent names them.
+//! Directories are returned exactly as they are stored. Decoding and re-encoding could drop fields
+//! of newer clients, and a directory would then no longer match the digest by which its parent
+//! references it.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -21,18 +21,18 @@ use weir_server::listen::{
 
 use crate::{Error, blobs::Blobs, directories};
 
-/// A part of a tree.
+/// One page of the directories of a tree.
 #[derive(Default)]
 pub struct TreePage {
     /// Encoded Directory messages.
     pub directories: Vec<Bytes>,
     /// Number of directories before the next page, if there is one.
     pub next: Option<usize>,
-    /// Memory for a directory that is larger than a page.
+    /// Memory permit for a directory that is larger than a page.
     pub permit: Option<MemoryPermit>,
 }
 
-/// Limits of a page. It holds one directory at least.
+/// Size limits of a page. A page always holds at least one directory, even one that exceeds them.
 #[derive(Clone, Copy, Debug)]
 pub struct PageLimits {
     pub directories: usize,
@@ -72,20 +72,20 @@ pub struct TreeWalk {
     share: Share,
     max_directory_bytes: u64,
     page: PageLimits,
-    /// Directories still to skip, as they were on earlier pages.
+    /// Number of directories still to skip because they were on earlier pages.
     skip: usize,
-    /// Directories sent or skipped so far.
+    /// Number of directories sent or skipped so far.
     passed: usize,
     frontier: Frontier,
-    /// Read, in order, not sent yet.
+    /// Directories that were read but not yet sent, in order.
     ready: VecDeque<(Bytes, Option<MemoryPermit>)>,
     root: Digest,
     started: bool,
 }
 
 impl TreeWalk {
-    /// The next page; `None` when all is sent. The first page always comes,
-    /// if need be empty.
+    /// Returns the next page, or `None` when all directories are sent. The first page is always
+    /// returned, even if it is empty.
     pub async fn next_page(&mut self) -> Result<Option<TreePage>, Error> {
         let mut page = TreePage::default();
         let mut bytes = 0;
@@ -121,7 +121,7 @@ impl TreeWalk {
         Ok(Some(page))
     }
 
-    /// Reads until a directory is ready; `false` at the end of the tree.
+    /// Reads until a directory is ready to be sent. Returns `false` at the end of the tree.
     async fn read_more(&mut self) -> Result<bool, Error> {
         while self.ready.is_empty() {
             let Some(batch) = self.frontier.next_batch(BatchLimits::STORE) else {
@@ -148,8 +148,9 @@ impl TreeWalk {
         Ok(true)
     }
 
-    /// Takes memory for a directory and its copy in the response: that of the call is sized for
-    /// pages. It does not wait, because the call holds some of the same budget.
+    /// Reserves memory for an oversized directory and its copy in the response, since the call's
+    /// own permit covers only normal pages. Fails instead of waiting, because the call already
+    /// holds part of the same budget.
     fn reserve(&self, directory: Digest) -> Result<MemoryPermit, Error> {
         let limit = self.max_directory_bytes;
         if directory.size > limit {
@@ -161,7 +162,7 @@ impl TreeWalk {
         Ok(self.share.keep_or_fail(2 * directory.size)?)
     }
 
-    /// Notes the subdirectories of a directory.
+    /// Queues the subdirectories of a directory to be read.
     fn visit(&mut self, digest: Digest, bytes: &[u8]) -> Result<(), Error> {
         let children =
             subdirectories(bytes).ok_or_else(|| unsendable(digest, "it is malformed"))?;

@@ -1,9 +1,10 @@
 //! Streamed uploads of one blob, which can be resumed after an interruption.
 //!
-//! A chunked upload has its progress in the cluster. Any other is in the hands of its owners, where
-//! only this node can continue it. So that its client also advances through other nodes, its first
-//! bytes are recorded in the cluster when it is interrupted, and an upload that is resumed from there
-//! is chunked. Recording all of it from the start would double the cost of every upload.
+//! A chunked upload records its progress in the cluster. Any other upload is an open stream to the
+//! blob's owners, which only this node can continue. So that a client can also make progress
+//! through other nodes, the first bytes of such an upload are recorded in the cluster when it is
+//! interrupted, and an upload that resumes from there is chunked. Recording everything from the
+//! start would double the cost of every upload.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -26,18 +27,22 @@ use super::{
     resumable_uploads::ResumableUploads,
 };
 
-/// First bytes of an upload that are kept to be recorded.
+/// Number of leading bytes of an upload that are copied, to be recorded if the upload is
+/// interrupted.
 const PREFIX_BYTES: u64 = 4 << 10;
 
-/// Longest wait of a resumed upload for the memory to be chunked; then it is stored whole.
+/// Time that a resumed upload waits for the memory needed for chunking. After that, the blob is
+/// stored whole.
 const CHUNKING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An upload that is being received. If it is dropped between two writes, as when the
-/// client vanishes, this node can continue it. If it is dropped within a write, only its progress in
-/// the cluster is left, since nobody can tell how much of the block was accepted.
+/// An upload that is being received. If it is dropped between two writes, for example because the
+/// client disconnects, this node can continue it. If it is dropped during a write, only its
+/// recorded progress in the cluster remains, since it is unknown how much of the block was
+/// accepted.
 pub struct ActiveUpload {
     resumable: Arc<ResumableUploads>,
-    /// Empty if it cannot be resumed, or records its progress itself.
+    /// Name under which the upload can be resumed. Empty if it cannot be resumed, or if it records
+    /// its own progress.
     name: String,
     offset: u64,
     upload: Option<Box<dyn Upload>>,
@@ -56,14 +61,14 @@ struct Prefix {
 /// The state of an upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UploadStatus {
-    /// Bytes that need not be sent again.
+    /// Number of bytes that the client does not have to send again.
     pub committed_bytes: u64,
     pub is_complete: bool,
 }
 
 impl Blobs {
-    /// Begins an upload, or resumes an interrupted one of the same name after `start`
-    /// bytes; `None` if the blob is present, or not to be kept.
+    /// Begins an upload, or resumes an interrupted one of the same name at offset `start`. Returns
+    /// `None` if the blob is already present or the upload is to be discarded.
     pub async fn upload(
         &self,
         caller: &Caller,
@@ -93,7 +98,8 @@ impl Blobs {
         };
         let opening = self.open(caller, target, name, start, span.clone());
         match opening.instrument(span).await {
-            // The store asks for a blob that one owner still lacks, while its status is complete.
+            // The store accepts an upload while any owner is missing the blob, even though its
+            // status is already complete.
             Err(Error::NotResumable(_))
                 if self.find_missing(caller, &[digest]).await?.is_empty() =>
             {
@@ -103,8 +109,8 @@ impl Blobs {
         }
     }
 
-    /// Verifies and stores a small blob whose bytes are all here; on OK it is durable, or not to
-    /// be kept.
+    /// Verifies and stores a small blob that has been received completely. On success it is
+    /// durable, unless the upload is to be discarded.
     #[instrument(name = "upload", level = "debug", skip_all, fields(%caller, size = digest.size))]
     pub async fn store_small(
         &self,
@@ -119,7 +125,8 @@ impl Blobs {
         Ok(())
     }
 
-    /// Begins an upload that cannot be resumed; `None` as for [`Self::upload`].
+    /// Begins an upload that cannot be resumed. Returns `None` in the same cases as
+    /// [`Self::upload`].
     pub async fn upload_whole(
         &self,
         caller: &Caller,
@@ -128,11 +135,12 @@ impl Blobs {
         self.upload(caller, digest, "", 0).await
     }
 
-    /// Begins an upload that comes compressed by zstd, for a digest of the uncompressed bytes;
-    /// `None` as for [`Self::upload`].
+    /// Begins a zstd-compressed upload, for a digest of the uncompressed bytes. Returns `None` in
+    /// the same cases as [`Self::upload`].
     ///
-    /// It cannot be resumed. The protocol would have a client go on with a new frame at an offset
-    /// in the blob, but Bazel has also skipped as many compressed bytes instead.
+    /// The upload cannot be resumed. The protocol has a client continue with a new frame at an
+    /// offset in the uncompressed blob, but Bazel has been known to skip that many compressed bytes
+    /// instead.
     pub async fn upload_compressed(
         &self,
         caller: &Caller,
@@ -142,8 +150,9 @@ impl Blobs {
         self.begin(caller, digest, "", start, true).await
     }
 
-    /// Fails if the cluster has no space for an upload of this size, or too few nodes respond. For a
-    /// client that waits to be asked for its bytes: some uploads find that out only with the first ones.
+    /// Fails if the cluster has no space for an upload of this size, or too few nodes respond. This
+    /// is for clients that wait for approval before sending data, since some uploads would
+    /// otherwise detect these problems only with their first bytes.
     pub async fn check_space(&self, caller: &Caller, size: u64) -> Result<(), Error> {
         let probe = Digest {
             size: size.clamp(1, SMALL_BLOB_BYTES),
@@ -218,7 +227,8 @@ impl Blobs {
         Ok(Some(upload))
     }
 
-    /// The first bytes of an interrupted upload, from its progress in the cluster.
+    /// Reads the first `end` bytes of an interrupted upload from its recorded progress in the
+    /// cluster.
     async fn read_received(
         &self,
         digest: Digest,
@@ -233,8 +243,8 @@ impl Blobs {
         received.ok_or(Error::NotResumable(end))
     }
 
-    /// The state of an upload. One that another call is receiving right now counts as not
-    /// begun, since it cannot be continued; starting over is always right.
+    /// Returns the state of an upload. An upload that another call is receiving right now is
+    /// reported as not begun, since it cannot be continued and starting over is always safe.
     #[instrument(level = "debug", skip_all, fields(%caller, size = digest.size))]
     pub async fn upload_status(
         &self,
@@ -258,7 +268,7 @@ impl Blobs {
             }
             None => 0,
         };
-        // Clients take the whole size for a finished upload.
+        // Report less than the whole size, which clients would take for a finished upload.
         let last = digest.size.saturating_sub(1);
         // An HTTP proxy may send the next request to any node.
         let is_reachable = !caller.connection().route.is_forwarded;
@@ -270,7 +280,8 @@ impl Blobs {
     }
 }
 
-/// Begins the chunked upload that replaces a resumed whole one; none if it has to stay whole.
+/// Begins a chunked upload to replace a resumed unchunked one. Returns `None` if the blob has to be
+/// stored whole.
 async fn put_resumed(chunked: Option<&Chunked>, digest: Digest) -> Result<Option<Put>, BlobError> {
     let Some(chunked) = chunked.filter(|_| digest.size > MAX_CHUNK_BYTES) else {
         return Ok(None);
@@ -281,7 +292,7 @@ async fn put_resumed(chunked: Option<&Chunked>, digest: Digest) -> Result<Option
 
 impl Prefix {
     fn new(chunked: &Chunked, digest: Digest, start: u64) -> Self {
-        // A blob that is too small to be chunked advances by its prefix alone.
+        // A blob that is too small to be chunked can make progress only through its prefix.
         let limit = match start {
             0 => PREFIX_BYTES,
             _ => MAX_CHUNK_BYTES,
@@ -290,7 +301,8 @@ impl Prefix {
             chunked: chunked.clone(),
             digest,
             bytes: Vec::new(),
-            // With the last byte it would be the blob, which is stored only by a commit.
+            // Exclude the last byte: the prefix would otherwise be the whole blob, which only a
+            // commit may store.
             limit: limit.min(digest.size.saturating_sub(1)) as usize,
         }
     }
@@ -303,25 +315,25 @@ impl Prefix {
 }
 
 impl ActiveUpload {
-    /// Bytes that were accepted, as the client has sent them.
+    /// Returns the number of accepted bytes, counted as the client sent them.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Hands over the next bytes, as the client has sent them.
+    /// Writes the next bytes, in the form in which the client sent them.
     pub async fn write(&mut self, data: Bytes) -> Result<(), Error> {
         let span = self.span.clone();
         Ok(self.write_blocks(data).instrument(span).await?)
     }
 
-    /// Ends the upload; on OK the blob is durable.
+    /// Finishes the upload. On success the blob is durable.
     pub async fn commit(mut self) -> Result<(), Error> {
         self.prefix = None;
         let upload = self.take()?;
         Ok(upload.commit().instrument(self.span.clone()).await?)
     }
 
-    /// Drops the upload; it cannot be resumed.
+    /// Aborts the upload, so that it cannot be resumed.
     pub fn give_up(mut self) {
         (self.upload, self.prefix) = (None, None);
     }
@@ -330,7 +342,8 @@ impl ActiveUpload {
         while !data.is_empty() {
             let block = data.split_to(data.len().min(STREAM_BUFFER_BYTES));
             let length = block.len() as u64;
-            // Out of `self` while it is between two states.
+            // Take the upload out of `self` during the write, so that a cancelled write does not
+            // leave it resumable.
             let mut upload = self.take()?;
             if let Some(prefix) = &mut self.prefix {
                 prefix.extend(&block);

@@ -1,22 +1,24 @@
-//! Key-value cache: bytes under keys that are no hashes of them, as ccache, sccache and Gradle
-//! have them.
+//! Key-value cache: stores bytes under keys that are not hashes of the content, as ccache, sccache
+//! and Gradle use them.
 //!
 //! A value is a record of the action cache, whose action is the key. So it is written to W owners,
-//! the last writer wins on all nodes, and operators remove values as they do results. A small
-//! value is inside the record. Others are cut into pieces, which are ordinary blobs, and the record
-//! lists them: an upload needs neither its hash nor its length beforehand, and a gateway holds one
-//! piece of it in memory.
+//! the last writer wins on all nodes, and operators remove values as they do results. A small value
+//! is stored inside the record. Larger ones are cut into pieces, which are ordinary blobs, and the
+//! record lists them. So an upload needs neither its hash nor its length beforehand, and a gateway
+//! holds only one piece of it in memory.
 //!
 //! ```text
 //!   put:  bytes ──► pieces ──► BlobStore          get:  ActionCache ──► record ──► pieces
 //!                     └─ record ──► ActionCache
 //! ```
 //!
-//! It is tempting to place a large value by its key, as one blob whose hash begins with that. But
-//! then its hash would prove little of its bytes, and each store would have a second way to verify.
+//! It is tempting to store a large value as one blob whose hash begins with the key, so that the
+//! key determines its placement. But then the hash would prove little about its bytes, and each
+//! store would need a second way to verify blobs.
 //!
-//! A value whose pieces are not all readable is a miss. Pieces begin with a short lease, which reads
-//! extend: others may share them, so those of a replaced value could not be freed in any other way.
+//! A value whose pieces are not all readable is a miss. Pieces start with a short lease, which
+//! reads extend. That is the only way to free the pieces of a replaced value, since other values
+//! may share them.
 
 mod upload;
 
@@ -58,17 +60,19 @@ use super::{
     result_finder::ResultFinder,
 };
 
-/// Length of each piece but the last. A gateway holds one for each upload.
+/// Size of each piece of a value, except the last. A gateway holds one piece in memory for each
+/// upload.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Room in a record for all but the list of pieces.
+/// Bytes reserved in a record for the fields other than the list of pieces.
 const RECORD_OVERHEAD_BYTES: usize = 16 << 10;
 
-/// Largest value: its pieces have to fit into a record. Some 87 GiB.
+/// Maximum size of a value, about 87 GiB. The list of its pieces has to fit into a record.
 const MAX_VALUE_BYTES: u64 =
     ((MAX_RECORD_BYTES - RECORD_OVERHEAD_BYTES) / PACKED_BYTES * PIECE_BYTES) as u64;
 
-/// The values of all spaces, as callers may use them. The space is the instance of the caller.
+/// The key-value service: reads and stores values, subject to the caller's permissions. The
+/// caller's instance selects the space.
 #[derive(Clone)]
 pub struct Values {
     finder: ResultFinder,
@@ -84,7 +88,7 @@ pub struct ValueKey {
     fallback: Option<BlobHash>,
 }
 
-/// A value that there is, without its bytes.
+/// The metadata of a value that was found. The bytes of its pieces have not been read.
 #[derive(Clone, Debug)]
 pub struct FoundValue {
     pub size: u64,
@@ -94,23 +98,25 @@ pub struct FoundValue {
     pieces: Vec<Digest>,
 }
 
-/// A value with its bytes, if there is one.
+/// A value and the download of its bytes, or `None` on a miss.
 type Opened = Option<(FoundValue, Download)>;
 
 impl ValueKey {
-    /// The key with this name, of any bytes.
+    /// Creates the key with this name, which may contain any bytes.
     pub fn new(name: &[u8]) -> Self {
-        // No client can have an action with this hash, so no result is taken for a value.
+        // No client can have an action with this hash, so an action result is never mistaken for a
+        // value.
         Self::hashing(&[b"weir value\0", name])
     }
 
-    /// The key with this name that belongs to one team of a space.
+    /// Creates the key with this name for one team of a space.
     pub fn of_team(team: &[u8], name: &[u8]) -> Self {
         let length = (team.len() as u64).to_be_bytes();
         Self::hashing(&[b"weir team value\0", &length, team, name])
     }
 
-    /// The same key, whose lookups read `other` until it has been written or deleted.
+    /// Returns this key with `other` as a fallback, which lookups read until this key has been
+    /// written or deleted.
     pub fn or(self, other: Self) -> Self {
         let fallback = Some(other.hash);
         Self { fallback, ..self }
@@ -125,8 +131,8 @@ impl ValueKey {
 }
 
 impl FoundValue {
-    /// A hash that changes whenever the bytes do; none for a value inside its record, where it
-    /// would cost a pass over all bytes.
+    /// Returns a hash that changes whenever the value's bytes do. Returns `None` for a value stored
+    /// inside its record, where computing it would take a pass over all bytes.
     pub fn fingerprint(&self) -> Option<BlobHash> {
         (!self.pieces.is_empty()).then(|| Digest::of(&digest::pack(&self.pieces)).into())
     }
@@ -141,7 +147,7 @@ impl Values {
         }
     }
 
-    /// Finds a value of which everything is present, now with a renewed lease.
+    /// Finds a value whose pieces are all present, and renews their leases.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub async fn find(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
         let lookup = async {
@@ -154,7 +160,7 @@ impl Values {
         self.reads.leaderless.limit_lookup(lookup).await
     }
 
-    /// Reads a value as a stream: the range of it that `select` chooses.
+    /// Opens a value, and streams the range of it that `select` chooses.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub async fn get(
         &self,
@@ -172,7 +178,8 @@ impl Values {
         opened.map(|(_, found)| found)
     }
 
-    /// Begins to store a value in the place of the one before it; none if it is not to be kept.
+    /// Begins to store a value, which replaces any previous one. Returns `None` if an access rule
+    /// discards the upload.
     pub fn upload(
         &self,
         caller: &Caller,
@@ -188,7 +195,7 @@ impl Values {
         Ok(Some(ValueUpload::new(self.clone(), key, record, call)))
     }
 
-    /// Removes a value. `false` if there is none.
+    /// Removes a value. Returns `false` if there is none.
     #[instrument(level = "debug", skip_all, fields(%caller))]
     pub async fn remove(&self, caller: &Caller, key: ValueKey) -> Result<bool, Error> {
         if caller.permit(Permission::Push)? == Permit::Skip {
@@ -224,7 +231,7 @@ impl Values {
         let Some(found) = self.newest(caller, key).await? else {
             return Ok((Lookup::Absent, None));
         };
-        // Who reads the only piece learns whether it is there.
+        // A single piece needs no separate check, because reading it shows whether it is present.
         if found.pieces.len() > 1 && !self.is_complete(&found.pieces).await? {
             return Ok((Lookup::Incomplete, None));
         }
@@ -249,7 +256,7 @@ impl Values {
         }
     }
 
-    /// The newest value of a key, whether or not its pieces are present.
+    /// Returns the newest value of a key, whether or not its pieces are present.
     async fn newest(&self, caller: &Caller, key: ValueKey) -> Result<Option<FoundValue>, Error> {
         caller.check_pull()?;
         let (instance, space) = (caller.instance(), caller.keyspace());
@@ -264,10 +271,10 @@ impl Values {
         let Some(value) = record.value.take() else {
             return Ok(None);
         };
-        // No clock goes so far, and no date of HTTP much further.
+        // Cap the timestamp. No real clock gets this far, and HTTP dates do not reach much further.
         let second = record.written_at.min(u32::MAX.into());
         let written_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-        // Records are dated in whole seconds, so the present second counts as begun.
+        // Timestamps have whole seconds, so round the age up.
         let age = Duration::from_secs((self.finder.now() + 1).saturating_sub(second));
         if caller.max_age().is_some_and(|limit| age > limit) {
             return Ok(None);
@@ -282,8 +289,8 @@ impl Values {
         }))
     }
 
-    /// `true` if all pieces are readable, now with a renewed lease; `false` only if one is
-    /// certainly absent.
+    /// Returns `true` if all pieces are readable, and renews their leases. Returns `false` only if
+    /// one is certainly absent.
     async fn is_complete(&self, pieces: &[Digest]) -> Result<bool, Error> {
         let lease = self.finder.settings.lease();
         let readable = self.reads.readable.check(pieces, lease).await?;
@@ -297,7 +304,7 @@ impl Values {
     }
 }
 
-/// A range of the bytes of a value. Fails if the first piece in it cannot be read.
+/// Streams a range of a value. Fails immediately if the first piece in the range cannot be read.
 async fn stream(
     store: Arc<dyn BlobStore>,
     found: FoundValue,
@@ -319,7 +326,7 @@ async fn stream(
     Ok(Box::pin(first.chain(others.try_flatten())))
 }
 
-/// The pieces that a range of a value touches, each with the range to read of it.
+/// Returns the pieces that overlap a range of a value, each with the range to read from it.
 fn parts_within(pieces: &[Digest], range: ByteRange) -> Vec<(Digest, ByteRange)> {
     let mut start = 0;
     let parts = pieces.iter().filter_map(|piece| {
@@ -335,7 +342,8 @@ fn parts_within(pieces: &[Digest], range: ByteRange) -> Vec<(Digest, ByteRange)>
     parts.collect()
 }
 
-/// The bytes of a piece at `start` that lie in a range of its value.
+/// Returns the part of a piece that lies within a range of its value. The piece begins at offset
+/// `start` of the value.
 fn overlap(range: ByteRange, start: u64, size: u64) -> Range<usize> {
     let within = |offset: u64| offset.saturating_sub(start).min(size) as usize;
     within(range.offset)..within(range.offset.saturating_add(range.length))

@@ -1,4 +1,5 @@
-//! Updates of the action cache: a result is checked, and stored after all that it needs.
+//! Updates of the action cache. A result is validated, and stored only after everything that it
+//! depends on.
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,19 +24,20 @@ use crate::{
     result_outputs::{Output, outputs},
 };
 
-/// Files, directories and symlinks that any result may have. Decoded, each takes some 200 bytes,
-/// even if it has two on the wire.
+/// Number of files, directories and symlinks that a result of any size may have. Each takes about
+/// 200 bytes when decoded, even if it takes only two on the wire.
 const RESULT_ENTRIES: usize = 100_000;
 
-/// A result may have more entries if they average this many bytes. A digest alone has 70.
+/// A result may have more entries than `RESULT_ENTRIES` if they average at least this many bytes. A
+/// digest alone takes 70.
 const ENTRY_BYTES: usize = 32;
 
 impl ActionResults {
-    /// Stores the result of an action in the place of the one before it. Returns it with the
-    /// metadata that clients expect, and a large one with the permit for its memory.
+    /// Stores the result of an action, replacing any previous one. Returns the result with the
+    /// metadata that clients expect and, if it is large, with the permit for its memory.
     ///
-    /// The directories in it must be present. Whether files are is found out by whoever asks
-    /// for the result. It is not stored if one of the directories is purged.
+    /// The result's output directories must be present, whereas its files are checked only when the
+    /// result is read. The result is not stored if one of the directories is purged.
     #[instrument(level = "debug", skip_all, fields(%caller, %action, bytes = result.len()))]
     pub async fn update(
         &self,
@@ -48,7 +50,8 @@ impl ActionResults {
         let response = result_bytes::with_metadata(result.clone()).map_err(malformed)?;
         let permit = caller.permit(Permission::Push);
         let permit = permit.inspect_err(|_| self.note_rejection(caller, action))?;
-        // With that for the record: no call may wait for memory while it holds some.
+        // Reserve the record's memory in the same step, because no call may wait for memory while
+        // it holds some.
         let memory = match response.len() > RESPONSE_BYTES {
             true => {
                 let bytes = RECORD_BYTES + response.len() as u64;
@@ -93,7 +96,7 @@ impl ActionResults {
         Ok((response, memory))
     }
 
-    /// Size of the largest result that is stored.
+    /// Returns the maximum size of a result that can be stored.
     pub fn max_bytes(&self) -> u64 {
         self.max_bytes
     }
@@ -126,7 +129,7 @@ impl ActionResults {
         checked.inspect_err(|_| self.note_rejection(caller, action))
     }
 
-    /// Remembers who could not store a result, to say so to whoever misses it.
+    /// Records who was denied storing a result, so that a later miss can be explained.
     fn note_rejection(&self, caller: &Caller, action: BlobHash) {
         let action = ActionKey::of(caller.instance(), action.within(caller.keyspace()));
         let event = ResultEvent {

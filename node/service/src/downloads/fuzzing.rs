@@ -10,8 +10,8 @@ use crate::{origin::Verifier, refs::RefNames};
 /// The targets of this crate.
 pub const TARGETS: &[Target] = &[("download", download)];
 
-/// A line for each URI, and a line `NAME<tab>VALUE` for each qualifier. The URL that is stored in a
-/// ref has no user information and no query.
+/// Fuzzes download requests. The input has one line for each URI, and one line `NAME<tab>VALUE` for
+/// each qualifier. Checks that the URL stored in a ref has no user information and no query.
 fn download(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let (mut uris, mut pairs) = (Vec::new(), Vec::new());

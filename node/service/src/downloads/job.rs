@@ -10,17 +10,17 @@ use crate::{
     origin::{Download, Downloaded, Failure, Failures},
 };
 
-/// Most memory of the upload of a file: the bytes that are kept to be sent again, and as many in
-/// transit.
+/// Maximum memory for storing a downloaded file in the cluster: the bytes held for resending, and
+/// the same amount in transit.
 const UPLOAD_BYTES: u64 = 2 * REPLAY_BYTES as u64;
 
-/// All that the outcome of a download depends on, including the headers: callers with equal jobs
-/// may share one.
+/// Everything that the outcome of a download depends on, including the headers. Callers with equal
+/// jobs can share one download.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct Job {
     pub(super) download: Download,
     pub(super) instance: String,
-    /// Of the ref.
+    /// Qualifiers of the ref that the download stores.
     pub(super) qualifiers: Vec<(String, String)>,
     pub(super) may_push: bool,
 }
@@ -45,7 +45,7 @@ impl Job {
         if self.download.checksums.is_some() || (self.may_push && location.is_public()) {
             let (uri, qualifiers) = (location.to_string(), self.qualifiers.clone());
             let key = RefKey::new(RefKind::Blob, &self.instance, uri, qualifiers);
-            // The caller has its file either way.
+            // A failure to store the ref is only logged, since the caller gets its file either way.
             if let Err(error) = parts.publisher.keep_download(caller, key, digest).await {
                 tracing::warn!(url = %location, %error, "cannot keep the ref of a download");
             }
@@ -57,7 +57,8 @@ impl Job {
         })
     }
 
-    /// Downloads the file unless it is purged: the store would accept it, and keep nothing.
+    /// Downloads the file, and fails if it is purged. The store would accept a purged blob but
+    /// silently discard it.
     async fn fetch(
         &self,
         parts: &DownloadParts,

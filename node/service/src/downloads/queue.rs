@@ -7,20 +7,21 @@ use weir_core::task::spawn;
 
 use crate::single_flight::{SingleFlight, wait_for};
 
-/// Most downloads at once. Each has a connection, a temporary file and about 1 MiB of buffers.
+/// Maximum number of concurrent downloads. Each has a connection, a temporary file and about 1 MiB
+/// of buffers.
 const RUNNING: usize = 32;
 
-/// Most downloads that wait for their turn.
+/// Maximum number of downloads that wait for a permit.
 const WAITING: usize = 256;
 
-/// Longest wait for a turn: half of Bazel's default deadline.
+/// Maximum time that a download waits for a permit. This is half of Bazel's default deadline.
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this node runs {RUNNING} downloads, its limit; try again, or on another node")]
 pub struct Busy;
 
-/// The work that runs or waits, by key.
+/// The running and waiting downloads, by key.
 pub(super) struct Queue<K, T> {
     flights: SingleFlight<Arc<K>, Option<T>>,
     turns: Arc<Semaphore>,

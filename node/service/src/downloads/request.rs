@@ -1,24 +1,26 @@
-//! The meaning of a fetch's qualifiers, and which parts of it may become the name of a ref.
+//! Interprets the qualifiers of a fetch, and decides which parts of the request may become the key
+//! of a ref.
 
 use super::super::{Error, refs::RefNames};
 use crate::origin::{Checksums, Header, Location};
 
-/// The checksums of a file, of which it has to match one.
+/// Qualifier with the expected checksums of a file. The file must match one of them.
 pub const CHECKSUM: &str = "checksum.sri";
 
-/// Bazel's name for a file. By default it consists of the file's URLs.
+/// Qualifier with Bazel's identifier for a file. By default it consists of the file's URLs.
 pub const CANONICAL_ID: &str = "bazel.canonical_id";
 
-/// Followed by `NAME`: a header for every URI.
+/// Prefix of a qualifier that sets a header for every URI. It is followed by `NAME`.
 const HEADER: &str = "http_header:";
 
-/// Followed by `INDEX:NAME`: a header for one URI.
+/// Prefix of a qualifier that sets a header for one URI. It is followed by `INDEX:NAME`.
 const URL_HEADER: &str = "http_header_url:";
 
-/// Credentials as JSON, from Bazel 6 and earlier. They are ignored.
+/// Qualifier in which Bazel 6 and earlier send credentials as JSON. It is ignored.
 const AUTH_HEADERS: &str = "bazel.auth_headers";
 
-/// `true` for a qualifier that may hold a secret, and so is no part of a ref's key.
+/// Returns `true` for a qualifier that may contain a secret, and is therefore not part of a ref's
+/// key.
 pub fn is_header(name: &str) -> bool {
     name.starts_with(HEADER) || name.starts_with(URL_HEADER) || name == AUTH_HEADERS
 }
@@ -28,13 +30,13 @@ pub fn is_web_url(uri: &str) -> bool {
     Location::parse(0, uri).is_some()
 }
 
-/// What a fetch asks for. It holds secrets, so it has no `Debug`.
+/// The arguments of a fetch. They contain secrets, so this type does not implement `Debug`.
 pub struct AssetRequest<'a> {
-    /// Without headers.
+    /// The URIs and qualifiers that identify the ref, without header qualifiers.
     pub names: RefNames<'a>,
     /// The qualifiers for which [`is_header`] holds.
     pub headers: Vec<(String, String)>,
-    /// Unix second of the earliest push that the client accepts.
+    /// Unix time in seconds of the oldest push that the client accepts.
     pub oldest: Option<u64>,
 }
 
@@ -43,7 +45,8 @@ impl<'a> AssetRequest<'a> {
         Checksums::parse(self.checksum_text()?)
     }
 
-    /// As [`Self::checksums`], but fails if the request has one that cannot be verified.
+    /// Returns the checksums like [`Self::checksums`], but fails if the request has a checksum
+    /// qualifier that cannot be verified.
     pub(super) fn valid_checksums(&self) -> Result<Option<Checksums>, Error> {
         let invalid = || {
             Error::invalid(format!(
@@ -60,14 +63,14 @@ impl<'a> AssetRequest<'a> {
         found.map(|(_, value)| value.as_str())
     }
 
-    /// `true` if it has a URL, and no qualifier that a download could not satisfy, such as
-    /// `vcs.commit`.
+    /// Returns `true` if the request has a URL, and no qualifier that a download cannot satisfy,
+    /// such as `vcs.commit`.
     pub(super) fn is_downloadable(&self) -> bool {
         let mut names = self.names.qualifiers.iter().map(|it| it.0.as_str());
         names.all(|name| [CHECKSUM, CANONICAL_ID].contains(&name)) && self.urls().next().is_some()
     }
 
-    /// Its URLs with their headers.
+    /// Returns the request's URLs, each with its headers.
     pub(super) fn locations(&self) -> Result<Vec<Location>, Error> {
         let headers = self.headers.iter().filter(|it| it.0 != AUTH_HEADERS);
         let headers: Option<Vec<_>> = headers.map(|it| parse_header(&it.0, &it.1)).collect();
@@ -86,13 +89,13 @@ impl<'a> AssetRequest<'a> {
         uris.filter_map(|(index, uri)| Location::parse(index, uri))
     }
 
-    /// `true` if an origin may respond with other bytes than to its names alone, and nothing would
-    /// reveal that.
+    /// Returns `true` if the request's headers could change what an origin returns, and there is no
+    /// checksum to detect that.
     pub(super) fn depends_on_headers(&self) -> bool {
         !self.headers.is_empty() && self.checksums().is_none() && self.urls().next().is_some()
     }
 
-    /// `true` if its names have a URL that may hold a secret.
+    /// Returns `true` if a URL in the request's URIs or canonical id may contain a secret.
     pub(super) fn has_credentials(&self) -> bool {
         let id = self
             .names
@@ -103,7 +106,8 @@ impl<'a> AssetRequest<'a> {
         self.names.uris.iter().any(|uri| may_hold_secret(uri)) || in_id.any(may_hold_secret)
     }
 
-    /// Its names as earlier releases had them; none if those are the same.
+    /// Returns the ref names as earlier releases formed them, including the headers. Returns `None`
+    /// if there are no headers.
     pub(super) fn names_with_headers(&self) -> Option<RefNames<'a>> {
         (!self.headers.is_empty()).then(|| {
             let mut names = self.names.clone();
@@ -112,15 +116,16 @@ impl<'a> AssetRequest<'a> {
         })
     }
 
-    /// Its URIs as the ref of a download has them: without user information and query.
+    /// Returns the URIs as they are stored in the ref of a download, without user information and
+    /// query.
     pub(super) fn public_uris(&self) -> Vec<String> {
         let public =
             |uri: &String| Location::parse(0, uri).map_or(uri.clone(), |it| it.to_string());
         self.names.uris.iter().map(public).collect()
     }
 
-    /// Its qualifiers as the ref of a download has them: without an id that may repeat the secret
-    /// parts of a URL.
+    /// Returns the qualifiers as they are stored in the ref of a download. A canonical id that may
+    /// repeat the secret parts of a URL is removed.
     pub(super) fn public_qualifiers(&self) -> Vec<(String, String)> {
         let mut qualifiers = self.names.qualifiers.clone();
         qualifiers

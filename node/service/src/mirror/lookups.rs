@@ -1,4 +1,4 @@
-//! Lookups at upstreams. Equal ones share a call, and misses are remembered briefly.
+//! Lookups at upstreams. Concurrent equal lookups share one call, and misses are cached briefly.
 
 use std::{
     hash::{BuildHasher, Hash, RandomState},
@@ -23,18 +23,18 @@ use crate::{
 /// Time for which a miss is remembered.
 const MISS_LIFETIME: Duration = Duration::from_secs(10);
 
-/// Most keys in a [`Recent`], at about 60 bytes each.
+/// Maximum number of keys in a [`Recent`]. Each takes about 60 bytes.
 const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
-/// The lookup at one upstream. It limits its own time.
+/// A lookup at one upstream. The future enforces its own timeout.
 pub(super) type Lookup<V> = BoxFuture<'static, Result<Reply<V>, CopyError>>;
 
-/// A request, and the identities of the sources that are asked.
+/// Key of a lookup: the request, and the identities of the upstreams that are queried.
 type Key<K> = (K, Vec<Arc<str>>);
 
-/// The lookups of one kind of record.
+/// The running lookups and recent misses for one kind of entry: refs or action results.
 pub(super) struct Lookups<K, V> {
-    /// The value is `None` until the lookup has ended.
+    /// The lookups in progress. The value of each is `None` until it has ended.
     running: SingleFlight<Key<K>, Option<Reply<V>>>,
     misses: Arc<Recent>,
 }
@@ -51,8 +51,9 @@ where
         }
     }
 
-    /// Asks all upstreams at once, and returns the hit of the first in order. A failure is a miss.
-    /// The absence is confirmed only if every upstream has just confirmed it.
+    /// Queries all upstreams concurrently, and returns the hit of the first upstream in order that
+    /// has one. A failure counts as a miss. A miss is confirmed only if every upstream has just
+    /// confirmed it.
     pub(super) async fn find(
         &self,
         request: K,
@@ -68,7 +69,7 @@ where
         if let Some(leader) = leader {
             let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(ask).collect();
             let misses = Arc::clone(&self.misses);
-            // A task, so that it outlives the request that happened to come first.
+            // Spawn a task, so that the lookup outlives the request that started it.
             spawn(async move {
                 let (mut is_certain, mut miss) = (true, Miss::Absent);
                 while let Some(outcome) = lookups.next().await {
@@ -95,7 +96,7 @@ where
     }
 }
 
-/// The times of recent events, by the hashes of their keys. A collision only skips a lookup.
+/// Cache of the times of recent events, keyed by hash. A hash collision merely skips a lookup.
 pub(super) struct Recent {
     hasher: RandomState,
     times: Mutex<LruCache<u64, Instant>>,

@@ -1,7 +1,7 @@
 //! Mirroring of refs and action results from upstreams (docs/adr/0031).
 //!
-//! A hit of an upstream is served at once, and its blobs are read through. It is published in the
-//! cluster only after a background copy has stored its whole closure.
+//! A hit at an upstream is served immediately, and its blobs are read through. It is published in
+//! the cluster only after a background copy has stored its whole closure.
 
 mod lookups;
 mod refresh;
@@ -24,7 +24,7 @@ use super::{
     sources::{SourceError, UpstreamCache},
 };
 
-/// Time for the checks of a hit.
+/// Timeout for checking that the blobs of an upstream's hit are available.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn in_time(checks: impl Future<Output = Result<(), CopyError>>) -> Result<(), CopyError> {
@@ -32,7 +32,7 @@ async fn in_time(checks: impl Future<Output = Result<(), CopyError>>) -> Result<
     checked.map_err(|elapsed| CopyError::Transient(elapsed.to_string()))?
 }
 
-/// The blobs of one instance of an upstream, and the means to copy them.
+/// One instance of an upstream, with what is needed to read and copy its blobs.
 #[derive(Clone)]
 struct Remote {
     upstream: Arc<dyn UpstreamCache>,
@@ -41,7 +41,7 @@ struct Remote {
 }
 
 impl Remote {
-    /// The upstreams of a caller, in order.
+    /// Returns the upstreams that apply to a caller, in order.
     fn all(sources: &Sources, caller: &Caller) -> Vec<Self> {
         let remote = |upstream| Self {
             source: Source::upstream(Arc::clone(&upstream), caller),
@@ -52,7 +52,7 @@ impl Remote {
         upstreams.into_iter().map(remote).collect()
     }
 
-    /// The upstream of a caller whose copies have this writer.
+    /// Returns the caller's upstream from which an entry with this writer identity was copied.
     fn of_writer(sources: &Sources, caller: &Caller, writer: &str) -> Option<Self> {
         let name = upstreams::name_of(writer)?;
         let mut remotes = Self::all(sources, caller).into_iter();
@@ -62,11 +62,13 @@ impl Remote {
     /// `true` if the upstream is configured with `--drop-absent` in this state.
     fn drops_absent(&self, state: &ClusterState) -> bool {
         let config = self.upstream.config();
-        // What a server has confirmed says nothing about one that has replaced it since.
+        // An absence confirmed by one server says nothing about a server that has since replaced
+        // it.
         config.drop_absent && state.upstreams.get(self.upstream.name()) == Some(config)
     }
 
-    /// `false` once an operator has removed the upstream. Nothing of it is published after that.
+    /// Returns `false` once an operator has removed the upstream. Nothing copied from it is
+    /// published after that.
     fn is_configured(&self) -> bool {
         self.transfers.settings.has_upstream(self.upstream.name())
     }

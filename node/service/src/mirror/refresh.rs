@@ -1,8 +1,8 @@
 //! Compares copies with the entries of their upstreams, when a client requests them.
 //!
-//! Ordinarily the client gets the copy at once, and the comparison runs in the background. That
-//! serves an outdated copy once more, however long ago the upstream changed. So if the copy is a
-//! failed build, or the upstream has `--drop-absent`, the client waits for the comparison, for at
+//! Normally the client gets the copy immediately, and the comparison runs in the background. That
+//! serves an outdated copy one more time, however long ago the upstream changed. So if the copy is
+//! a failed build, or the upstream has `--drop-absent`, the client waits for the comparison, for at
 //! most the lookup timeout.
 
 use std::{future::ready, hash::Hash, sync::Arc, time::Duration};
@@ -19,7 +19,8 @@ use crate::{
     sources::{Miss, Reply},
 };
 
-/// The longest refresh interval of a failed build, which fails every build that depends on it.
+/// Maximum refresh interval for the copy of a failed build, which makes every dependent build fail
+/// too.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A stored copy of an upstream's ref or action result.
@@ -30,10 +31,10 @@ pub(super) trait Copied: Send + Sync + 'static {
 
     fn remote(&self) -> &Remote;
 
-    /// The name of the copy, for logs.
+    /// Returns a description of the copy, for logs.
     fn subject(&self) -> String;
 
-    /// The memory that this value and its key take.
+    /// Returns the memory that this value and its key take.
     fn memory_bytes(&self) -> usize;
 
     fn is_failure(&self) -> bool;
@@ -43,7 +44,8 @@ pub(super) trait Copied: Send + Sync + 'static {
 
     async fn replace(&self, entry: Self::Entry) -> Result<(), CopyError>;
 
-    /// Removes the copy, unless it is protected, or it or the upstream's options have changed.
+    /// Removes the copy, unless it is protected or has changed, or the upstream's options have
+    /// changed.
     async fn remove(&self) -> Result<(), CopyError>;
 }
 
@@ -87,7 +89,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         None
     }
 
-    /// Compares a copy outside the queue, where a few long transfers would delay every client.
+    /// Compares a copy immediately. This bypasses the queue, where a few long transfers would delay
+    /// every client.
     async fn refresh_now(&self, key: K, copy: impl Copied) {
         let timeout = Duration::from_millis(copy.remote().upstream.config().timeout_ms.into());
         let deadline = Instant::now() + timeout;
@@ -99,7 +102,7 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         if matches!(compared, Ok(Ok(Some(_)))) {
             let _ = timeout_at(deadline, self.jobs.attempted(&key)).await;
         }
-        // This comes last, so that concurrent requests do not get the outdated copy.
+        // Record the comparison last, so that concurrent requests do not get the outdated copy.
         self.compared.insert(&key);
     }
 
@@ -128,7 +131,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
     }
 }
 
-/// Returns the upstream's entry if it differs from the copy, and acts on a confirmed absence.
+/// Returns the upstream's entry if it differs from the copy. With `--drop-absent`, removes the copy
+/// if the upstream confirms that the entry is absent.
 async fn find_replacement<C: Copied>(copy: &C) -> Result<Option<C::Entry>, CopyError> {
     match copy.compare().await? {
         Ok(replacement) => Ok(replacement),

@@ -37,13 +37,13 @@ pub(crate) struct RefMirror {
     consensus: Arc<dyn Consensus>,
     copier: Arc<Copier>,
     lookups: Lookups<Request, Found>,
-    /// Hits that are served but not published yet.
+    /// Background copies of hits that are already served but not yet published.
     copies: Jobs<(RefKey, Keyspace), Found>,
     refresher: Refresher<RefKey>,
     rules: RulesSource,
 }
 
-/// A fetch: keys that differ only in their URIs.
+/// A ref lookup for the upstreams. Its keys differ only in their URIs.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Request {
     keys: Arc<[RefKey]>,
@@ -51,7 +51,7 @@ struct Request {
     oldest: Option<u64>,
 }
 
-/// A ref of an upstream that passed the checks.
+/// A ref that was found at an upstream and passed validation.
 #[derive(Clone)]
 struct Found {
     remote: Remote,
@@ -87,8 +87,8 @@ impl RefMirror {
         })
     }
 
-    /// Asks the upstreams after a confirmed miss, and queues the copy of a hit. `incomplete` has
-    /// the closures of the local refs that were passed over for their blobs.
+    /// Queries the upstreams after a confirmed miss, and queues a background copy of a hit.
+    /// `incomplete` lists the closures of local refs that were skipped because of missing blobs.
     pub(crate) async fn find(
         &self,
         caller: &Caller,
@@ -131,8 +131,9 @@ impl RefMirror {
         self.hit(keys, &found, incomplete)
     }
 
-    /// `true` if serving a hit would stand in for a different, successful build that this cluster
-    /// retains under a strong key. `incomplete` has the closures that it cannot serve now.
+    /// Returns `true` if serving a hit would hide a different, successful build that this cluster
+    /// retains under a strong key. `incomplete` lists the closures that the cluster cannot serve
+    /// now.
     fn shadows_retained(&self, found: &Found, incomplete: &[ClosureId]) -> bool {
         let Ok(Some(held)) = self.consensus.applied_ref(&found.key) else {
             return false;
@@ -176,7 +177,7 @@ impl RefMirror {
     }
 }
 
-/// Asks one upstream for a ref, and checks a file against the checksum in its name.
+/// Queries one upstream for a ref. If the ref's key has a checksum, verifies the file against it.
 async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
@@ -196,8 +197,9 @@ async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError
     Ok(found)
 }
 
-/// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
-/// A value that is blocked in this cluster is absent, also for those who mirror it.
+/// Queries an upstream like [`ask`], and also checks that the target and its direct references
+/// exist, since refs may outlive their blobs. A value that is blocked in this cluster is reported
+/// as absent, even to clusters that mirror this one.
 async fn look_up(
     consensus: Arc<dyn Consensus>,
     remote: Remote,
@@ -224,7 +226,8 @@ impl Found {
         Ok(consensus.applied_record(&block)?.is_some())
     }
 
-    /// Upstreams verify only the kinds of checksum that they know.
+    /// Verifies the file against the checksum in the ref's key. Upstreams verify only the checksum
+    /// algorithms that they know.
     async fn verify_checksum(&self) -> Result<(), CopyError> {
         let checksum = self
             .key
@@ -257,7 +260,8 @@ impl Found {
         }
     }
 
-    /// Reads the target, or the beginning of a large one, and returns what it names.
+    /// Returns the references in the target. A target in an unknown format has none, and is only
+    /// checked to be readable.
     async fn references(&self) -> Result<References, CopyError> {
         let (remote, target) = (&self.remote, self.digest);
         let Some(format) = Format::of(self.key.kind, &self.key.uri) else {
@@ -308,7 +312,7 @@ impl Copier {
         let (key, name) = (&found.key, remote.upstream.name());
         let published = self.publisher.mirror(key, target, &roots, name).await;
         match published {
-            // Together, the trees exceed a limit of closures.
+            // The closure exceeds a limit with the optional trees, so publish it without them.
             Err(CopyError::Permanent(_)) if roots.directories.len() > required_directories => {
                 roots.directories.truncate(required_directories);
                 self.publisher.mirror(key, target, &roots, name).await
@@ -317,7 +321,7 @@ impl Copier {
         }
     }
 
-    /// Copies a tree that the ref can do without; `false` if the upstream does not have all of it.
+    /// Copies an optional tree of the ref. Returns `false` if the upstream does not have all of it.
     async fn copy_optional(&self, remote: &Remote, tree: Digest) -> Result<bool, CopyError> {
         let roots = Roots {
             blobs: Vec::new(),

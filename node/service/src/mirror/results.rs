@@ -29,10 +29,10 @@ use crate::{
     sources::{Miss, Reply},
 };
 
-/// Longest wait for the copy of a result that can only be served once it is stored.
+/// Timeout for the copy of a result that can be served only after it has been stored.
 const COPY_WAIT: Duration = Duration::from_secs(30);
 
-/// An instance and an action.
+/// Key of a result: the instance name and the action's hash.
 type Key = (String, BlobHash);
 
 /// Time and writer of a record, which identify its version.
@@ -45,16 +45,17 @@ pub(crate) struct ResultMirror {
     closures: ClosureBuilder,
     max_bytes: u64,
     lookups: Lookups<Key, Arc<Found>>,
-    /// Hits that are served but not stored yet.
+    /// Background copies of hits that are already served but not yet stored.
     copies: Jobs<Key, Arc<Found>>,
     refresher: Refresher<Key>,
 }
 
-/// A result of an upstream that passed the checks.
+/// A result that was found at an upstream and passed validation.
 struct Found {
     remote: Remote,
     action: BlobHash,
-    /// Created at the lookup, so that any later removal of results covers it.
+    /// The record to store. It is created at the time of the lookup, so that any later removal of
+    /// results applies to it.
     record: ActionRecord,
 }
 
@@ -76,11 +77,11 @@ impl ResultMirror {
         })
     }
 
-    /// Asks the upstreams after a miss, and queues the copy of a hit. `incomplete` is the local
-    /// record, if there is one, which the copy may replace.
+    /// Queries the upstreams after a miss, and queues a background copy of a hit. `incomplete` is
+    /// the local record, if there is one, which the copy may replace.
     ///
-    /// A client that knows no sizes (HTTP) cannot read outputs through. It gets a hit only once
-    /// they are stored.
+    /// HTTP clients do not send blob sizes, so their reads cannot fall back to an upstream. They
+    /// get a hit only once the outputs are stored.
     pub(crate) async fn find(
         &self,
         caller: &Caller,
@@ -140,7 +141,7 @@ impl ResultMirror {
     }
 }
 
-/// Asks one upstream for a result, and validates it.
+/// Queries one upstream for a result, and validates it.
 async fn look_up(
     remote: Remote,
     action: BlobHash,
@@ -182,7 +183,8 @@ async fn validate(
     }))
 }
 
-/// The outputs that a result names, and those that it contains, verified.
+/// Splits the outputs of a result into those that it references by digest and those that it
+/// contains inline. The inline outputs are verified.
 fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verified>), CopyError> {
     let (mut roots, mut inline) = (Roots::default(), Vec::new());
     for output in outputs(result, action.space)? {

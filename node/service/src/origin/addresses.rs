@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use weir_state::settings::allow_list::AddressRange;
 
-/// Rejected even within a listed range.
+/// Address ranges that are rejected even if the operator has listed them.
 const FORBIDDEN: [AddressRange; 11] = [
-    // Link-local, which has most clouds' metadata services.
+    // Link-local addresses, which include the metadata services of most clouds.
     AddressRange::v4([169, 254, 0, 0], 16),
     AddressRange::v6([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),
     // Metadata services elsewhere: Alibaba, Azure, Oracle, AWS.
@@ -17,7 +17,7 @@ const FORBIDDEN: [AddressRange; 11] = [
     AddressRange::v4([168, 63, 129, 16], 32),
     AddressRange::v4([192, 0, 0, 192], 32),
     AddressRange::v6([0xfd00, 0xec2, 0, 0, 0, 0, 0, 0], 32),
-    // Unspecified, which Linux takes for this machine.
+    // Unspecified addresses, which Linux treats as this machine.
     AddressRange::v4([0, 0, 0, 0], 8),
     AddressRange::v6([0; 8], 128),
     // Multicast and broadcast.
@@ -26,7 +26,8 @@ const FORBIDDEN: [AddressRange; 11] = [
     AddressRange::v6([0xff00, 0, 0, 0, 0, 0, 0, 0], 8),
 ];
 
-/// Rejected unless within a listed range, as is all of IPv6 outside [`GLOBAL_UNICAST`].
+/// Address ranges that are rejected unless the operator has listed them. The same applies to all of
+/// IPv6 outside [`GLOBAL_UNICAST`].
 const NON_PUBLIC: [AddressRange; 15] = [
     // Loopback, private networks and carrier-grade NAT.
     AddressRange::v4([127, 0, 0, 0], 8),
@@ -50,7 +51,8 @@ const NON_PUBLIC: [AddressRange; 15] = [
 
 const GLOBAL_UNICAST: AddressRange = AddressRange::v6([0x2000, 0, 0, 0, 0, 0, 0, 0], 3);
 
-/// `true` if a name may lead to this address, given the ranges that the operator has listed.
+/// Returns `true` if a host name may resolve to this address, given the ranges that the operator
+/// has listed.
 pub(super) fn is_allowed(address: IpAddr, listed: &[AddressRange]) -> bool {
     let address = destination(address);
     let is_in = |ranges: &[AddressRange]| ranges.iter().any(|range| range.contains(address));
@@ -58,7 +60,8 @@ pub(super) fn is_allowed(address: IpAddr, listed: &[AddressRange]) -> bool {
     !is_in(&FORBIDDEN) && (is_public || is_in(listed))
 }
 
-/// The IPv4 address that an IPv4-mapped, NAT64 or 6to4 address leads to; any other as it is.
+/// Returns the IPv4 address that is embedded in an IPv4-mapped, NAT64 or 6to4 address. Other
+/// addresses are returned unchanged.
 fn destination(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;

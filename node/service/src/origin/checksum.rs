@@ -1,4 +1,5 @@
-//! Checksums in the form of Subresource Integrity: `sha256-BASE64`, separated by blanks.
+//! Checksums in the Subresource Integrity format: entries such as `sha256-BASE64`, separated by
+//! whitespace.
 
 use aws_lc_rs::digest::{self, Context};
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
@@ -6,7 +7,7 @@ use weir_core::{Digest, DigestFunction, types::hasher::Hasher};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Algorithm {
-    /// One that names blobs.
+    /// A digest function that the CAS also uses to address blobs.
     Cas(DigestFunction),
     Sha1,
     Sha384,
@@ -18,21 +19,21 @@ enum Algorithm {
 pub(crate) struct Checksums(Vec<(Algorithm, Vec<u8>)>);
 
 impl Checksums {
-    /// Skips unknown algorithms and malformed hashes, as the standard asks. None if that leaves
-    /// nothing.
+    /// Parses a list of checksums. Skips unknown algorithms and malformed hashes, as the standard
+    /// requires, and returns `None` if nothing is left.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut hashes: Vec<_> = text.split_whitespace().filter_map(parse_hash).collect();
         hashes.sort();
         (!hashes.is_empty()).then_some(Self(hashes))
     }
 
-    /// The hashes that can name a blob of this digest function.
+    /// Returns the hashes that use this digest function, and can therefore address a blob.
     pub(crate) fn by(&self, function: DigestFunction) -> Vec<[u8; 32]> {
         let hashes = self.0.iter().filter(|it| it.0 == Algorithm::Cas(function));
         hashes.filter_map(|it| it.1[..].try_into().ok()).collect()
     }
 
-    /// Whether a file matches, if its digest is enough to tell.
+    /// Returns whether a file matches, or `None` if its digest is not enough to decide.
     pub(crate) fn match_digest(&self, file: Digest) -> Option<bool> {
         let own = Algorithm::Cas(file.space.function);
         let matches = self.contains(own, &file.hash);
@@ -64,10 +65,10 @@ fn parse_hash(text: &str) -> Option<(Algorithm, Vec<u8>)> {
     (hash.len() == len).then_some((algorithm, hash))
 }
 
-/// Checks a file as it arrives.
+/// Incremental verifier of a file against its checksums.
 pub(crate) struct Verifier {
     checksums: Checksums,
-    /// The function of the file's digest, which the caller computes anyway.
+    /// Digest function of the file's own digest, which the caller computes anyway.
     function: DigestFunction,
     others: Vec<(Algorithm, State)>,
 }
@@ -105,7 +106,8 @@ impl Verifier {
         }
     }
 
-    /// `true` if the file, whose digest has this hash, matches.
+    /// Returns `true` if the file matches one of the checksums. `hash` is the hash in the file's
+    /// digest.
     pub(crate) fn matches(self, hash: &[u8; 32]) -> bool {
         let checksums = self.checksums;
         let matches = |(algorithm, state)| match state {

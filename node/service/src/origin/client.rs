@@ -33,7 +33,7 @@ pub(super) struct Reply {
     pub(super) is_tls: bool,
     /// `true` if the body has to be decompressed.
     pub(super) is_gzip: bool,
-    /// `true` if the origin has not got all that the client itself would have sent.
+    /// `true` if, after a redirect, headers were withheld that the client itself would have sent.
     pub(super) lacks_headers: bool,
 }
 
@@ -88,8 +88,8 @@ impl Client {
     }
 }
 
-/// The allowed addresses of a request's host. The name is resolved only here, so it cannot change
-/// between the check and the connection.
+/// Resolves a request's host, and returns the allowed addresses. The name is resolved only here, so
+/// its addresses cannot change between the check and the connection.
 async fn resolve(hop: &Hop, guard: &Guard) -> Result<Vec<SocketAddr>, Failure> {
     let url = hop.url();
     let port = url.port_or_known_default().unwrap_or_default();

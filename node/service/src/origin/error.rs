@@ -7,10 +7,10 @@ use weir_core::types::units::exact_bytes;
 
 use super::{Location, STALL, guard::MAX_REDIRECTS};
 
-/// Most failures that one message lists.
+/// Maximum number of failures that one error message lists.
 const LISTED: usize = 8;
 
-/// Why one location did not deliver the file.
+/// The reason why a download from one location failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
     #[error("the URL is not in downloads.allow")]
@@ -39,7 +39,8 @@ pub enum Failure {
     NoLength,
     #[error("the file is larger than {} (downloads.max_size)", exact_bytes(*.0))]
     TooLarge(u64),
-    /// Without the actual hash, with which a caller could fetch a file that it does not know.
+    /// The message omits the actual hash, which would let a caller fetch a file whose content it
+    /// does not know.
     #[error("the file does not match checksum.sri")]
     Mismatch,
     #[error("the file is purged from this cache")]
@@ -73,7 +74,7 @@ pub struct Failures(Vec<Attempt>);
 #[derive(Clone, Debug)]
 struct Attempt {
     index: usize,
-    /// Without its secrets.
+    /// The location's URL, without user information and query.
     url: String,
     failure: Failure,
 }
@@ -95,8 +96,9 @@ impl Failures {
         });
     }
 
-    /// The failure that explains the most, with the index of its URI in the request. A list of
-    /// mirrors usually has some that are not allowed, or that do not have the file.
+    /// Returns the most informative failure, with the index of its URI in the request. Locations
+    /// that are not allowed or do not have the file rank last, since a list of mirrors usually has
+    /// some.
     pub fn main(&self) -> Option<(usize, &Failure)> {
         let main = self.0.iter().min_by_key(|attempt| match attempt.failure {
             Failure::NotAllowed => 2,

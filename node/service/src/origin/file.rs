@@ -6,7 +6,7 @@ use weir_server::spool::{Spool, SpoolFile};
 
 use super::{Download, Failure, Verifier};
 
-/// Bytes that are collected for one write.
+/// Number of bytes that are buffered before each write to the file.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
 
 pub(super) struct NewFile {
@@ -22,7 +22,7 @@ pub(super) struct NewFile {
 pub(super) struct ReceivedFile {
     pub(super) file: SpoolFile,
     pub(super) digest: Digest,
-    /// None if the download has no checksum.
+    /// Whether the file matches its checksum, or `None` if the download has no checksum.
     pub(super) matches: Option<bool>,
 }
 

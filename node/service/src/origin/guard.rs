@@ -1,4 +1,5 @@
-//! Decides where a download may go. Pure: it neither resolves nor connects.
+//! Decides which URLs and addresses a download may access. This module neither resolves names nor
+//! connects.
 
 use std::net::IpAddr;
 
@@ -8,17 +9,17 @@ use weir_state::settings::allow_list::{AddressRange, AllowEntry, HostPattern, Or
 
 use super::{Failure, addresses, location::is_web};
 
-/// As many as Bazel follows.
+/// Maximum number of redirects to follow, the same as in Bazel.
 pub(super) const MAX_REDIRECTS: usize = 39;
 
-/// The allow-list.
+/// The allow-list of origins and address ranges for downloads.
 #[derive(Default)]
 pub(super) struct Guard {
     origins: Vec<Origin>,
     ranges: Vec<AddressRange>,
 }
 
-/// A request that the allow-list permits. Only a [`Guard`] makes one.
+/// A request that the allow-list permits. Only a [`Guard`] can create one.
 pub(super) struct Hop {
     url: Url,
     redirects: usize,
@@ -30,8 +31,8 @@ impl Hop {
         &self.url
     }
 
-    /// `true` until a redirect leaves the first origin. One that leads back does not restore the
-    /// client's credentials: a stranger has chosen that URL.
+    /// Returns `true` until a redirect leaves the first origin. A redirect back does not restore
+    /// the client's credentials, because a third party has chosen that URL.
     pub(super) fn carries_credentials(&self) -> bool {
         !self.has_left_origin
     }
@@ -49,7 +50,7 @@ impl Guard {
         guard
     }
 
-    /// The first request of a download.
+    /// Checks the URL of a download against the allow-list, and returns the first request.
     pub(super) fn start(&self, url: &Url) -> Result<Hop, Failure> {
         if !self.allows(url) {
             return Err(Failure::NotAllowed);
@@ -61,7 +62,8 @@ impl Guard {
         })
     }
 
-    /// The request that follows a redirect to `target`, a `Location` header.
+    /// Checks a redirect to `target`, the value of a `Location` header, and returns the next
+    /// request.
     pub(super) fn redirect(&self, from: &Hop, target: &str) -> Result<Hop, Failure> {
         let url = from.url.join(target).ok().filter(is_web);
         let url = url.ok_or(Failure::InvalidRedirect)?;
@@ -81,7 +83,7 @@ impl Guard {
         })
     }
 
-    /// `true` if the name of an origin may lead to this address.
+    /// Returns `true` if the host name of an origin may resolve to this address.
     pub(super) fn allows_resolved(&self, address: IpAddr) -> bool {
         addresses::is_allowed(address, &self.ranges)
     }
@@ -102,7 +104,8 @@ pub(super) fn is_tls(url: &Url) -> bool {
     url.scheme() == "https"
 }
 
-/// Scheme, host and port, for a message. The path of a redirect may hold a token.
+/// Returns the scheme, host and port of a URL, for messages. The path is omitted, because that of a
+/// redirect may contain a token.
 pub(super) fn origin_text(url: &Url) -> String {
     format!("{:.256}", url.origin().ascii_serialization())
 }
@@ -120,8 +123,8 @@ fn matches_host(pattern: &HostPattern, host: &Host<&str>) -> bool {
     }
 }
 
-/// `true` if no server would take `path` for one outside `prefix`. Parsing the URL has resolved
-/// `..`, but some servers also find it in `..%2f`, in `..;`, or by decoding twice.
+/// Returns `true` if no server would interpret `path` as lying outside `prefix`. URL parsing has
+/// already resolved `..`, but some servers also find it in `..%2f`, in `..;`, or by decoding twice.
 fn is_below(path: &str, prefix: &str) -> bool {
     let Some(rest) = path.strip_prefix(prefix) else {
         return false;

@@ -1,5 +1,6 @@
-//! The content coding gzip, which is requested and removed where Bazel does so. Servers also name
-//! it for files that are gzip archives themselves, so the extension of the URL decides.
+//! Handles the gzip content coding, which is requested and decoded in the same cases as in Bazel.
+//! Servers also declare it for files that are gzip archives themselves, so the extension of the URL
+//! decides.
 
 use std::io::Write;
 
@@ -16,7 +17,7 @@ use super::{
 const GZIP_EXTENSIONS: [&str; 2] = ["gz", "tgz"];
 const COMPRESSED_EXTENSIONS: [&str; 7] = ["gz", "tgz", "bz2", "jar", "war", "xz", "zip"];
 
-/// The value of `Accept-Encoding`, given the first and the current URL.
+/// Returns the value of `Accept-Encoding`, given the first and the current URL of a download.
 pub(super) fn accepted_for(urls: [&Url; 2]) -> &'static str {
     match has_extension(urls, &COMPRESSED_EXTENSIONS) {
         true => "identity",
@@ -24,7 +25,8 @@ pub(super) fn accepted_for(urls: [&Url; 2]) -> &'static str {
     }
 }
 
-/// `true` if the body of a response is the file in gzip, rather than the file itself.
+/// Returns `true` if the body of a response is a gzip encoding of the file, rather than the file
+/// itself.
 pub(super) fn is_coding_of(response: &HeaderMap, urls: [&Url; 2]) -> bool {
     let coding = response.get(CONTENT_ENCODING);
     coding.is_some_and(|it| it == "gzip" || it == "x-gzip")

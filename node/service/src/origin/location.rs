@@ -1,4 +1,4 @@
-//! A URL with the headers for it. Both may hold secrets, so neither type has `Debug`.
+//! A download URL and its headers. Both may contain secrets, so neither type implements `Debug`.
 
 use std::fmt;
 
@@ -27,9 +27,9 @@ const RESERVED_HEADERS: [&str; 12] = [
     "accept-encoding",
 ];
 
-/// A header as a client gave it.
+/// An HTTP header that a client has supplied in a qualifier.
 pub(crate) struct Header<'a> {
-    /// Index of the only URI that it is for.
+    /// Index of the one URI that the header applies to, or `None` if it applies to all.
     pub(crate) only_for: Option<usize>,
     pub(crate) name: &'a str,
     pub(crate) value: &'a str,
@@ -38,17 +38,17 @@ pub(crate) struct Header<'a> {
 /// A place to download from. It displays as its URL without user information and query.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct Location {
-    /// Of its URI in the request.
+    /// Index of the location's URI in the request.
     pub(crate) index: usize,
     pub(super) url: Url,
-    /// For the origin of `url`.
+    /// Headers to send to the origin of `url`.
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
-    /// Those for all URIs, which Bazel sends wherever a redirect leads.
+    /// The headers that apply to all URIs. Bazel sends these wherever a redirect leads.
     general: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Location {
-    /// None unless the URI is an HTTP or HTTPS URL.
+    /// Parses a URI. Returns `None` unless it is an HTTP or HTTPS URL.
     pub(crate) fn parse(index: usize, uri: &str) -> Option<Self> {
         let url = Url::parse(uri).ok().filter(is_web)?;
         Some(Self {
@@ -59,8 +59,9 @@ impl Location {
         })
     }
 
-    /// Adds the headers that apply to it. One for this URL alone overrides a general one of the
-    /// same name, and both override the URL's user information. None if a header is malformed.
+    /// Adds the headers that apply to this location. A header for this URL alone overrides a
+    /// general one of the same name, and both override the URL's user information. Returns `None`
+    /// if a header is malformed.
     pub(crate) fn with_headers(mut self, headers: &[Header<'_>]) -> Option<Self> {
         for scope in [Some(self.index), None] {
             let overriding = self.headers.len();
@@ -82,7 +83,7 @@ impl Location {
         Some(self)
     }
 
-    /// The headers for another origin that a redirect leads to. Credentials stay behind.
+    /// Returns the headers to send after a redirect to another origin. Credentials are omitted.
     pub(super) fn headers_elsewhere(&self) -> impl Iterator<Item = &(HeaderName, HeaderValue)> {
         let is_credential = |name| [AUTHORIZATION, COOKIE].contains(name);
         self.general
@@ -90,12 +91,14 @@ impl Location {
             .filter(move |(name, _)| !is_credential(name))
     }
 
-    /// `true` if another origin would get more headers from the client itself.
+    /// Returns `true` if, after a redirect to another origin, the client itself would send more
+    /// headers than this node does.
     pub(super) fn withholds_headers(&self) -> bool {
         self.headers_elsewhere().count() < self.general.len()
     }
 
-    /// `true` if the URL without secrets says all that the origin is told.
+    /// Returns `true` if the location has no headers and no query, so that its URL without secrets
+    /// describes the whole request.
     pub(crate) fn is_public(&self) -> bool {
         self.headers.is_empty() && self.url.query().is_none()
     }

@@ -41,11 +41,11 @@ pub use error::Failure;
 pub use error::Failures;
 pub(crate) use location::{Header, Location};
 
-/// Longest silence of an origin.
+/// Time without data from an origin after which a download fails.
 const STALL: Duration = Duration::from_secs(30);
 
-/// Time after which a download that has failed is not tried again: its client has waited long enough
-/// for a fallback of its own.
+/// Time since the start of a download after which failures are no longer retried. By then the
+/// client should use its own fallback.
 const RETRY_WITHIN: Duration = Duration::from_secs(10);
 
 /// A file to download.
@@ -124,7 +124,7 @@ impl Downloader {
     ) -> Result<ReceivedFile, Failure> {
         let reply = self.client.get(location, guard).await?;
         check_length(&reply.response, max_bytes)?;
-        // With a checksum, neither can lead to a wrong file.
+        // With a checksum, neither withheld headers nor truncation can go unnoticed.
         if download.checksums.is_none() {
             if reply.lacks_headers {
                 return Err(Failure::CredentialsWithheld);
@@ -136,7 +136,8 @@ impl Downloader {
         let mut file = NewFile::create(&self.spool, download, max_bytes).await?;
         receive(reply.response.into_body(), &mut file).await?;
         let mut file = file.finish().await?;
-        // Bazel keeps the coding if its rule names the type `tar.gz`, which only a checksum reveals.
+        // Bazel does not decode gzip if its rule has the type `tar.gz`. Only a matching checksum
+        // reveals that case.
         if reply.is_gzip && file.matches != Some(true) {
             let mut plain = NewFile::create(&self.spool, download, max_bytes).await?;
             gzip::decode(&file, &mut plain).await?;

@@ -1,4 +1,5 @@
-//! Gathers the facts on which [`Push::decide`] protects good artifacts, and commits the push.
+//! Gathers the facts that [`Push::decide`] needs to protect successful artifacts, and commits the
+//! push.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ use crate::{
 /// and stay in memory for the walk of the closure.
 const SMALL_MESSAGE_BYTES: u64 = 64 << 10;
 
-/// Larger artifacts take several MiB each while they are read.
+/// Maximum number of larger artifacts that are read concurrently. Each takes several MiB while it
+/// is read.
 const MAX_CONCURRENT_LARGE_READS: usize = 4;
 
 pub(crate) struct PushGuard {
@@ -118,7 +120,8 @@ impl PushGuard {
         Ok(None)
     }
 
-    /// Inspects a ref that has no flags yet. One that cannot be read goes on counting as a success.
+    /// Inspects a ref that has no flags yet, and sets them. A ref that cannot be read still counts
+    /// as a successful build.
     async fn add_flags(
         &self,
         state: &ClusterState,
@@ -137,8 +140,8 @@ impl PushGuard {
         Ok(())
     }
 
-    /// Repeats the decision of the state machine, whose response does not include it. A ref that
-    /// has changed again since then says nothing.
+    /// Returns why the state machine dropped a push, if it did. Its response does not say, so this
+    /// repeats the decision. A ref that has changed again since the push is ignored.
     fn drop_reason(&self, state: &ClusterState, push: &Push, revision: u64) -> Option<DropReason> {
         push.names.iter().find_map(|name| {
             let held = self.consensus.applied_ref(&name.key).ok()?;
@@ -170,7 +173,7 @@ impl PushGuard {
         }
     }
 
-    /// Returns the revision of the command.
+    /// Proposes a command, and returns its revision.
     async fn propose(&self, command: Command) -> Result<u64, Error> {
         match self.consensus.propose(command).await? {
             Response::Done { revision } => Ok(revision),
@@ -179,7 +182,7 @@ impl PushGuard {
     }
 }
 
-/// The blobs on the nodes, as a source that has no refs.
+/// Adapter that lets `inspect` read the cluster's blobs. It provides no refs.
 struct StoredBlobs(Arc<dyn BlobStore>);
 
 impl StoredBlobs {

@@ -14,14 +14,14 @@ use tokio::{
 /// Time without a read after which clients count as finished.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// Longest time that background work yields, since a busy node is never quiet.
+/// Maximum time that background work yields to clients, since a busy node is never idle.
 const MAX_DELAY: Duration = Duration::from_secs(15);
 
-/// The number of client reads that wait for a source or stream from one.
+/// Counter of the client reads that are waiting for a source or streaming from one.
 #[derive(Default)]
 pub(crate) struct Activity(Arc<watch::Sender<usize>>);
 
-/// A read in progress.
+/// Guard that counts one client read as in progress until it is dropped.
 pub(super) struct Reading(Arc<watch::Sender<usize>>);
 
 impl Activity {
@@ -30,11 +30,13 @@ impl Activity {
         Reading(Arc::clone(&self.0))
     }
 
-    /// Completes when no client has read for a moment, or [`MAX_DELAY`] after this call.
+    /// Returns a future that completes when no client has read for a moment, or [`MAX_DELAY`] after
+    /// this call at the latest.
     pub(crate) fn quiet(&self) -> BoxFuture<'static, ()> {
         let mut reads = self.0.subscribe();
         let quiet = async move {
-            // Polling: thousands of jobs may wait, and must not all wake up for each read.
+            // Poll instead of subscribing: thousands of jobs may be waiting, and must not all wake
+            // up for each read.
             loop {
                 let was_idle = *reads.borrow_and_update() == 0;
                 sleep(QUIET).await;

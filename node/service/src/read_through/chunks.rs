@@ -1,6 +1,7 @@
-//! Reads of large blobs that fetch only the chunks that the cluster lacks.
+//! Reads a large blob from a source by fetching only the chunks that are missing from the cluster.
 //!
-//! The source lists the chunks. It may be wrong, so the caller verifies the whole blob as always.
+//! The chunk list comes from the source and may be wrong, so the caller still verifies the whole
+//! blob.
 
 use std::{collections::HashSet, future::ready, sync::Arc};
 
@@ -14,10 +15,12 @@ use weir_core::{
 use super::{Source, Transfers, aborted, is_small};
 use crate::sources::{SourceError, SourceStream};
 
-/// Batches of 1 MiB that are read at once. They take the place of a stream's flow control window.
+/// Number of 1 MiB batches that are read concurrently. This takes the place of a stream's flow
+/// control window.
 const BATCHES_AHEAD: usize = 3;
 
-/// A blob is read whole unless the cluster has at least its size divided by this.
+/// A blob is read in chunks only if the cluster already has at least its size divided by this
+/// number.
 const LEAST_SHARE_DIVISOR: u64 = 8;
 
 impl Transfers {
@@ -36,7 +39,8 @@ impl Transfers {
         }
     }
 
-    /// The chunks of a blob and those that the cluster lacks, if it pays to read it in chunks.
+    /// Returns the chunks of a blob and the subset that is missing from the cluster, or `None` if
+    /// reading in chunks is not worthwhile.
     async fn plan(&self, source: &Source, blob: Digest) -> Option<(Vec<Digest>, HashSet<Digest>)> {
         self.chunk_above_bytes.filter(|above| blob.size > *above)?;
         let chunks = source.blobs.chunks(blob).await?;
@@ -69,7 +73,8 @@ impl Transfers {
             .boxed()
     }
 
-    /// Reads chunks from the cluster, and from the source those that the cluster does not return.
+    /// Reads chunks from the cluster, and falls back to the source for those that the cluster does
+    /// not return.
     async fn read_chunk_batch(
         &self,
         source: &Source,

@@ -25,31 +25,34 @@ use crate::{
 
 const BUFFER_BYTES: u64 = STREAM_BUFFER_BYTES as u64;
 
-/// Memory of an upload: its replay buffer or its windows of chunks.
+/// Memory needed by one upload, for its replay buffer or its windows of chunks.
 const UPLOAD_BYTES: u64 = 8 << 20;
 
-/// Most spool files of transfers, each an open file descriptor.
+/// Maximum number of spool files for transfers. Each holds a file descriptor.
 const SPOOL_FILES: usize = 256;
 
 /// The state of the transfer of one blob.
 pub(super) struct Progress {
     file: Arc<SpoolFile>,
-    /// Bytes in the file. It reaches the size of the blob only if the hash has matched.
+    /// Number of bytes in the file. It reaches the size of the blob only if the hash has matched.
     len: u64,
     /// The failure of the download, or the outcome of the upload.
     outcome: Option<Result<(), SourceError>>,
-    /// That of its [`Source`].
+    /// Priority token of the transfer's [`Source`]. Cancelling it stops the transfer from yielding
+    /// to clients.
     unwanted: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
 
-/// Limit of downloads: each has a flow control window besides its buffer.
+/// Returns the maximum number of concurrent downloads. Each needs a flow control window in addition
+/// to its buffer.
 pub(super) fn downloads_at_once(budget_bytes: u64) -> usize {
     (budget_bytes / (2 * BUFFER_BYTES)).clamp(8, 64) as usize
 }
 
-/// Limit of uploads, which leaves half of the budget to the transfers that clients wait for.
+/// Returns the maximum number of concurrent uploads. It leaves half of the budget to the transfers
+/// that clients are waiting for.
 pub(super) fn uploads_at_once(budget_bytes: u64) -> usize {
     (budget_bytes / 2 / UPLOAD_BYTES).max(1) as usize
 }
@@ -98,7 +101,7 @@ impl Transfers {
         ))
     }
 
-    /// Joins or starts the transfer of a blob; `None` if the spool is full.
+    /// Joins or starts the transfer of a blob. Returns `None` if the spool is full.
     async fn join_large(
         &self,
         source: &Source,
@@ -150,7 +153,8 @@ impl Transfers {
         let file = Arc::clone(&progress.borrow().file);
         let mut buffers = self.read_verified(source, blob).await?;
         loop {
-            // For one buffer at a time, so that a long download keeps no batch waiting.
+            // Reserve memory for one buffer at a time, so that a long download does not block
+            // batches.
             let _memory = self.reserve(BUFFER_BYTES).await?;
             let Some(buffer) = buffers.try_next().await? else {
                 break;
@@ -204,8 +208,8 @@ impl Transfers {
     }
 }
 
-/// Waits until the beginning of a non-empty range may be read. Returns the file, and the offset up
-/// to which it may.
+/// Waits until the beginning of a non-empty range can be read. Returns the file, and the offset up
+/// to which it can be read.
 async fn readable(
     transfer: &mut Transfer,
     blob: Digest,
@@ -223,7 +227,8 @@ async fn readable(
     wait_for(transfer, read).await.ok_or_else(aborted)?
 }
 
-/// A non-empty range of a verified stream. Its last buffer follows the end of that stream.
+/// Returns a non-empty range of a verified stream. The last buffer of the range is withheld until
+/// the whole stream has ended and is verified.
 fn slice(buffers: SourceStream, range: Range<u64>) -> SourceStream {
     let Range { start, end } = range;
     let next = move |(mut buffers, mut offset): (SourceStream, u64)| async move {

@@ -7,9 +7,9 @@
 //! copy ────► Transfers: small (in memory), large (in a spool file) ─► archive, upstreams
 //! ```
 //!
-//! A transfer is a task of its own, shared by all who want that blob from that source, so no
-//! reader can stall or cancel it. No read succeeds before the whole blob has matched its digest.
-//! No task waits for `Limits::transfers` while it holds some of it.
+//! Each transfer is a separate task, shared by all readers of that blob from that source, so no
+//! reader can stall or cancel it. No read succeeds before the whole blob has matched its digest. No
+//! task waits for the budget `Limits::transfers` while it holds part of it.
 
 mod activity;
 mod chunks;
@@ -49,10 +49,10 @@ use super::{
     sources::{BlobSource, SOURCE_BATCH_BYTES, SourceError, UpstreamCache, Upstreams},
 };
 
-/// Batches or large blobs that one copy transfers at once.
+/// Number of batches or large blobs that one copy transfers concurrently.
 const COPY_CONCURRENCY: usize = 4;
 
-/// The identity of the archive. That of an upstream contains spaces.
+/// Source id of the archive. It cannot collide with the id of an upstream, which contains spaces.
 const ARCHIVE_ID: &str = "archive";
 
 /// A source with its identity. Only transfers from the same source are shared: another source may
@@ -61,9 +61,11 @@ const ARCHIVE_ID: &str = "archive";
 pub(super) struct Source {
     pub(super) id: Arc<str>,
     pub(super) blobs: Arc<dyn BlobSource>,
-    /// `true` if a client waits for copies from it, which otherwise yield to clients.
+    /// `true` if a client is waiting for copies from this source. Otherwise copies yield to
+    /// clients.
     pub(super) is_awaited: bool,
-    /// In a transfer that yields to clients. One that joins the transfer cancels this.
+    /// Set for a background transfer that yields to clients. A client that joins the transfer
+    /// cancels the token, which ends the yielding.
     unwanted: Option<CancellationToken>,
 }
 
@@ -74,8 +76,9 @@ impl Source {
         Self::new(ARCHIVE_ID, blobs)
     }
 
-    /// The identity includes the clusters that a request has passed. If it joined the request of a
-    /// local client, two clusters that are each other's upstream would wait for each other.
+    /// Creates the source for an upstream. Its id includes the clusters that the request has passed
+    /// through: if a forwarded request joined the transfer of a local client, two clusters that are
+    /// each other's upstream would deadlock.
     pub(super) fn upstream(upstream: Arc<dyn UpstreamCache>, caller: &Caller) -> Self {
         let via = caller.via().clusters();
         Self::new(
@@ -93,7 +96,8 @@ impl Source {
         }
     }
 
-    /// The source for one transfer of a copy, when it is that transfer's turn.
+    /// Returns the source to use for one transfer of a copy. Unless a client is waiting for the
+    /// copy, first waits for a background permit.
     async fn for_copy(&self) -> Self {
         if self.is_awaited {
             return self.clone();
@@ -107,7 +111,8 @@ impl Source {
         }
     }
 
-    /// Ends the yielding of a transfer that was joined, unless the joiner yields too.
+    /// Stops a joined background transfer from yielding, unless this source is a background
+    /// transfer too.
     fn hurry(&self, joined: Option<&CancellationToken>) {
         if let (None, Some(unwanted)) = (&self.unwanted, joined) {
             unwanted.cancel();
@@ -119,7 +124,7 @@ impl Source {
     }
 }
 
-/// The sources of a node.
+/// The external sources of blobs that a node can read from: the archive and the upstreams.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) transfers: Transfers,
@@ -128,14 +133,15 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// The archive, if the cluster has one.
+    /// Returns the archive as a source, if the cluster has one.
     pub(super) fn archive(&self) -> Option<Source> {
         let archive = self.archive.as_ref()?;
         let is_set = self.transfers.settings.has_archive();
         is_set.then(|| Source::archive(Arc::clone(archive)))
     }
 
-    /// The store that a caller reads from: the cluster's own, unless the caller has sources.
+    /// Returns the store that a caller reads from: the cluster's own, with a fallback to the
+    /// archive and the caller's upstreams if there are any.
     pub(super) fn store_for(&self, caller: &Caller) -> Cow<'_, Arc<dyn BlobStore>> {
         let upstreams = self.upstreams.for_caller(caller).into_iter();
         let upstreams = upstreams.map(|upstream| Source::upstream(upstream, caller));
@@ -163,10 +169,10 @@ pub struct Shared {
     spool: Spool,
     small: SingleFlight<TransferKey, small::Progress>,
     large: SingleFlight<TransferKey, large::Progress>,
-    /// Limits of large blobs that are being received, and being stored.
+    /// Semaphores that limit how many large blobs are downloaded, and uploaded, concurrently.
     downloads: Arc<Semaphore>,
     uploads: Semaphore,
-    /// Size of `Limits::transfers`.
+    /// Size of the memory budget `Limits::transfers`.
     budget_bytes: u64,
     max_blob_bytes: u64,
     /// Size above which this node stores blobs as chunks.
@@ -207,8 +213,8 @@ impl Transfers {
         }))
     }
 
-    /// Copies from the archive those of the blobs that the cluster is missing. On OK all are
-    /// durable and leased.
+    /// Copies the blobs that are missing from the cluster out of the archive. On success, all given
+    /// blobs are durable and leased.
     pub async fn copy(
         &self,
         source: &Arc<dyn BlobSource>,
@@ -218,7 +224,7 @@ impl Transfers {
         self.copy_from(&source, blobs).await
     }
 
-    /// As [`Self::copy`], from any source. It stops at the first failure.
+    /// Copies blobs like [`Self::copy`], but from any source. Stops at the first failure.
     pub(super) async fn copy_from(
         &self,
         source: &Source,
@@ -240,7 +246,7 @@ impl Transfers {
     /// Copies a batch of small blobs, or one large blob.
     async fn copy_in_turn(&self, source: &Source, blobs: &[Digest]) -> Result<(), SourceError> {
         let source = &source.for_copy().await;
-        // Clients may have read them meanwhile.
+        // Check again, because client reads may have stored some of the blobs in the meantime.
         let missing = missing(&*self.store, blobs, self.settings.lease()).await?;
         match Vec::from_iter(missing.into_iter().map(|index| blobs[index]))[..] {
             [blob] if !is_small(&blob) => self.copy_large(source, blob).await,
@@ -258,7 +264,7 @@ impl Transfers {
         read.ok_or(SourceError::NotFound(blob))?.map(drop)
     }
 
-    /// The blobs of which the cluster has no copy. The leases of the others are renewed.
+    /// Returns the blobs of which the cluster has no copy, and renews the leases of the others.
     pub(super) async fn absent(&self, blobs: &[Digest]) -> Result<Vec<Digest>, SourceError> {
         let copies = self.store.find_copies(blobs, self.settings.lease()).await?;
         let absent = copies.unseen.into_iter();
@@ -273,8 +279,9 @@ impl Transfers {
         self.check_not_purged(blob)
     }
 
-    /// As [`Self::admit`], for a client's read. The cluster has accepted what is in its archive, so
-    /// lowering the size limit later must not make a release a miss.
+    /// Checks a blob like [`Self::admit`], for a client's read. The size limit does not apply to
+    /// the archive: the cluster once accepted those blobs, and lowering the limit later must not
+    /// turn a release into a miss.
     pub(super) fn admit_read(&self, source: &Source, blob: Digest) -> Result<(), SourceError> {
         if &*source.id == ARCHIVE_ID {
             self.check_not_purged(blob)
@@ -292,7 +299,8 @@ impl Transfers {
         }
     }
 
-    /// Most bytes in a batch. A smaller budget takes smaller batches, so that several fit.
+    /// Returns the maximum size of a batch. With a smaller budget batches are smaller, so that
+    /// several fit into it.
     fn batch_bytes(&self) -> u64 {
         (self.budget_bytes / 8).clamp(SMALL_BLOB_BYTES, SOURCE_BATCH_BYTES)
     }
@@ -307,7 +315,7 @@ fn is_small(blob: &Digest) -> bool {
     blob.size <= SMALL_BLOB_BYTES
 }
 
-/// The error of a transfer whose task ended without a result.
+/// Returns the error for a transfer whose task ended without a result.
 fn aborted() -> SourceError {
     SourceError::failed("the transfer was aborted")
 }

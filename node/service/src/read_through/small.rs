@@ -11,10 +11,11 @@ use crate::{
     sources::SourceError,
 };
 
-/// Most blobs in a batch.
+/// Maximum number of blobs in a batch.
 const BATCH_BLOBS: usize = 2_000;
 
-/// Copies of a batch in memory: as received, and in calls to owners.
+/// Number of copies of a batch that are in memory: one as received, and one in the calls to the
+/// owners.
 const BATCH_COPIES: u64 = 2;
 
 /// The state of the transfer of one blob.
@@ -22,14 +23,16 @@ const BATCH_COPIES: u64 = 2;
 pub(super) struct Progress {
     received: Option<Result<Bytes, SourceError>>,
     stored: Option<Result<(), SourceError>>,
-    /// That of its [`Source`].
+    /// Priority token of the transfer's [`Source`]. Cancelling it stops the transfer from yielding
+    /// to clients.
     unwanted: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
 
 impl Transfers {
-    /// Reads blobs, without waiting for them to be stored. One result per digest.
+    /// Reads small blobs from a source, without waiting for them to be stored. Returns one result
+    /// per digest.
     pub(super) async fn read_small(
         &self,
         source: &Source,
@@ -46,7 +49,7 @@ impl Transfers {
         for (blob, transfer) in blobs.iter().zip(transfers) {
             let received = async {
                 let received = wait_for(&mut transfer?, |it| it.received.clone()).await;
-                // It may have been purged meanwhile.
+                // The blob may have been purged in the meantime.
                 self.admit_read(source, *blob)?;
                 received.ok_or_else(aborted)?
             };
@@ -55,7 +58,7 @@ impl Transfers {
         results
     }
 
-    /// Copies one of [`Self::batches`] into the cluster.
+    /// Copies one batch, as formed by [`Self::batches`], into the cluster.
     pub(super) async fn copy_small(
         &self,
         source: &Source,
@@ -73,8 +76,9 @@ impl Transfers {
         batches.flat_map(|it| it.chunks(BATCH_BLOBS)).collect()
     }
 
-    /// Joins the transfer of each blob, and starts one for all that have none. The caller waits
-    /// for the memory, so that a cancelled request leaves no task queued.
+    /// Joins the running transfer of each blob, and starts one transfer for all the others. The
+    /// caller rather than the task waits for the memory, so that a cancelled request leaves no task
+    /// queued.
     async fn join_batch(
         &self,
         source: &Source,

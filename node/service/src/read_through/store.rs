@@ -1,4 +1,4 @@
-//! The cluster's blobs with sources behind them.
+//! A view of the cluster's blobs that falls back to the archive and upstreams on a miss.
 
 use std::{future::ready, ops::Range, sync::Arc, time::Duration};
 
@@ -21,7 +21,8 @@ use weir_core::{
 use super::{Source, Transfers, activity::Reading, is_small};
 use crate::{closure_builder::is_indeterminate, sources::SourceError};
 
-/// Interval at which a batch that waits for a source checks whether its memory is needed.
+/// Interval at which a batch that is waiting for a source checks whether other requests need its
+/// memory.
 const STARVATION_CHECK: Duration = Duration::from_secs(5);
 
 /// A store whose reads fall back to sources, in order. All other calls concern the cluster alone.
@@ -35,7 +36,7 @@ pub(crate) struct ReadThrough {
 }
 
 impl ReadThrough {
-    /// For reads of the node itself.
+    /// Creates a store for the node's own reads from one source.
     pub(crate) fn new(transfers: Transfers, source: Source) -> Self {
         Self {
             is_client: false,
@@ -43,7 +44,7 @@ impl ReadThrough {
         }
     }
 
-    /// For the reads of a client, to which background work yields.
+    /// Creates a store for the reads of a client. Background work yields to these reads.
     pub(super) fn for_client(transfers: Transfers, sources: Vec<Source>) -> Self {
         Self {
             transfers,
@@ -53,7 +54,7 @@ impl ReadThrough {
         }
     }
 
-    /// The reason why a blob was not found: the source failed, or does not have it.
+    /// Returns the reason why a blob was not found: the source either failed or does not have it.
     pub(crate) fn explain_miss(&self, blob: Digest) -> SourceError {
         let failure = self.failure.lock().clone();
         failure.unwrap_or(SourceError::NotFound(blob))
@@ -122,7 +123,7 @@ impl ReadThrough {
         found
     }
 
-    /// Replaces the misses in the results of a batch by what the sources have.
+    /// Replaces the misses in the results of a batch with blobs from the sources.
     async fn fill<T: Send>(
         &self,
         blobs: &[Digest],
@@ -166,8 +167,8 @@ impl ReadThrough {
         }
     }
 
-    /// Completes when other requests starve for response memory. A batch holds some while it waits,
-    /// so a slow source must then turn into a miss.
+    /// Completes when other requests are starved of response memory. A batch holds such memory
+    /// while it waits for a source, so a slow source must then be treated as a miss.
     async fn starvation(&self) {
         sleep(STARVATION_CHECK).await;
         while !self.transfers.limits.responses.is_starving() {
@@ -212,8 +213,8 @@ impl ReadThrough {
     }
 }
 
-/// `true` if a source may help. That includes doubt: while a node is down, no blob that it may own
-/// is certainly absent.
+/// Returns `true` if the read should fall back to a source. This includes indeterminate errors:
+/// while a node is down, no blob that it may own is certainly absent.
 fn is_miss(error: &Error) -> bool {
     matches!(error, Error::NotFound(_) | Error::Corrupt(_)) || is_indeterminate(error)
 }

@@ -1,5 +1,5 @@
-//! Protects: concurrent reads share a transfer, wrong bytes are neither served nor stored, and the
-//! smallest memory budget does not deadlock.
+//! Tests that concurrent reads share a transfer, that wrong bytes are neither served nor stored,
+//! and that the smallest memory budget does not deadlock.
 
 use std::{
     collections::HashMap,
@@ -25,13 +25,13 @@ use crate::sources::SourceStream;
 
 const SIZES: [usize; 2] = [1_000, (3 << 20) + 1];
 
-/// Serves any bytes under any digest, and counts the blobs that are requested.
+/// A source that serves any bytes under any digest, and counts the requested blobs.
 #[derive(Default)]
 struct Fake {
     blobs: HashMap<Digest, Bytes>,
     reads: AtomicUsize,
     mismatches: AtomicUsize,
-    /// Responses wait while it is locked for writing.
+    /// Responses are held back while this lock is held for writing.
     gate: RwLock<()>,
 }
 
@@ -73,7 +73,7 @@ impl BlobSource for Fake {
     }
 }
 
-/// Transfers into an empty store, with the smallest memory budget.
+/// Creates transfers into an empty store, with the smallest memory budget.
 fn transfers(spool: Spool) -> (Transfers, MemoryStore) {
     let consensus = MemoryConsensus::founded(Settings::default(), vec![(NodeId(1), member(1))]);
     let (settings, store) = (
@@ -91,7 +91,7 @@ fn transfers(spool: Spool) -> (Transfers, MemoryStore) {
     )
 }
 
-/// A spool that works, and one that cannot create files.
+/// Returns a spool that works, and one that cannot create files.
 fn spools() -> [Spool; 2] {
     [Spool::default(), Spool::new("/dev/null".into())]
 }

@@ -14,7 +14,7 @@ use crate::{
     sources::{SourceError, SourceStream},
 };
 
-/// Reads small blobs, and verifies them. One result per digest.
+/// Reads small blobs from a source and verifies them. Returns one result per digest.
 pub(super) async fn read_batch(
     source: &Source,
     blobs: Vec<Digest>,
@@ -40,7 +40,7 @@ pub(super) async fn read_batch(
     checked.unwrap_or_else(|error| vec![Err(error); count])
 }
 
-/// Passes on the bytes of a blob, the last buffer only if the hash matches.
+/// Wraps a blob's stream so that the last buffer is delivered only if the hash matches.
 pub(super) fn checked(source: &Source, blob: Digest, buffers: SourceStream) -> SourceStream {
     let verifier = Verifier {
         source: source.clone(),
@@ -65,7 +65,7 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// The next buffer, and the verifier unless that was the last.
+    /// Returns the next buffer, and the verifier unless that buffer was the last.
     async fn next(self) -> Result<(Bytes, Option<Self>), SourceError> {
         let Self {
             source,
@@ -89,13 +89,14 @@ impl Verifier {
             return Ok((buffer, Some(verifier)));
         }
         stage.finish().map_err(|_| mismatch(&source, blob))?;
-        // Lets the call end normally: servers limit the rate of cancelled streams.
+        // Read to the end so that the call finishes normally, because servers limit the rate of
+        // cancelled streams.
         let _ = buffers.next().await;
         Ok((buffer, None))
     }
 }
 
-/// Hashes so many bytes, on a blocking thread unless they are few.
+/// Runs hashing work on `bytes` bytes of input, on a blocking thread unless the input is small.
 async fn hash<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> T + Send + 'static,

@@ -30,7 +30,7 @@ pub enum Hidden {
     WrongChecksum,
 }
 
-/// The circumstances of a lookup.
+/// The client's context that determines whether a ref is visible to it.
 #[derive(Clone, Copy)]
 pub struct Viewpoint {
     /// The cluster time, in Unix seconds.
@@ -42,7 +42,7 @@ pub struct Viewpoint {
 }
 
 impl Viewpoint {
-    /// The viewpoint of an ordinary client of the ref's instance.
+    /// Returns the viewpoint of an ordinary client of the ref's instance.
     pub fn of_client(
         state: &ClusterState,
         access: &Access,
@@ -54,7 +54,8 @@ impl Viewpoint {
             access.keyspace(&key.instance),
             found.value.digest.space.function,
         );
-        // Clients have to name any function but SHA-256. BuildStream never names one.
+        // Clients have to request any digest function other than SHA-256 explicitly, which
+        // BuildStream never does.
         if function != DigestFunction::Sha256
             && key.kind != RefKind::BuildStream1
             && Format::of(key.kind, &key.uri).is_none()
@@ -69,7 +70,7 @@ impl Viewpoint {
         }
     }
 
-    /// Checks that the ref is served if its blobs are present.
+    /// Checks that the ref would be served if its blobs are present.
     pub fn check(self, key: &RefKey, found: &Ref) -> Result<(), Hidden> {
         let target = found.value.digest;
         if target.space.namespace != self.space.namespace {
@@ -94,7 +95,8 @@ impl Viewpoint {
     }
 }
 
-/// The Unix second from which a ref is no longer served. Pins postpone what its pusher has set.
+/// Returns the Unix time at which a ref stops being served, if any. Pins postpone the expiry that
+/// its pusher has set.
 pub(super) fn expiry(found: &Ref) -> Option<u64> {
     let end = found
         .value
@@ -103,7 +105,8 @@ pub(super) fn expiry(found: &Ref) -> Option<u64> {
     (end != u64::MAX).then_some(end)
 }
 
-/// `true` if the bytes of a ref's target match the checksum in its key, or it has none.
+/// Returns `true` if the bytes of a ref's target match the checksum in its key, or if the key has
+/// no checksum.
 pub async fn matches_checksum<E>(
     key: &RefKey,
     found: &Ref,

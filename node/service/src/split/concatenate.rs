@@ -8,10 +8,11 @@ use weir_core::{
     blob::{BlobStore, ByteRange, SMALL_BLOB_BYTES, Upload},
 };
 
-/// Limit of the bytes of one batch of small chunks. One is read while another is written.
+/// Maximum total size of one batch of small chunks. One batch is read while the previous one is
+/// written.
 pub(super) const BATCH_BYTES: u64 = 4 << 20;
 
-/// Limit of the chunks of one batch.
+/// Maximum number of chunks in one batch.
 const BATCH_CHUNKS: usize = 1_024;
 
 /// Writes the bytes of `chunks` in order. It spawns nothing, so dropping it ends the reads.
@@ -26,7 +27,8 @@ pub(super) async fn write(
             for buffer in batch.into_iter().filter(|buffer| !buffer.is_empty()) {
                 upload.write(buffer).await?;
             }
-            // With a warm store nothing above may wait, and a reset of the call would go unseen.
+            // With a warm store, none of the calls above may have to wait, and a cancelled call
+            // would go unnoticed.
             yield_now().await;
         }
         Ok::<_, Error>(())
@@ -49,7 +51,7 @@ async fn read(
             rest = &rest[1..];
         } else {
             let batch = next_batch(rest);
-            // Before the read, or a third batch would be in memory.
+            // Reserve the channel slot before reading, or a third batch would be in memory.
             let slot = sender.reserve().await.map_err(|_| closed())?;
             let buffers = store.get_batch(batch).await.into_iter();
             slot.send(buffers.collect::<Result<_, _>>()?);
@@ -59,7 +61,7 @@ async fn read(
     Ok(())
 }
 
-/// The leading small chunks that fit into one batch.
+/// Returns the leading small chunks that fit into one batch.
 fn next_batch(chunks: &[Digest]) -> &[Digest] {
     let mut bytes = 0;
     let fitting = chunks.iter().take(BATCH_CHUNKS).take_while(|chunk| {

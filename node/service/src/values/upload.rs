@@ -15,15 +15,15 @@ use weir_server::listen::admission::{
 
 use super::{Error, PIECE_BYTES, Values};
 
-/// Largest value inside a record. All owners of a record send it to whoever asks for the newest,
-/// while a piece is read from one.
+/// Maximum size of a value that is stored inside its record. A lookup receives the record from all
+/// its owners, whereas a piece is read from only one.
 const INLINE_BYTES: usize = 64 << 10;
 
-/// Lease of a piece until its value is read. After it, the piece is evicted in the order of its last
-/// use like any other blob.
+/// Initial lease of a piece, until its value is first read. Once it ends, the piece is evicted in
+/// order of last use like any other blob.
 const UNREAD: Lease = Lease::of(5);
 
-/// A value that is being received. Nobody sees it before [`Self::commit`].
+/// A value that is being received. It is not visible to readers before [`Self::commit`].
 pub struct ValueUpload {
     values: Values,
     record: ActionRecord,
@@ -31,7 +31,7 @@ pub struct ValueUpload {
     size: u64,
     pieces: Vec<Digest>,
     call: Option<Arc<Call>>,
-    /// The bytes that are in no piece yet.
+    /// Received bytes that have not been stored in a piece yet.
     rest: Backlog,
 }
 
@@ -53,7 +53,7 @@ impl ValueUpload {
         }
     }
 
-    /// Takes the next bytes. Returns when less than a piece of them waits.
+    /// Writes the next bytes. Returns once less than one piece remains buffered.
     pub async fn write(&mut self, mut data: Bytes) -> Result<(), Error> {
         self.size += data.len() as u64;
         self.values.check_size(self.size)?;
@@ -69,8 +69,8 @@ impl ValueUpload {
         Ok(())
     }
 
-    /// Ends the upload; on OK the value is durable, and the newest. The caller limits `headers`
-    /// to a few KiB.
+    /// Finishes the upload. On success the value is durable, and is the newest for its key. The
+    /// caller must limit `headers` to a few KiB.
     pub async fn commit(mut self, headers: Vec<StoredHeader>) -> Result<(), Error> {
         let (mut content, _memory) = self.take_rest().await?;
         let is_small = self.pieces.is_empty() && content.len() <= INLINE_BYTES;
@@ -109,7 +109,8 @@ impl ValueUpload {
         Ok(stored.into_iter().collect::<Result<(), _>>()?)
     }
 
-    /// Fails if a full cluster has evicted an early piece, so that the value before this one stays.
+    /// Fails if a full cluster has already evicted an early piece of this upload, so that the
+    /// previous value is not replaced.
     async fn check_pieces(&self) -> Result<(), Error> {
         let finder = &self.values.finder;
         let is_purged = |piece: &Digest| {

@@ -43,7 +43,8 @@ impl RefMirror {
         }
         let held = self.consensus.applied_ref(key).ok()??;
         let is_failure = held.is_failure();
-        // A client that pushes a copied failure back must not keep it from being healed.
+        // Use the original writer of a failure, so that a client that pushes the copy back does not
+        // prevent its refresh.
         let (writer, written_at) = if is_failure {
             held.origin()
         } else {

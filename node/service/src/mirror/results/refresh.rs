@@ -28,9 +28,10 @@ struct CopiedResult {
     action: BlobHash,
     action_size: Option<u64>,
     version: Version,
-    /// The digest of the encoded result, which may be too large to wait in a queue.
+    /// Digest of the encoded result. The result itself may be too large to hold in a queue.
     content: Digest,
-    /// The record that replaces it, so far without a result. Any later removal covers it.
+    /// The record that would replace the copy, still without a result. It is created now, so that
+    /// any later removal of results applies to it.
     successor: ActionRecord,
 }
 
