@@ -36,7 +36,7 @@ const OPERATOR: &str = "operator";
 /// The identity of a machine that joins. It has a join token, but no certificate yet.
 const JOINING_NODE: &str = "join-token";
 
-/// Proposes a command in the name of the current request's caller, if there is one.
+/// Proposes a command, attributed to the current request's caller if there is one.
 pub(crate) async fn propose(
     consensus: &dyn Consensus,
     mut command: Command,
@@ -57,7 +57,7 @@ pub(crate) fn author() -> Option<Author> {
     author.ok()
 }
 
-/// A service whose changes are recorded under the names of its callers.
+/// Wrapper around a service that attributes its changes to its callers in the history.
 #[derive(Clone)]
 pub struct Attributed<S>(pub(crate) S);
 
@@ -89,7 +89,8 @@ where
     }
 }
 
-/// Streaming methods do their work while the response is read.
+/// Sets the requester while a response body is polled, because streaming methods do their work at
+/// that time.
 fn scoped(mut body: Body, requester: Arc<Requester>) -> Body {
     if body.size_hint().exact().is_some() || body.is_end_stream() {
         return body;

@@ -27,7 +27,7 @@ use crate::{Admit, service::reject_web_pages, to_status};
 
 const MAX_ARTIFACTS: usize = 1_000;
 
-/// Searches that run at once on one port. Others wait.
+/// Maximum number of concurrent searches on one port. Further searches wait.
 const SEARCHES: usize = 4;
 
 type Pieces = BoxStream<'static, Result<ReadBlobsResponse, Status>>;

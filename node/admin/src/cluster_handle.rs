@@ -1,4 +1,4 @@
-//! The agreed state, as every job of an operator reads and changes it.
+//! A handle through which all admin operations read and change the agreed state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,10 +12,10 @@ use weir_state::{
 
 use crate::{attribution, to_status};
 
-/// Longest wait for a cluster that is being founded.
+/// Time that a request waits for a cluster that is still being initialized.
 const INIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Cheap to clone.
+/// Handle to the cluster's agreed state and to Raft on this node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ClusterHandle {
     pub(crate) id: ClusterId,
@@ -24,11 +24,12 @@ pub(crate) struct ClusterHandle {
 }
 
 impl ClusterHandle {
-    /// The cluster state after a read barrier: as new as this call.
+    /// Returns the cluster state after a read barrier, so that it includes every change committed
+    /// before this call.
     pub(crate) async fn fresh_state(&self) -> Result<Arc<ClusterState>, Status> {
         let consensus = &self.consensus;
         let mut state = consensus.state();
-        // Its first node is added a moment after the cluster is made.
+        // The first member is added a moment after the cluster is created.
         let founded = state.wait_for(|state| state.cluster.is_some() && !state.members.is_empty());
         let founded = tokio::time::timeout(INIT_TIMEOUT, founded).await;
         let is_founded = matches!(founded, Ok(Ok(_)));
@@ -45,7 +46,8 @@ impl ClusterHandle {
         Ok(state)
     }
 
-    /// Proposes a command through Raft in the caller's name; a rejection is FAILED_PRECONDITION.
+    /// Proposes a command through Raft, attributed to the caller. A rejection becomes
+    /// FAILED_PRECONDITION.
     pub(crate) async fn propose(&self, command: Command) -> Result<(), Status> {
         match attribution::propose(&*self.consensus, command).await {
             Ok(Response::Done { .. }) => Ok(()),
@@ -54,7 +56,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Proposes a command with its own description for the history, which the cluster must have.
+    /// Proposes a command with a custom description for the history. The cluster version must
+    /// support the history.
     pub(crate) async fn record(
         &self,
         command: Command,
@@ -69,13 +72,13 @@ impl ClusterHandle {
         self.propose(recorded).await
     }
 
-    /// A ref as this node has applied it.
+    /// Returns a ref from this node's applied state.
     pub(crate) fn applied(&self, key: &RefKey) -> Result<Option<Ref>, Status> {
         let found = self.consensus.applied_ref(key);
         found.map_err(to_status)
     }
 
-    /// The time by which refs expire and pins end.
+    /// Returns the cluster time in Unix seconds, which determines when refs and pins expire.
     pub(crate) fn now(&self) -> u64 {
         cluster_now(&*self.consensus)
     }

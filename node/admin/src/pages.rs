@@ -25,7 +25,8 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
         .route("/healthz", get(|| async { "ok\n" }))
 }
 
-/// Lets those pass who may look at the cluster. A browser asks others for a token.
+/// Middleware that admits only callers who may view the cluster. For other callers, a browser
+/// prompts for a token.
 pub(crate) async fn check_pull(request: Request, next: Next) -> AxumResponse {
     let connection = request.extensions().get::<Connection>();
     match connection.map(|connection| connection.check_operator(Permission::Pull)) {

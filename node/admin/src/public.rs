@@ -33,7 +33,8 @@ pub struct PublicAdmin {
     has_pages: bool,
 }
 
-/// The response to `/status`. Build tools with credentials still find the node's figures in it.
+/// The response to `/status` for operators. It includes the node's statistics, because build tools
+/// with credentials expect them.
 #[derive(Serialize)]
 struct CombinedStatus {
     #[serde(flatten)]
@@ -73,7 +74,7 @@ impl PublicAdmin {
             let method = path.strip_prefix("/weir.cluster.v1.");
             return match method.and_then(|it| it.split_once('/')) {
                 Some(("Admin" | "Backups" | "History", _)) => true,
-                // Clients have these services too, within their own limits.
+                // Ordinary clients can use these services too, within their own limits.
                 Some(("Browse" | "Pins", _)) => may(Permission::Admin),
                 _ => false,
             };
@@ -82,13 +83,14 @@ impl PublicAdmin {
             ("/metrics", _) => true,
             ("/status", _) => may(Permission::Pull),
             (_, Some("dashboard" | "search")) => self.claim_dashboard(head),
-            // A longer path belongs to an instance that is named `ui`.
+            // A path with more segments belongs to an instance that is named `ui`.
             (_, Some(page)) => !self.has_pages && !page.contains('/') && may(Permission::Admin),
             _ => false,
         }
     }
 
-    /// Leaves a viewer who has to log in to the web pages, which show the form.
+    /// Decides whether to claim a request for the dashboard. A viewer who has to log in is left to
+    /// the web pages, which show the login form.
     fn claim_dashboard(&self, head: &mut Parts) -> bool {
         match session::viewer(head) {
             Some(viewer) if viewer.is_operator() => {
@@ -100,7 +102,8 @@ impl PublicAdmin {
     }
 }
 
-/// Rejects other callers before they take any of the memory that is reserved for operators.
+/// Middleware that rejects callers who are not operators, before they take any of the memory that
+/// is reserved for operators.
 async fn admit(Extension(caller): Extension<Connection>, request: Request, next: Next) -> Response {
     let Err(denied) = caller.check_operator(Permission::Pull) else {
         return next.run(request).await;

@@ -1,4 +1,4 @@
-//! Results of the action cache for operators: find, remove, and say why one is missing.
+//! Action results for operators: lists and removes them, and explains why one is missing.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,14 +22,15 @@ use weir_state::{
 
 use crate::{cluster_handle::ClusterHandle, to_status};
 
-/// Results of the action cache.
+/// Admin operations on the results in the action cache.
 pub(crate) struct Results {
     pub(crate) cluster: ClusterHandle,
     pub(crate) finder: ResultFinder,
 }
 
 impl Results {
-    /// The results that fit a filter. Members that do not answer are named among them.
+    /// Streams the results that match a filter. Each member that does not respond is reported in a
+    /// row of its own.
     pub(crate) async fn results(
         self: &Arc<Self>,
         filter: ResultFilter,
@@ -63,7 +64,7 @@ impl Results {
         Ok(pages.try_flatten())
     }
 
-    /// Removes the results that fit a filter and were written by now.
+    /// Removes the results that match a filter and were written before now.
     pub(crate) async fn purge_results(&self, filter: ResultFilter) -> Result<String, Status> {
         let results = filter_of(filter).map_err(to_status)?;
         let purge = match self.cluster.fresh_state().await?.has_deletion_proofs() {
@@ -77,7 +78,7 @@ impl Results {
         Ok("the results are removed: clients run these actions again".into())
     }
 
-    /// Says what clients get that ask for the result of an action, and why.
+    /// Explains whether clients that request the result of an action get a hit or a miss, and why.
     pub(crate) async fn explain_result(
         &self,
         request: ExplainResultRequest,
@@ -88,7 +89,8 @@ impl Results {
         let ExplainResultRequest { instance, action } = request;
         let action = BlobHash::parse(&action);
         let action = action.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        // Nobody says by which function the client has hashed: probably by that of the instance.
+        // The request does not name the client's digest function, so try the instance's default
+        // first.
         let space = access.keyspace(&instance);
         let (mut events, mut found) = self.look_up(&instance, action.within(space)).await;
         for function in DigestFunction::ALL {

@@ -91,7 +91,7 @@ impl<'a> Plan<'a> {
             parts: Vec::new(),
             warnings: Vec::new(),
         };
-        // The access rules precede the upstreams and downloads that they protect.
+        // Apply the access rules before the upstreams and downloads that they protect.
         match request.access {
             Some(AccessPart::AccessRules(text)) => plan.add_access(&text).await?,
             Some(AccessPart::AccessPreview(rules)) if request.dry_run => {
@@ -132,7 +132,7 @@ impl<'a> Plan<'a> {
             [&*state, &self.after].map(|it| Access::parse(&it.access.text).unwrap_or_default());
         self.warnings
             .extend(new.warnings().iter().map(|it| format!("{ACCESS}: {it}")));
-        // `weir client-token create --may` adds a rule that the document does not know of.
+        // `weir client-token create --may` adds a rule that the applied document does not contain.
         let mut demoted: Vec<_> = old.token_names().collect();
         demoted.retain(|name| old.names_token(name) && !new.names_token(name));
         demoted.sort_unstable();
@@ -226,7 +226,7 @@ impl<'a> Plan<'a> {
             Status::new(status.code(), message)
         })?;
         self.rehearse(name, change.command())?;
-        // This step is the first, because the bucket may still reject its writes.
+        // Run this step first, because the bucket may still reject writes.
         self.steps
             .insert(0, (name.into(), Step::Archive(Box::new(change))));
         Ok(())
@@ -270,7 +270,8 @@ impl<'a> Plan<'a> {
 
     async fn commit(&mut self, operator: &Connection) -> Result<(), Status> {
         let (sources, before) = (self.sources, &self.before);
-        // Checks of buckets and upstreams take seconds, and the risks hold only for the checked state.
+        // Checking buckets and upstreams takes seconds, and the reported risks are valid only for
+        // the state that was checked.
         if !has_same_configuration(before, &*sources.cluster.fresh_state().await?) {
             return Err(Status::aborted(
                 "the configuration was changed while the document was being checked, so nothing \

@@ -9,7 +9,7 @@ use crate::cluster_handle::ClusterHandle;
 pub(crate) struct Change {
     /// The command to propose, or `None` if the cluster is configured this way already.
     pub(crate) command: Option<Command>,
-    /// The result that a `set` command reports.
+    /// The message that a `set` command prints on success.
     message: String,
     pub(crate) warnings: Vec<String>,
 }

@@ -23,7 +23,7 @@ use crate::{cluster_handle::ClusterHandle, monitor::Monitor};
 
 const UNCHANGED: &str = "nothing changes: the cluster has these rules already";
 
-/// Changes of settings, access rules and retention rules.
+/// Admin operations that change settings, access rules and retention rules.
 pub(crate) struct Configuration {
     pub(crate) cluster: ClusterHandle,
     pub(crate) monitor: Arc<Monitor>,
@@ -31,13 +31,14 @@ pub(crate) struct Configuration {
 }
 
 impl Configuration {
-    /// Changes the settings given as `name=value`, all in one step; the others stay.
+    /// Atomically changes the settings given as `name=value`. Other settings stay unchanged.
     pub(crate) async fn change_settings(&self, pairs: &[String]) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         settings_change(&state, pairs)?.commit(&self.cluster).await
     }
 
-    /// Replaces the access rules, if they can be read and nobody else has changed them.
+    /// Replaces the access rules, if the new rules are valid and nobody else has changed the
+    /// current ones.
     pub(crate) async fn set_access(&self, rules: Rules) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         access_change(&state, rules)
@@ -46,7 +47,7 @@ impl Configuration {
             .await
     }
 
-    /// Replaces the retention rules, as [`Self::set_access`].
+    /// Replaces the retention rules, under the same conditions as [`Self::set_access`].
     pub(crate) async fn set_retention(&self, rules: Rules) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         retention_change(&state, rules)?.commit(&self.cluster).await
@@ -62,7 +63,8 @@ fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Sta
     }
     let mut said = differences(&state.settings, &settings);
     if settings.lease_seconds < state.settings.lease_seconds {
-        // Stores grant a quarter more than the setting, so that they renew less often.
+        // Stores grant leases a quarter longer than the setting, so that they renew them less
+        // often.
         let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
         said += &format!(
             "; leases already granted keep their length, so a full store may need up to {} \
@@ -85,7 +87,7 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
     rules.text = stored.replaced_by(&rules.text);
     let access = Access::parse(&rules.text).and_then(Access::check_instances);
     let access = access.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    // A node of the version before could not read them, and would allow nothing.
+    // A node of the previous version could not parse these rules, and would deny everything.
     if access.has_limits() && !state.has_retention() {
         return Err(Status::failed_precondition(
             "limits of instances need `weir finalize` after the upgrade",
@@ -114,7 +116,8 @@ async fn access_change(state: &ClusterState, mut rules: Rules) -> Result<Change,
         Command::SetAccess { text, replaces },
         "the access rules are changed, on all nodes that respond",
     );
-    // The request of a restore cannot be told from that of an earlier release's `weir access set`.
+    // Only warn, because a restore's request is indistinguishable from an earlier release's `weir
+    // access set`.
     if !revived.is_empty() {
         change.warnings.push(format!(
             "these tokens work again, although they were revoked or replaced: {}",
@@ -143,8 +146,9 @@ fn retention_change(state: &ClusterState, rules: Rules) -> Result<Change, Status
     ))
 }
 
-/// Returns `true` if the cluster has these rules already, apart from blank lines and line endings.
-/// Rejects other rules that were made from an earlier revision. `command` prints the current rules.
+/// Returns `true` if the cluster already has these rules, ignoring blank lines and line endings.
+/// Rejects different rules that are based on an earlier revision. `command` is the subcommand that
+/// prints the current rules.
 fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, Status> {
     let [new_lines, lines] = [&new.text, &current.text].map(|text| {
         text.trim()
@@ -167,7 +171,7 @@ fn is_applied(new: &Rules, current: &Document, command: &str) -> Result<bool, St
     )))
 }
 
-/// The settings after `name=value` changes, validated.
+/// Returns the validated settings after applying the `name=value` changes.
 pub(crate) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings, Status> {
     let mut settings = state.settings.clone();
     if pairs.is_empty() {
@@ -182,7 +186,7 @@ pub(crate) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings
         settings
             .set(name.trim(), value.trim())
             .map_err(|error| match error {
-                // A URL in the value may have a password.
+                // Do not quote the value, because a URL in it may contain a password.
                 SettingError::AllowList(_) => Status::invalid_argument(format!("{name}: {error}")),
                 _ => Status::invalid_argument(format!("{pair}: {error}")),
             })?;
@@ -191,7 +195,7 @@ pub(crate) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings
     Ok(settings)
 }
 
-/// The changes as text, e.g. `lease: 3h -> 1h`.
+/// Describes the changes between two settings, such as `lease: 3h -> 1h`.
 pub(crate) fn differences(old: &Settings, new: &Settings) -> String {
     let changes: Vec<_> = old
         .list()

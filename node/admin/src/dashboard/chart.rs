@@ -9,13 +9,13 @@ use weir_core::{
 use super::figure;
 use crate::monitor::history::{History, Period};
 
-/// One figure of the traffic.
+/// Definition of the chart for one traffic statistic.
 struct Chart {
     title: &'static str,
-    /// None where it has no meaning.
+    /// Function that extracts the statistic. It returns `None` where the statistic is undefined.
     value: fn(&Traffic) -> Option<f64>,
     text: fn(f64) -> String,
-    /// Value of a whole bar, unless one is higher.
+    /// Value of a full-height bar, unless the data has a higher value.
     scale: f64,
     is_bad: bool,
 }
@@ -63,7 +63,7 @@ const CHARTS: [Chart; 6] = [
     },
 ];
 
-/// All charts of a period, and links to the others.
+/// Renders all charts of a period, and links to the other periods.
 pub(super) fn charts(history: &History, shown: Period, now: u64) -> Markup {
     let (series, total) = (history.series(shown, now), history.total(shown, now));
     html! {
@@ -114,7 +114,7 @@ impl Chart {
     }
 }
 
-/// `14:05` in the chart of an hour, `12-28` in that of a week.
+/// Formats an axis label: `14:05` in the chart of an hour, and `12-28` in the chart of a week.
 fn tick_text(at: u64, period: Period) -> String {
     let part = match period {
         Period::Hour => 11..16,

@@ -1,4 +1,5 @@
-//! The dashboard's search page: where something is, who wrote it, why it is gone.
+//! The dashboard's search page, which shows where something is stored, who wrote it, or why it was
+//! removed.
 
 use maud::{Markup, html};
 use weir_api::ui::link::Link;
@@ -13,7 +14,8 @@ use weir_state::refs::{artifact_name::ArtifactName, rows::pins_of_row};
 
 use crate::dashboard::search::{Findings, Search};
 
-/// `pages` is the relative path from this page to the directory `/ui/`.
+/// Renders the search form and its results. `pages` is the relative path from this page to the
+/// directory `/ui/`.
 pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -> Markup {
     html! {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }

@@ -25,7 +25,7 @@ use weir_server::listen::{Port, caller::Connection};
 
 use crate::{Admin, dashboard::search::Search, monitor::history::Period, pages::check_pull};
 
-/// Seconds after which the overview loads again.
+/// Interval at which the browser reloads the overview.
 const REFRESH_SECONDS: u32 = 30;
 
 #[derive(Default, serde::Deserialize)]
@@ -86,7 +86,7 @@ async fn search_page(
     respond(&operator, &head, Page::new("search", content))
 }
 
-/// The name of the requested page, if it is below `/ui/`.
+/// Returns the name of the requested page, if it is below `/ui/`.
 fn page_name(head: &Parts) -> Option<&str> {
     head.uri.path().strip_prefix("/ui/")
 }

@@ -37,7 +37,7 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
     }
 }
 
-/// Repair and drains of the whole cluster.
+/// Renders the progress of repair and drains across the cluster.
 fn transfer(status: &ClusterStatus) -> Markup {
     html! {
         @if status.bytes_left > 0 {
@@ -107,7 +107,7 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
     }
 }
 
-/// When the certificate that a node shows to clients expires.
+/// Renders the expiry of the certificate that a node presents to clients.
 fn certificate(node: &NodeStatus, now: u64) -> Markup {
     let renewal_fails = node.acme_trouble.as_ref().is_some_and(|it| !it.is_empty());
     html! {
@@ -203,7 +203,7 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
     }
 }
 
-/// The archive and the upstreams, if there are any.
+/// Renders the archive and the upstreams, if there are any.
 fn outside(status: &ClusterStatus) -> Markup {
     html! {
         @if let Some(archive) = &status.archive {

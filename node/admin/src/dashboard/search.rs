@@ -1,4 +1,4 @@
-//! Search for operators: the refs, the blob and the action result that a text names.
+//! Search for operators: finds the refs, the blob and the action result that match a text.
 //!
 //! Refs are read from this node's applied state, so that a search works without a majority.
 
@@ -22,48 +22,49 @@ use crate::{
     to_status,
 };
 
-/// Most refs of an answer, and the longest time for which they are looked for.
+/// Maximum number of refs on one page of search results.
 const MAX_REFS: usize = 50;
 
-/// The newest releases of each ref that are shown.
+/// Number of the newest releases that are shown for each ref.
 const SHOWN_RELEASES: usize = 100;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A question.
+/// The query parameters of a search.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Search {
-    /// Part of a ref's name or of a pin's name or note, an identity, or the hash of a blob or an
-    /// action.
+    /// The search text: part of a ref's name or of a pin's name or note, an identity, or the hash
+    /// of a blob or an action.
     #[serde(rename = "q")]
     pub(crate) text: String,
-    /// Instance of that blob or action.
+    /// Instance in which to look up the hash of a blob or an action.
     pub(crate) instance: String,
-    /// Only pinned refs.
+    /// `true` to find only pinned refs.
     pub(crate) pinned: bool,
-    /// Matching refs that earlier pages have shown.
+    /// Number of matching refs to skip, because earlier pages have shown them.
     pub(crate) skip: usize,
 }
 
-/// The answer to a [`Search`].
+/// The results of a [`Search`].
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) refs: Vec<RefRow>,
-    /// Where the next page starts, if there is one.
+    /// Value of `skip` for the next page, if there is one.
     pub(crate) next: Option<usize>,
-    /// `true` if more refs may fit than the pages show.
+    /// `true` if more refs may match than the pages show.
     pub(crate) is_partial: bool,
     pub(crate) removed: Vec<RemovedRef>,
-    /// The blob, with the name of each node that holds it or should.
+    /// The blob that was found, with the name and copy status of each node that holds it or should.
     pub(crate) blob: Option<(Digest, Vec<(String, CopyStatus)>)>,
-    /// Its chunks, if it is stored as chunks. The copies above are then those of its chunk list.
+    /// Status of the blob's chunks, if it is stored as chunks. The copies in `blob` are then those
+    /// of its chunk list.
     pub(crate) chunks: Option<ChunkStatus>,
     pub(crate) action: Option<ExplainResultResponse>,
-    /// Errors of the parts that could not be searched.
+    /// Errors from the parts of the search that failed.
     pub(crate) failures: Vec<Status>,
 }
 
-/// The dashboard's search.
+/// Runs the dashboard's searches.
 pub(crate) struct Searcher {
     pub(crate) cluster: ClusterHandle,
     pub(crate) finder: ResultFinder,
@@ -73,7 +74,7 @@ pub(crate) struct Searcher {
 }
 
 impl Search {
-    /// The hash in a text of the form `HASH` or `HASH/SIZE`.
+    /// Returns the hash if the search text has the form `HASH` or `HASH/SIZE`.
     pub(crate) fn hash(&self) -> Option<BlobHash> {
         BlobHash::parse(self.text.trim().split('/').next()?).ok()
     }
@@ -92,7 +93,8 @@ impl Search {
 }
 
 impl Searcher {
-    /// Finds what this operator may see. Counts as no use of a ref or a blob.
+    /// Runs a search, limited to what this operator may see. It does not count as a use of any ref
+    /// or blob.
     pub(crate) async fn search(&self, search: &Search, operator: &Connection) -> Findings {
         let mut found = Findings::default();
         let mut outcomes = vec![self.find_refs(search, operator, &mut found).await];

@@ -25,11 +25,11 @@ use weir_state::{
 use super::{HistoryService, ref_name, require_history};
 use crate::to_status;
 
-/// A page ends after it has reached this size, or after this many entries were examined.
+/// Limits of one page: it ends once it has reached this size, or this many entries were examined.
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_ENTRIES: usize = 4_000;
 
-/// After this time without a quorum, the node responds with the entries that it has.
+/// Time to wait for a quorum, after which the node responds with its local entries.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Filter {

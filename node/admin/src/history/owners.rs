@@ -1,4 +1,4 @@
-//! Selects the owners of pins as access rules select callers.
+//! Matches the owners of pins with the same identity patterns that access rules use.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,9 @@ use weir_state::{
     identity::{IdentityPattern, displayed},
 };
 
-/// A pattern for owners. A pin stores only the displayed name of its owner, since the pin has to
-/// outlast a renewed certificate. The owner's aliases come from the history of its pins.
+/// An identity pattern for the owners of pins. A pin stores only the display name of its owner, so
+/// that it outlasts the renewal of a certificate. The owner's aliases are therefore taken from the
+/// history of its pins.
 #[derive(Clone)]
 pub(crate) struct OwnerPattern {
     pattern: IdentityPattern,
@@ -23,7 +24,7 @@ pub(crate) struct OwnerPattern {
 impl OwnerPattern {
     pub(crate) async fn resolve(consensus: &dyn Consensus, text: &str) -> Result<Self, Error> {
         let (pattern, mut by_alias) = (IdentityPattern::new(text), BTreeSet::new());
-        // Only a pattern with a kind matches aliases.
+        // Only a pattern of the form `KIND:NAME` can match aliases.
         if text.contains(':') {
             consensus.opened().await?;
             consensus.barrier().await?;

@@ -1,9 +1,9 @@
-//! Founding of a cluster by machines that start by themselves.
+//! Bootstraps a cluster from machines that start unattended.
 //!
-//! All of them know the same list of peer addresses and the same secret. The first in the
-//! list founds the cluster, but only when all the others have asked it to join: a node with
-//! data never does. So a first node that has lost its volume founds no second cluster beside
-//! the one that there is; it joins that as the others do.
+//! All machines have the same list of peer addresses and the same secret. The first in the list
+//! creates the cluster, but only after all the others have requested to join, which a node with
+//! data never does. So a first node that has lost its volume does not create a second cluster next
+//! to the existing one; it joins that cluster like the others.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,33 +30,33 @@ use super::{
     verify,
 };
 
-/// The peer port of a machine that has no cluster yet.
+/// The server on the peer port of a machine that has no cluster yet.
 pub struct Bootstrap {
     server: RunningServer,
     missing: watch::Receiver<BTreeSet<String>>,
 }
 
-/// Answers to machines that ask to join.
+/// Service that responds to join requests before the cluster exists.
 struct BootstrapService {
     node: NodeId,
-    /// `false` on a machine that joins and founds nothing.
+    /// `true` on the first machine in the list, which creates the cluster.
     is_first: bool,
     key: JoinKey,
     tls: Arc<NodeTls>,
-    /// Peer addresses of those that have not come yet.
+    /// Peer addresses of the machines that have not requested to join yet.
     missing: watch::Sender<BTreeSet<String>>,
 }
 
 impl Bootstrap {
-    /// Serves on the peer port, as the machine that will be `node`. A first node names the peer
-    /// addresses of the others.
+    /// Starts serving on the peer port, as the machine that will become `node`. On the first node,
+    /// `others` are the peer addresses of the other machines.
     pub fn start(
         port: Listener,
         node: NodeId,
         secret: &JoinSecret,
         others: impl IntoIterator<Item = String>,
     ) -> anyhow::Result<Self> {
-        // For these connections alone: the cluster gets a CA of its own.
+        // This CA is only for the bootstrap connections. The cluster gets its own CA.
         let ca = ClusterCa::create()?;
         let ids = (ClusterId::mint(&mut rng()), node);
         let (_, nobody) = watch::channel(Default::default());
@@ -79,19 +79,19 @@ impl Bootstrap {
         })
     }
 
-    /// Peer addresses of those that have not come yet.
+    /// Returns the peer addresses of the machines that have not requested to join yet.
     pub fn missing(&self) -> Vec<String> {
         self.missing.borrow().iter().cloned().collect()
     }
 
-    /// Waits until all have come.
+    /// Waits until all other machines have requested to join.
     pub async fn complete(&self) -> anyhow::Result<()> {
         let mut missing = self.missing.clone();
         let complete = missing.wait_for(BTreeSet::is_empty).await;
         complete.map(drop).context("the peer port is closed")
     }
 
-    /// Frees the port.
+    /// Stops the server and releases the port.
     pub async fn stop(self) {
         self.server.stop().await;
     }

@@ -26,30 +26,31 @@ use weir_state::ClusterVersion;
 
 use super::{JoinSecret, Prover, mac, token_name};
 
-/// The server name for a node whose cluster is not known yet.
+/// TLS server name to use for a node whose cluster is not known yet.
 pub(super) const ANY_NODE: &str = "node.weir";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than a node waits for a leader, and tries to reach the new node.
+/// Timeout for the response to a join request. It exceeds the time that a node may wait for a
+/// leader and try to reach the new node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cluster's answer to a node that has joined.
+/// The cluster's response to a successful join.
 pub struct Joined {
     pub cluster: ClusterId,
     pub ca: ClusterCa,
 }
 
-/// A node that did not take the new one in.
+/// Error of a request to join through one node.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// It cannot be reached, or has no leader yet: another one may help, or the same later.
+    /// The node is unreachable or has no leader yet. Another node, or a later retry, may succeed.
     #[error("{0:#}")]
     Unavailable(anyhow::Error),
     #[error("{0}")]
     Refused(String),
 }
 
-/// Asks a node, at its peer address, to take this machine in.
+/// Requests to join the cluster through the node at this peer address.
 pub async fn join(
     address: &str,
     secret: &JoinSecret,
@@ -85,14 +86,15 @@ fn refusal(status: Status) -> JoinError {
     }
 }
 
-/// Connects to a node; returns its certificate, too, which nobody has verified.
+/// Connects to a node, and returns the channel and the node's unverified certificate.
 pub(super) async fn connect(address: &str) -> anyhow::Result<(Channel, CertificateDer<'static>)> {
-    // Outside the deadline: the resolver has its own, and one silent name server takes as long.
+    // Resolve outside the connection timeout: the resolver has its own, and one unresponsive name
+    // server would use it up.
     let found = dial::resolve(address).await?;
     connect_as(&found, ANY_NODE).await
 }
 
-/// Like [`connect`], to one of these addresses and with a server name.
+/// Connects like [`connect`], but to one of these addresses and with the given server name.
 pub(super) async fn connect_as(
     addresses: &[SocketAddr],
     name: &str,
@@ -132,7 +134,8 @@ pub(super) async fn shake_hands(
     Ok(connector.connect(name, stream).await?)
 }
 
-/// Accepts any certificate whose key the other end has. Who that is, the proofs say.
+/// Certificate verifier that accepts any certificate whose private key the peer holds. The join
+/// proofs establish the peer's identity.
 struct AnyCertificate(Arc<CryptoProvider>);
 
 impl fmt::Debug for AnyCertificate {

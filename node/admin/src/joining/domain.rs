@@ -1,7 +1,7 @@
 //! Finds out whether a cluster already responds under the domain of a node that would create one.
 //!
-//! The request has no credentials, and the certificate is not verified: a cluster counts even if its
-//! certificate has expired, or comes from a CA that this machine does not trust.
+//! The request has no credentials, and the certificate is not verified: a cluster is detected even
+//! if its certificate has expired, or comes from a CA that this machine does not trust.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,13 +13,13 @@ use weir_reapi::client::Client;
 
 use super::client::connect_as;
 
-/// Every name with an ACME certificate leads to a client port here.
+/// Port on which every domain with an ACME certificate serves clients.
 const PORT: u16 = 443;
 
 /// An address that has not responded within this time counts as free.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node responds under a domain.
+/// Error for a domain under which a Weir node already responds.
 #[derive(Debug, thiserror::Error)]
 #[error("a cluster already responds under {domain}, at {address}")]
 pub struct DomainInUse {
@@ -27,7 +27,8 @@ pub struct DomainInUse {
     address: SocketAddr,
 }
 
-/// Checks every address of these domains. A name that does not resolve is free.
+/// Checks that no Weir node responds at any address of these domains. A name that does not resolve
+/// counts as free.
 pub async fn check_domains_are_free(domains: &[String]) -> Result<(), DomainInUse> {
     let checks = domains.iter().map(async |domain| {
         let addresses = dial::resolve((&**domain, PORT)).await.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Limit of the calls to join, which anybody may begin.
+//! Limits the number and duration of join calls, which unauthenticated callers can start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,12 +10,12 @@ use axum::{
 use tokio::{sync::Semaphore, time::timeout};
 use tonic::Status;
 
-/// Calls at once. Each holds up to 4 MiB before its proof is read.
+/// Maximum number of concurrent join calls. Each can hold up to 4 MiB before its proof is checked.
 const MAX_CONCURRENT_JOINS: usize = 32;
-/// Deadline of a call: as long as a new node waits for its answer.
+/// Timeout of a join call, the same as the time that a new node waits for the response.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The calls under way on one port. Clones share them.
+/// Permits for the join calls in progress on one port. Clones share them.
 #[derive(Clone)]
 pub struct Joins(Arc<Semaphore>);
 
@@ -25,7 +25,8 @@ impl Default for Joins {
     }
 }
 
-/// Middleware for a call to join: UNAVAILABLE if it is one too many, or takes too long.
+/// Middleware for join calls. Responds with UNAVAILABLE if there are too many concurrent calls, or
+/// if the call takes too long.
 pub async fn limit(State(joins): State<Joins>, request: Request, next: Next) -> Response {
     let Ok(_place) = joins.0.try_acquire() else {
         return Status::unavailable("too many concurrent join requests; try again").into_http();

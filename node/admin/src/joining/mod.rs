@@ -1,4 +1,4 @@
-//! Joining: how a machine becomes a node of a cluster that exists.
+//! Joining: how a machine becomes a node of an existing cluster.
 //!
 //! ```text
 //!  new node                                          any node, peer port
@@ -8,10 +8,10 @@
 //!  checks the proof  ◄─────────────────────────────  proof, the cluster's CA
 //! ```
 //!
-//! Neither side can know the certificate of the other yet. A proof is an HMAC, by a key that
-//! is made from the secret of the token, over the certificate of the connection: whoever is
-//! in between has another certificate, and can pass no proof on. (RFC 5929 calls that
-//! channel binding with `tls-server-end-point`.)
+//! Neither side can verify the other's certificate yet. A proof is an HMAC over the certificate of
+//! the connection, with a key derived from the token's secret. A man in the middle has a different
+//! certificate, and so cannot relay a proof. (RFC 5929 calls this channel binding with
+//! `tls-server-end-point`.)
 
 mod bootstrap;
 pub mod client;
@@ -36,14 +36,14 @@ pub use service::JoiningService;
 
 use weir_auth::tls::NodeTls;
 
-/// Shortest secret. A shorter one could be guessed from a proof.
+/// Minimum length of a secret. A shorter one could be brute-forced from a proof.
 const SECRET_CHARACTERS: usize = 32;
 
 /// The secret of a join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinSecret(String);
 
-/// The two ends of a connection. Neither can use the proof of the other.
+/// The side of a connection that makes a proof. Neither side can reuse the other's proof.
 #[derive(Clone, Copy)]
 enum Prover {
     Node,
@@ -51,13 +51,13 @@ enum Prover {
 }
 
 impl JoinSecret {
-    /// Creates a secret that nobody can guess. It has letters and digits alone: what begins
-    /// with a dash would be an option of `weir join`.
+    /// Generates a random secret. It has only letters and digits, because `weir join` would parse a
+    /// leading dash as an option.
     pub(crate) fn mint() -> Self {
         Self(Alphanumeric.sample_string(&mut rand::rng(), SECRET_CHARACTERS))
     }
 
-    /// Reads a secret; an error says what is expected.
+    /// Parses a secret. The error describes the expected format.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic()) && !text.contains('@');
@@ -75,7 +75,8 @@ impl JoinSecret {
         JoinKey(hash.chain_update(&self.0).finalize().into())
     }
 
-    /// The token with this secret, for so many nodes and so long from the Unix second `now`.
+    /// Creates the join token for this secret. It admits `uses` nodes, and expires `valid` after
+    /// the Unix time `now`.
     pub fn token(&self, uses: u32, now: u64, valid: Duration) -> JoinToken {
         JoinToken {
             key: self.key(),
@@ -86,7 +87,7 @@ impl JoinSecret {
     }
 }
 
-/// A secret with the peer addresses of nodes that know its token: `SECRET@HOST:PORT,…`.
+/// A join secret and the peer addresses of nodes that accept it, written as `SECRET@HOST:PORT,…`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {
     pub secret: JoinSecret,
@@ -112,14 +113,15 @@ impl fmt::Display for Invitation {
     }
 }
 
-/// Name of a token, which does not give its key away.
+/// Returns the name of a token, which is a hash that does not reveal its key.
 pub fn token_name(key: &JoinKey) -> u64 {
     let hash = Sha256::new_with_prefix(b"weir join name\0").chain_update(key.0);
     let [a, b, c, d, e, f, g, h, ..] = <[u8; 32]>::from(hash.finalize());
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// HMAC over the certificate (DER) of the node that is asked.
+/// Computes a proof: the HMAC over the certificate (DER) of the node that receives the join
+/// request.
 fn mac(key: &JoinKey, prover: Prover, certificate: &[u8]) -> Hmac<Sha256> {
     let label: &[u8] = match prover {
         Prover::Node => b"weir join node\0",
@@ -150,7 +152,7 @@ mod token_tests {
         for wrong in ["", "cache-1:8981", "short@cache-1:8981"] {
             assert!(Invitation::parse(wrong).is_err(), "{wrong}");
         }
-        // The name is all that a new node says before it has proven itself.
+        // The name is all that a new node reveals before it is authenticated.
         let key = invitation.secret.key();
         assert!(!key.0.starts_with(&token_name(&key).to_le_bytes()));
     }

@@ -1,8 +1,8 @@
-//! Reachability check of a node that asks to join.
+//! Checks that a node that requests to join is reachable.
 //!
-//! Without it, a node that no other can connect to would become a member and be down
-//! for everybody from then on. `weir join` serves the node's peer port while it waits for its
-//! response, and says there which node it is; earlier versions only listen.
+//! Without this check, a node that no other can connect to would become a member and then appear
+//! permanently down. `weir join` serves the node's peer port while it waits for its response, and
+//! identifies the node there; earlier versions only listen on the port.
 
 use std::time::Duration;
 
@@ -13,15 +13,16 @@ use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
 
 use super::client;
 
-/// Connection attempts: one lost packet must not reject a node.
+/// Number of connection attempts. One lost packet must not cause a node to be rejected.
 const TRIES: u32 = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// Deadline of one attempt to ask the new node who it is, with the name lookup.
+/// Timeout of one attempt to query the new node's id, including the DNS lookup.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Deadline of the name lookup, apart from that of the connection. The new node waits 30 s.
+/// Timeout of the DNS lookup, separate from that of the connection. The new node waits 30 s in
+/// total.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the peer address that a new node advertises.
@@ -95,7 +96,7 @@ mod tests {
         async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            // Nobody accepts: that the port is open is enough.
+            // The listener never accepts a connection. An open port is enough.
             check(&address).await.unwrap();
             drop(listener);
             for wrong in [&*address, "rack1-box3", ""] {

@@ -1,4 +1,4 @@
-//! The joining service: takes machines into the cluster that prove to have a join token.
+//! The joining service: adds machines to the cluster that prove that they have a join token.
 
 use std::sync::Arc;
 
@@ -60,8 +60,8 @@ impl Joining for JoiningService {
         Ok(Response::new(JoinResponse {
             proof: proof.into_bytes().to_vec().into(),
             cluster_id: cluster.to_string(),
-            // Read after the node has become a member: a rotation now waits for it, so this is at
-            // most one phase behind.
+            // Read the CA after the node has become a member. A CA rotation now waits for the node,
+            // so this copy is at most one phase behind.
             ca: self.tls.ca().pem(),
         }))
     }

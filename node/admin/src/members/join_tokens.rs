@@ -10,11 +10,11 @@ use crate::{
     members::Members,
 };
 
-/// Limits of a token, so that a lost one is not a door for ever.
+/// Maximum uses and lifetime of a join token, so that a leaked token does not grant access forever.
 const MAX_USES: u32 = 1_000;
 const MAX_SECONDS: u64 = 30 * 86_400;
 
-/// Peer addresses in a token: any of them will do.
+/// Number of peer addresses that are printed with a token. A new node can use any of them.
 const ADDRESSES: usize = 3;
 
 impl Members {
@@ -54,7 +54,7 @@ impl Members {
         Ok("all join tokens are revoked; nodes that have joined stay, see `weir node list`".into())
     }
 
-    /// Finds a join token by its name; none if there is none.
+    /// Looks up a join token by its name.
     pub(crate) async fn join_token(&self, name: u64) -> Result<Option<JoinToken>, Status> {
         let known = {
             let state = self.cluster.consensus.state();

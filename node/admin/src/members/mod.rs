@@ -1,8 +1,8 @@
 //! Membership changes by operators: join, drain, remove, relabel.
 //!
-//! The rules that all nodes agree on are in [`weir_state`]. The checks here
-//! need more than agreed state: does a member answer, and are the blobs that it
-//! holds also held elsewhere?
+//! The rules that all nodes agree on are in [`weir_state`]. The checks here need more than the
+//! agreed state: whether a member responds, and whether the blobs that it holds are also stored
+//! elsewhere.
 
 pub(crate) mod join_tokens;
 pub(crate) mod plan;
@@ -29,15 +29,15 @@ use crate::{
     },
 };
 
-/// Attempts to reach a member before it counts as dead: a restart, or one lost
-/// message, must not cost a node its membership.
+/// Number of attempts to reach a member before it counts as dead. A restart or one lost message
+/// must not cost a node its membership.
 const REPORT_ATTEMPTS: u32 = 3;
 const REPORT_PAUSE: Duration = Duration::from_millis(500);
 
-/// Limit of member names in one message.
+/// Maximum number of member names in one message.
 const NAMES_LISTED: usize = 20;
 
-/// Changes of membership, of the cluster version and of the cluster CA.
+/// Admin operations that change the membership, the cluster version and the cluster CA.
 pub(crate) struct Members {
     pub(crate) cluster: ClusterHandle,
     pub(crate) ca: Arc<NodeCa>,
@@ -46,8 +46,9 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Spends a join token for a node, and adds it to the node table. Under the name of a
-    /// dead member it replaces that. A node that has lost the answer may ask again.
+    /// Spends a join token for a node, and adds the node to the node table. A node with the name of
+    /// a dead member replaces that member. A node that did not receive the response may repeat the
+    /// request.
     pub(crate) async fn join(&self, request: JoinRequest) -> Result<ClusterId, Status> {
         let state = self.cluster.fresh_state().await?;
         let [oldest, newest] = [request.oldest_version, request.newest_version].map(ClusterVersion);
@@ -95,7 +96,8 @@ impl Members {
                 Command::Replace { old, id, member }
             }
         };
-        // After the checks above, so that their rejections cost no token. One by the command does.
+        // Spend the token after the checks above, so that their rejections do not use it up. A
+        // rejection of the command does.
         self.cluster.propose(spend).await?;
         self.cluster.propose(command).await?;
         Ok(self.cluster.id)
@@ -141,7 +143,7 @@ impl Members {
         Ok(message)
     }
 
-    /// Removes a member for ever.
+    /// Removes a member permanently.
     pub(crate) async fn remove(&self, request: &RemoveRequest) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let id = find(&state, &request.node)?;
@@ -190,7 +192,7 @@ impl Members {
         ))
     }
 
-    /// Changes zone, host or weight of a member; those that are not given stay.
+    /// Changes the zone, host or weight of a member. Labels that are not given stay unchanged.
     pub(crate) async fn relabel(&self, request: RelabelRequest) -> Result<String, Status> {
         let state = self.cluster.fresh_state().await?;
         let id = find(&state, &request.node)?;
@@ -222,7 +224,7 @@ impl Members {
         ))
     }
 
-    /// A member's report, with retries; the last error as text if there is none.
+    /// Fetches a member's report, with retries. On failure, returns the text of the last error.
     async fn answer(&self, id: NodeId) -> Result<Report, String> {
         let mut answer = fetch_report(&self.poller, id).await;
         for _ in 1..REPORT_ATTEMPTS {
@@ -235,7 +237,7 @@ impl Members {
         answer
     }
 
-    /// Number of slots whose last copies may be on a member that does not answer.
+    /// Returns the number of slots whose last copies may be on this unresponsive member.
     pub(crate) async fn last_copy_slots(&self, state: &Arc<ClusterState>, id: NodeId) -> u64 {
         let reports = MemberReports::collect(&self.poller).await;
         let view = View::from_state(self.cluster.me, state, Some(&reports.view));
@@ -243,7 +245,7 @@ impl Members {
     }
 }
 
-/// Owners in any active placement that are no longer members, do not answer, or whose
+/// Returns the owners in any active placement that are no longer members, do not respond, or whose
 /// volume is out of use.
 fn gone(reports: &MemberReports, view: &View) -> BTreeSet<NodeId> {
     let placed = view.placements().iter().flat_map(|p| p.nodes());
@@ -276,7 +278,7 @@ pub(crate) fn find(state: &ClusterState, named: &str) -> Result<NodeId, Status> 
     }
 }
 
-/// A member's row with its labels changed. Rejects those with which the node would not start.
+/// Returns a member with its labels changed. Rejects labels with which the node would not start.
 pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Member, Status> {
     let RelabelRequest {
         zone, host, weight, ..
@@ -302,12 +304,12 @@ pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
     })
 }
 
-/// Rejects a weight that `weir.toml` may not have.
+/// Rejects a weight that would be invalid in `weir.toml`.
 pub(crate) fn check_weight(weight: u32) -> Result<(), Status> {
     labels::check_weight(weight).map_err(|why| Status::invalid_argument(format!("weight {why}")))
 }
 
-/// Number of active members apart from this one.
+/// Returns the number of active members other than this one.
 fn owners(state: &ClusterState, without: NodeId) -> usize {
     let active = state
         .members
@@ -366,7 +368,7 @@ fn check_drained(state: &ClusterState, id: NodeId, report: &Report) -> Result<()
         ));
     }
     if !repair.settled && holds.is_empty() {
-        // It may hold blobs that it has not compared with the others yet.
+        // The node may hold blobs that it has not compared with the other nodes yet.
         let trouble = match &*repair.trouble {
             "" => "it has not compared all it holds with the others yet",
             trouble => trouble,

@@ -28,7 +28,7 @@ impl Members {
         let bytes = reports.answers().map(|(id, report)| (id, report.bytes));
         let bytes = bytes.collect();
         let (looked_at, looking_at) = (change.clone(), state.clone());
-        // Two slot tables: tens of milliseconds in a large cluster.
+        // This builds two slot tables, which takes tens of milliseconds in a large cluster.
         let looking = move || preview(&looking_at, &looked_at, &bytes);
         let seen = spawn_blocking(looking)
             .await
@@ -50,7 +50,7 @@ impl Members {
     }
 }
 
-/// Reads the change from a request, with its description.
+/// Parses the change in a request, and returns it with a description.
 fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String), Status> {
     let PlanRequest {
         add_zone,
@@ -109,7 +109,8 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     Ok((Change::Nothing, "data that is moving now".into()))
 }
 
-/// Warnings: nodes that would be too small, in the end or on the way, and nodes that do not answer.
+/// Returns warnings about nodes that would be too small, during or after the change, and about
+/// nodes that do not respond.
 fn notes(seen: &Preview, reports: &MemberReports, version: ClusterVersion) -> Vec<String> {
     let (mut notes, compression) = (Vec::new(), reports.compression());
     for node in &seen.nodes {

@@ -1,4 +1,4 @@
-//! End of an upgrade: the cluster gets the newest version that all its nodes support.
+//! Finalizes an upgrade: raises the cluster version to the newest that all nodes support.
 
 use tonic::Status;
 use weir_state::{ClusterVersion, Command};
@@ -6,8 +6,8 @@ use weir_state::{ClusterVersion, Command};
 use crate::{members::Members, monitor::member_reports::MemberReports};
 
 impl Members {
-    /// Raises the cluster version. Rejected while a node is down: it may run an older weir, and
-    /// could not come back.
+    /// Raises the cluster version. This is rejected while a node is down, because it may run an
+    /// older release and would then be unable to return.
     pub(crate) async fn finalize(&self) -> Result<String, Status> {
         self.cluster.fresh_state().await?;
         let reports = MemberReports::collect(&self.poller).await;
@@ -35,7 +35,8 @@ impl Members {
     }
 }
 
-/// Says why the cluster version stays: an error if some nodes have to be upgraded first.
+/// Explains why the cluster version stays unchanged. Returns an error if some nodes have to be
+/// upgraded first.
 fn unchanged(reports: &MemberReports, version: ClusterVersion) -> Result<String, Status> {
     let (older, newer): (Vec<_>, Vec<_>) = reports
         .answers()

@@ -1,4 +1,4 @@
-//! The logs of builds between nodes: the service on the peer port, and the call to every member.
+//! Exchanges build logs between nodes: the service on the peer port, and the calls to every member.
 
 use std::{
     sync::{Arc, Weak},
@@ -21,7 +21,7 @@ use weir_server::build_log::BuildLog;
 
 use crate::monitor::Monitor;
 
-/// Deadline of a call to one member, including the handshake.
+/// Timeout of a call to one member, including the handshake.
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 20 << 20;
@@ -29,8 +29,8 @@ const MAX_RESPONSE_BYTES: usize = 20 << 20;
 /// The pause after an announcement, which bounds the calls that clients can cause.
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Tells the other members of each build that starts on this node. One that misses it adds the
-/// build's calls to the previous build.
+/// Announces each build that starts on this node to the other members. A member that misses an
+/// announcement adds that build's calls to the previous build.
 pub(crate) async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, task: Task) {
     loop {
         let starts = log.next_starts().await;

@@ -1,9 +1,9 @@
-//! Nodes that evict blobs which a node with more room keeps.
+//! Detects nodes that evict blobs which a node with more capacity retains.
 //!
-//! All full stores lack some blobs that others hold, because they do not evict at the same moment.
-//! A threshold on that number would make the status of every full cache flap. So the test is room
-//! for each owned slot, which does not change with the load, and which shows the shortage from the
-//! first eviction on, before repair has counted anything.
+//! Every full store is missing some blobs that others hold, because stores do not evict at the same
+//! moment. A threshold on that number would make the status of every full cache flap. So the test
+//! is the capacity per owned slot, which does not change with the load, and which shows the
+//! shortage from the first eviction on, before repair has counted anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,11 @@ use weir_state::placement::{Placement, degraded::Degraded, failure_impact::last_
 
 use crate::monitor::member_reports::MemberReports;
 
-/// Room of the owners, compared.
+/// Compares the capacities of the owners.
 pub(crate) struct OwnerCapacities<'a> {
     reports: &'a MemberReports,
-    /// Bytes for each owned slot, of the owners that answer. Empty if blobs have only one copy.
+    /// Capacity in bytes per owned slot, for each owner that responds. Empty if blobs have only one
+    /// copy.
     per_slot: BTreeMap<NodeId, f64>,
 }
 
@@ -37,10 +38,10 @@ impl<'a> OwnerCapacities<'a> {
         }
     }
 
-    /// `true` if `node` has evicted blobs that `other` is going to keep for much longer.
+    /// Returns `true` if `node` has evicted blobs that `other` will retain for much longer.
     ///
-    /// The room of a node that is down is unknown, and a volume may have grown. So it also counts
-    /// if `node` has declined more blobs than it holds, and `other` has not.
+    /// The capacity of a node that is down is unknown, and a volume may have grown. So the result
+    /// is also `true` if `node` has declined more blobs than it holds, and `other` has not.
     pub(crate) fn keeps_less(&self, node: NodeId, other: NodeId) -> bool {
         let (Some(report), Some(room)) = (self.reports.report(node), self.per_slot.get(&node))
         else {
@@ -52,7 +53,7 @@ impl<'a> OwnerCapacities<'a> {
             || declined_most(report) && !self.reports.report(other).is_some_and(declined_most)
     }
 
-    /// `true` if a node evicts blobs that some other owner keeps.
+    /// Returns `true` if a node evicts blobs that some other owner retains.
     pub(crate) fn is_short(&self, node: NodeId) -> bool {
         let mut owners = self
             .reports
@@ -63,17 +64,19 @@ impl<'a> OwnerCapacities<'a> {
         owners.any(|other| self.keeps_less(node, other))
     }
 
-    /// `true` if a node is the only owner with room for the older blobs of some slot.
+    /// Returns `true` if a node is the only owner with enough capacity for the older blobs of some
+    /// slot.
     pub(crate) fn has_sole_copies(&self, node: NodeId) -> bool {
         let owners = self.per_slot.keys().copied();
         let smaller: BTreeSet<_> = owners.filter(|id| self.keeps_less(*id, node)).collect();
         !smaller.is_empty() && last_copies(self.reports.view.placements(), node, &smaller) > 0
     }
 
-    /// Fewer copies than configured, because some volumes are much smaller than the largest.
+    /// Reports a degradation if blobs have fewer copies than configured because some volumes are
+    /// much smaller than the largest.
     ///
-    /// A node that is short of room only because it owns more slots, as the single node of a zone
-    /// does, degrades nothing: that is how a full cache with equal volumes and uneven zones works.
+    /// A node that is short of space only because it owns more slots, as the single node of a zone
+    /// does, is not reported: that is normal for a full cache with equal volumes and uneven zones.
     pub(crate) fn unequal_volumes(&self) -> Option<Degraded> {
         let owners = self.per_slot.keys();
         let sizes =
@@ -101,8 +104,8 @@ fn evicts(report: &Report) -> bool {
     report.usage.evicted_blobs > 0 || report.repair.declined_blobs > 0
 }
 
-/// `true` below three quarters. Volumes and shares of slots that are meant to be equal differ by
-/// less.
+/// Returns `true` if the first capacity is below three quarters of the second. Volumes and slot
+/// shares that are meant to be equal differ by less than that.
 fn is_much_less(room: f64, other: f64) -> bool {
     room < 0.75 * other
 }

@@ -1,16 +1,16 @@
-//! Wall clocks of the members, compared with each other. No node is trusted to have the right
-//! time, not even the one that is asked.
+//! Compares the wall clocks of the members. No node is trusted to have the right time, not even the
+//! one that serves the request.
 
 use weir_core::{clock::unix_now, report::Report, types::units::display::duration_text};
 use weir_state::placement::degraded::Degraded;
 
 use crate::monitor::member_reports::MemberReports;
 
-/// Largest offset of a clock that is not reported. Reports arrive up to two seconds apart, and
-/// synchronised clocks differ by much less.
+/// Maximum clock offset that is tolerated without a report. Reports arrive up to two seconds apart,
+/// and synchronised clocks differ by much less.
 const TOLERANCE_SECONDS: u64 = 60;
 
-/// The median of the members' clocks at the moment of the reports, as a Unix second.
+/// Returns the median of the members' clocks at the time of their reports, in Unix seconds.
 pub(crate) fn median_reported_time(reports: &MemberReports) -> u64 {
     let clocks = reports.answers().filter_map(|(_, report)| clock(report));
     let mut clocks: Vec<_> = clocks.collect();
@@ -21,14 +21,15 @@ pub(crate) fn median_reported_time(reports: &MemberReports) -> u64 {
     }
 }
 
-/// Seconds by which a node's clock is ahead of `now`; negative if it is behind.
+/// Returns the seconds by which a node's clock is ahead of `now`. The result is negative if it is
+/// behind.
 pub(crate) fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
     let offset = i128::from(clock(report)?) - i128::from(now);
     Some(offset.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
 }
 
-/// One entry for each node whose clock differs from the majority's. Without a majority that
-/// agrees, one entry that blames nobody.
+/// Returns one degradation for each node whose clock differs from the majority's. If no majority
+/// agrees, returns a single degradation that blames no particular node.
 pub(crate) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
     let now = median_reported_time(reports);
     let mut offsets: Vec<_> = (reports.answers())
@@ -66,7 +67,7 @@ pub(crate) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
     wrong.map(entry).collect()
 }
 
-/// A node's wall clock; none if its report has none.
+/// Returns a node's wall clock, if its report includes it.
 fn clock(report: &Report) -> Option<u64> {
     (report.unix_seconds > 0).then_some(report.unix_seconds)
 }

@@ -1,4 +1,4 @@
-//! Reachable copies of the blobs, by slot.
+//! Counts the reachable copies of the blobs in each slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use weir_state::placement::Placement;
 
 use crate::{monitor::member_reports::MemberReports, status::SlotCopies};
 
-/// Copies of the blobs in a slot, from bad to good.
+/// How many copies the blobs in a slot have, ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Copies {
     None,
@@ -17,11 +17,11 @@ enum Copies {
     Full,
 }
 
-/// Counts the slots by the copies on nodes that answer and whose volume works.
+/// Counts the slots by their number of copies on nodes that respond and whose volume works.
 ///
-/// Until all owners of a slot have finished their handoff, it counts by the epoch whose owners
-/// have the fewest: a blob may be with these alone. What an owner still has to fetch otherwise
-/// is not known slot by slot.
+/// Until all owners of a slot have finished their handoff, the slot is counted by the epoch whose
+/// owners have the fewest copies, since a blob may be on those owners alone. Other blobs that an
+/// owner still has to fetch are not tracked per slot.
 pub(crate) fn by_slot(reports: &MemberReports) -> SlotCopies {
     let (view, mut slots) = (&reports.view, BTreeMap::<Copies, u64>::new());
     let (Some(current), Some(plan)) = (view.current(), view.state().epochs.last()) else {
@@ -60,9 +60,10 @@ pub(crate) fn by_slot(reports: &MemberReports) -> SlotCopies {
     }
 }
 
-/// Number of slots that may lack a copy which the cluster is going to restore: those that are not
-/// full, or, if that is more, those that repair may still have to fill. Copies that a full store
-/// has evicted do not count, since waiting does not bring them back.
+/// Returns the number of slots that may be missing a copy which the cluster will restore. This is
+/// the larger of the number of slots that are not fully replicated and the number that repair may
+/// still have to fill. Copies that a full store has evicted do not count, since waiting does not
+/// bring them back.
 pub(crate) fn under_replicated(reports: &MemberReports, copies: &SlotCopies) -> u64 {
     let Some(current) = reports.view.current() else {
         return 0;
@@ -80,13 +81,13 @@ pub(crate) fn under_replicated(reports: &MemberReports, copies: &SlotCopies) -> 
     to_fill.max(SLOTS as u64 - copies.full)
 }
 
-/// `true` if a node has compared its blobs with the others since its start. Until then it does
-/// not know what it lacks.
+/// Returns `true` if a node has compared its blobs with the other nodes since it started. Until
+/// then it does not know which blobs it is missing.
 pub(crate) fn has_compared(report: &Report) -> bool {
     report.repair.look_age_ms > 0 || report.repair.settled_epoch > 0
 }
 
-/// `true` if every member answers and none has a blob, so that no copy can be missing.
+/// Returns `true` if every member responds and none has a blob, so that no copy can be missing.
 pub(crate) fn holds_nothing(reports: &MemberReports) -> bool {
     let mut all = reports.by_node.values();
     all.all(|report| report.as_ref().is_ok_and(|report| report.blobs == 0))

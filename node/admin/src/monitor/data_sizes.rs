@@ -29,23 +29,24 @@ pub(crate) fn of(reports: &MemberReports) -> DataSizes {
     }
 }
 
-/// The leader's census, or the newest of a former leader until it has one. Times alone would let a
-/// clock that was ahead keep an old census in force.
+/// Returns the leader's census or, until it has one, the newest census of a former leader. Choosing
+/// by timestamp alone would let a clock that was ahead keep an old census in force.
 fn latest_census(reports: &MemberReports) -> Option<Census> {
     let leaders = reports.leader().and_then(|id| reports.report(id)?.census);
     let all = reports.answers().filter_map(|(_, report)| report.census);
     leaders.or_else(|| all.max_by_key(|census| census.at))
 }
 
-/// Logical bytes that the last retention pass has kept: an upper bound while there is no census.
+/// Returns the logical bytes that the last retention pass retained. This serves as an upper bound
+/// while there is no census.
 fn kept_by_rules(reports: &MemberReports) -> u64 {
     let rows = reports.view.state().retention.usage.rules.iter();
     let kept = rows.filter(|row| row.name != NO_RULE).map(|row| row.bytes);
     kept.fold(0, u64::saturating_add)
 }
 
-/// Multiplies the bytes of one copy by the copies on the nodes that respond, whose disks the other
-/// figures describe.
+/// Multiplies the size of one copy by the number of copies on the responding nodes, which are the
+/// nodes that the other statistics cover.
 fn all_copies(reports: &MemberReports, bytes: u64) -> u64 {
     let slots: usize = reports.view.current().map_or(0, |current| {
         reports.answers().map(|(id, _)| current.slots_of(id)).sum()

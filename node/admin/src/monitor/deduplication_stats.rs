@@ -1,9 +1,9 @@
 //! The census: the leader counts the blobs and chunks of all refs, which shows what deduplication
 //! saves.
 //!
-//! Retention passes count too, but daily, and running them more often would mark every kept blob
-//! each time. A census only reads. Its result is an estimate that any leader can take again, so it
-//! travels in the node's report and not through Raft.
+//! Retention passes count them too, but only daily, and running them more often would mark every
+//! retained blob each time. A census only reads. Its result is an estimate that any leader can
+//! recompute, so it is sent in the node's report and not through Raft.
 
 use std::{sync::Weak, time::Duration};
 
@@ -24,15 +24,17 @@ use crate::monitor::Monitor;
 
 /// Interval at which a node checks whether a census is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest pause between two counts, in a cluster that is known to store chunks and in any other.
+/// Minimum pause between two censuses, in a cluster that is known to store chunks and in any other
+/// cluster.
 const PAUSE_WITH_CHUNKS: Duration = Duration::from_secs(5);
 const PAUSE_WITHOUT_CHUNKS: Duration = Duration::from_secs(300);
-/// Of pages, and again of whole counts with their pauses. So counting takes 1 % of the time.
+/// Duty cycles applied after each page of refs, and again after each whole census including its
+/// pauses. Together they limit counting to 1 % of the time.
 const PAGES: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
 const COUNTS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
 
-/// Takes a census whenever this node leads, the state has changed, and the pause is over. Ends when
-/// the listener is dropped.
+/// Takes a census whenever this node is the leader, the state has changed, and the pause has
+/// elapsed. Ends when the admin listener is dropped.
 pub(crate) async fn count_in_background(
     weak: Weak<Monitor>,
     result: watch::Sender<Option<Census>>,
@@ -84,7 +86,7 @@ fn knows_of_chunks(report: &Report) -> bool {
     report.chunked_upload_bytes > 0 || report.census.is_some_and(|it| it.saved_bytes() > 0)
 }
 
-/// The pause after a count that took this long.
+/// Returns the pause after a census that took this long.
 fn pause(took: Duration, has_chunks: bool) -> Duration {
     let shortest = match has_chunks {
         true => PAUSE_WITH_CHUNKS,

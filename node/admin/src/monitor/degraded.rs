@@ -1,5 +1,5 @@
-//! Degraded promises: each one that is weaker than configured, with its cause and the
-//! condition that ends it.
+//! Finds the guarantees that are currently degraded, each with its cause and the condition that
+//! ends the degradation.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Every degraded promise at the moment of the reports.
+/// Returns every guarantee that is degraded at the time of the reports.
 pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     let mut weaker = reports.view.degraded_promises();
     if let Some(moving) = weaker.iter_mut().find(|entry| entry.key == MOVING) {
@@ -58,7 +58,7 @@ pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
     weaker
 }
 
-/// A node that has created a cluster at the address of another cluster's member.
+/// Reports a node that has created this cluster at the address of another cluster's member.
 fn claimed(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (other, name) = (reports.report(id)?.claimed_by?, reports.name(id));
     let what = format!(
@@ -69,8 +69,8 @@ fn claimed(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     Some(Degraded::new(format!("claimed:{id}"), "P9", what, until))
 }
 
-/// The lack of a leader that this node can reach, which says little of the cluster on a node
-/// that has just started.
+/// Reports that this node cannot reach a leader. On a node that has just started, this says little
+/// about the cluster.
 fn no_leader(reports: &MemberReports) -> Option<Degraded> {
     if reports.leader().is_some() {
         return None;
@@ -103,7 +103,7 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("leader", "P3, P4", what, until))
 }
 
-/// A node that answers, but does not vote, or cannot have anything agreed.
+/// Reports a node that responds, but does not participate in Raft or knows no leader.
 fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (report, name) = (reports.report(id)?, reports.name(id));
     let (what, until) = if !report.raft_trouble.is_empty() {
@@ -119,7 +119,7 @@ fn outside_raft(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     Some(Degraded::new(format!("raft:{id}"), "P3, P4", what, until))
 }
 
-/// Pinned or archived refs that have lost a blob, or may have.
+/// Reports pinned or archived refs that have lost a blob, or may have.
 fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
     let damaged = &reports.view.state().retention.damaged;
     let Some(first) = damaged.refs.keys().next() else {
@@ -145,7 +145,7 @@ fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("damaged", "P7", what, until))
 }
 
-/// A node that evicts nothing, because it cannot find out what is kept.
+/// Reports a node that evicts nothing, because it cannot determine which blobs are retained.
 fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (why, name) = (&reports.report(id)?.marks_trouble, reports.name(id));
     let what = format!("{name} evicts nothing, because it cannot determine what is kept: {why}");
@@ -153,8 +153,8 @@ fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     (!why.is_empty()).then(|| Degraded::new(format!("marks:{id}"), "P7", what, until))
 }
 
-/// A node on which archived refs are misses once their blobs are evicted, or that could not
-/// write backups as the leader.
+/// Reports a node that cannot use the archive. On that node, archived refs are misses once their
+/// blobs are evicted, or backups could not be written if it became the leader.
 fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     reports.view.state().archive.as_ref()?;
     let (why, name) = (&reports.report(id)?.archive_trouble, reports.name(id));
@@ -163,7 +163,7 @@ fn bucket_unreadable(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     (!why.is_empty()).then(|| Degraded::new(format!("bucket:{id}"), "P7", what, until))
 }
 
-/// An expired certificate in a served chain or in `tls.client_ca`.
+/// Reports an expired certificate in a served chain or in `tls.client_ca`.
 fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let mut ends = expiries(reports.report(id)?.certificate?);
     let now = clocks::median_reported_time(reports);
@@ -177,7 +177,7 @@ fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
     ))
 }
 
-/// The nodes that have no valid certificate for one of their ACME domains.
+/// Reports the nodes that have no valid certificate for one of their ACME domains.
 fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
     let domain = reports
         .answers()
@@ -195,8 +195,8 @@ fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
     ))
 }
 
-/// A certificate from an ACME CA that is missing or not renewed. Nodes that share one say the same,
-/// so the first of them speaks for all.
+/// Reports a certificate from an ACME CA that is missing or not renewed. Nodes that share a
+/// certificate report the same problem, so only the first is used.
 fn acme_trouble(reports: &MemberReports) -> Option<Degraded> {
     let reports = reports.by_node.values().flatten();
     let mut troubles = reports.filter_map(|report| report.acme_trouble.as_ref());
@@ -204,7 +204,8 @@ fn acme_trouble(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("acme", "P13", what, "the CA issues one"))
 }
 
-/// Progress of the move to the current epoch, as the condition that ends it.
+/// Describes the progress of the move to the current epoch, as the condition that ends the
+/// degradation.
 fn until_moved(reports: &MemberReports) -> String {
     let left = reports.pending_transfer();
     let names = reports.owners_not_done();
@@ -221,13 +222,14 @@ fn until_moved(reports: &MemberReports) -> String {
     until
 }
 
-/// Reduced redundancy, as a member that owns blobs does not answer.
+/// Reports reduced redundancy because a member that owns blobs does not respond.
 fn node_down(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let why = reports.by_node.get(&id)?.as_ref().err()?;
     let member = reports.members().get(&id)?;
     let owns_in = |placement: &weir_state::placement::Placement| placement.contains(id);
     let needed = reports.view.placements().iter().any(|p| owns_in(p));
-    // A member that never owned anything reduces nothing, as before its first start.
+    // A member that has never owned blobs, such as one before its first start, does not reduce
+    // redundancy.
     if !needed && member.status == MemberStatus::Joining {
         return None;
     }
@@ -237,8 +239,8 @@ fn node_down(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     Some(Degraded::new(format!("down:{id}"), "P2", what, until))
 }
 
-/// A majority that counts nodes which are no longer members: it bears fewer failures until
-/// others vote in their place.
+/// Reports a voter that is no longer a member. The cluster tolerates fewer failures until another
+/// node votes in its place.
 fn former_voters(reports: &MemberReports) -> Option<Degraded> {
     let mut voters = reports.roles.voters.iter();
     let former = voters.find(|id| !reports.members().contains_key(id))?;
@@ -247,7 +249,7 @@ fn former_voters(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("voters", "P2, P3", what, until))
 }
 
-/// Owners that are no longer members: the next epoch replaces them.
+/// Reports owners that are no longer members. The next epoch replaces them.
 fn replaced_owners(reports: &MemberReports) -> Vec<Degraded> {
     let Some(current) = reports.view.current() else {
         return Vec::new();
@@ -263,7 +265,8 @@ fn replaced_owners(reports: &MemberReports) -> Vec<Degraded> {
     .collect()
 }
 
-/// New blobs in fewer zones than configured, as no node in the others accepts them.
+/// Reports that new blobs are stored in fewer zones than configured, because no node in the other
+/// zones accepts them.
 fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
     let current = reports.view.current()?;
     let zones = |nodes: &mut dyn Iterator<Item = NodeId>| -> BTreeSet<usize> {
@@ -288,7 +291,7 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
     Some(Degraded::new("crowded", "P1, P2, P6", what, until))
 }
 
-/// A volume that rejects uploads, hangs or is out of use.
+/// Reports a volume that rejects uploads, hangs or is out of use.
 fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let report = reports.report(id)?;
     let (name, key, why) = (reports.name(id), format!("volume:{id}"), &report.why);
@@ -320,8 +323,8 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     }
 }
 
-/// A full disk that has used up part of Raft's reserve: Raft goes on until the
-/// reserve is gone.
+/// Reports a full disk that has used up part of the space reserved for Raft. Raft keeps working
+/// until the reserve is exhausted.
 fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let lacking = reports.report(id)?.raft_lacking_bytes;
     let name = reports.name(id);
@@ -333,7 +336,7 @@ fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded>
     (lacking > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
 }
 
-/// A node that has been rejecting or delaying work for lack of a resource.
+/// Reports a node that has been rejecting or delaying work because it is short of a resource.
 fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (lacking, name) = (&reports.report(id)?.shortage, reports.name(id));
     let what = format!("{name} has lacked {lacking} for over a minute");
@@ -341,7 +344,7 @@ fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     (!lacking.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
 }
 
-/// Blobs that a node owns and has not fetched yet.
+/// Reports blobs that a node owns and has not fetched yet.
 fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let Report { repair, volume, .. } = reports.report(id)?;
     if repair.lacking_blobs == 0 {
@@ -365,7 +368,7 @@ fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     Some(Degraded::new(format!("lacking:{id}"), "P2", what, until))
 }
 
-/// The share of the blobs that lack their copy on a node, as the end of a sentence.
+/// Describes the share of blobs that have lost their copy on a node, as a suffix for a sentence.
 fn copies_lost(reports: &MemberReports, id: NodeId) -> String {
     let current = reports.view.current();
     match current.map_or(0, |current| current.slots_of(id)) {

@@ -26,19 +26,21 @@ use crate::{
     to_status,
 };
 
-/// The pause after each page of a search, and the pause between two searches.
+/// Duty cycles that determine the pause after each page of a search, and the pause between two
+/// searches.
 const PAGES: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(1));
 const SEARCHES: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(1));
 
-/// The limit of the names in [`HiddenPins::named`], which each status document repeats.
+/// Maximum total size of the names in [`HiddenPins::named`], which every status document includes.
 const MAX_NAME_BYTES: usize = 256 << 10;
 
-/// The result of a search.
+/// The pinned refs that a search has found to be misses for clients.
 #[derive(Default)]
 pub(crate) struct HiddenPins {
     pub(crate) count: usize,
-    /// The first of the refs, each with its target as the blob that clients cannot get.
+    /// The first of these refs, each with the reason why it is hidden. A ref's target is reported
+    /// as the blob that clients cannot get.
     pub(crate) named: Vec<(DamagedRef, Hidden)>,
 }
 
@@ -97,10 +99,11 @@ fn may_hide_more(old: &ClusterState, new: &ClusterState) -> bool {
         || old.retention.damaged.refs != new.retention.damaged.refs
 }
 
-/// Keeps the monitor's list current. Ends when the listener is dropped.
+/// Keeps the monitor's list of hidden pinned refs up to date. Ends when the admin listener is
+/// dropped.
 pub(crate) async fn search_in_background(weak: Weak<Monitor>, task: Task) {
-    // The state in which a search last found nothing. Otherwise the search is repeated, since pins
-    // end without a change of the state.
+    // The state in which the last search found nothing. If it found something, the search is
+    // repeated, since pins expire without a change of the state.
     let mut clean: Option<Arc<ClusterState>> = None;
     while let Some(monitor) = weak.upgrade() {
         let (cluster, started) = (&monitor.cluster, Instant::now());

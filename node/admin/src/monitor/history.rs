@@ -1,7 +1,7 @@
-//! History of the cluster's traffic: the last hour by minutes, and the last week by hours.
+//! History of the cluster's traffic: the last hour by minute, and the last week by hour.
 //!
-//! Each node makes its own from the counters in the reports of all members, so that the
-//! dashboard needs no Prometheus. It has gaps where this node did not run.
+//! Each node builds its own history from the counters in the reports of all members, so that the
+//! dashboard needs no Prometheus. It has gaps for the times when this node was not running.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -14,7 +14,7 @@ use weir_core::{
 
 const FILE: &str = "traffic.json";
 
-/// A time that the history covers.
+/// A time span that the traffic history covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Period {
@@ -23,7 +23,8 @@ pub(crate) enum Period {
     Week,
 }
 
-/// Traffic by period and by the number of its step since 1970.
+/// The traffic history. For each period, it maps the number of a time step since 1970 to the
+/// traffic in that step.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct History {
     steps: BTreeMap<Period, BTreeMap<u64, Traffic>>,
@@ -49,7 +50,8 @@ impl Period {
         }
     }
 
-    /// Numbers of its steps, up to that of a Unix second.
+    /// Returns the numbers of the period's time steps, ending with the step that contains the Unix
+    /// time `now`.
     fn steps(self, now: u64) -> std::ops::RangeInclusive<u64> {
         let count = match self {
             Self::Hour => 60,
@@ -61,7 +63,7 @@ impl Period {
 }
 
 impl History {
-    /// Reads the saved history; an empty one if there is none that can be read.
+    /// Loads the saved history. Returns an empty history if the file is missing or unreadable.
     pub(crate) fn load(folder: &dyn Disk) -> Self {
         let file = folder.open(Path::new(FILE));
         let bytes = file.and_then(|file| read_exact_at(&*file, file.len()? as usize, 0));
@@ -72,8 +74,9 @@ impl History {
         replace_file(folder, Path::new(FILE), &serde_json::to_vec(self)?)
     }
 
-    /// Adds what a node has counted since its last report. Its first report counts only if it
-    /// has started within the `watched_seconds` for which this history is kept up.
+    /// Adds a node's traffic since its last report. A node's first report counts only if the node
+    /// started within the last `watched_seconds`, the time for which this history has been
+    /// recording.
     pub(crate) fn record(&mut self, now: u64, watched_seconds: u64, node: NodeId, report: &Report) {
         let (up, total) = (report.up_seconds, report.traffic);
         let new = match self.readings.insert(node, (up, total)) {
@@ -88,7 +91,8 @@ impl History {
         }
     }
 
-    /// Each step of a period with the Unix second at which it begins, oldest first.
+    /// Returns the traffic in each step of a period, with the Unix time at which the step begins,
+    /// oldest first.
     pub(crate) fn series(&self, period: Period, now: u64) -> Vec<(u64, Traffic)> {
         let traffic = |step| self.steps.get(&period)?.get(&step).copied();
         let point = |step| {
@@ -132,7 +136,7 @@ mod tests {
     #[test]
     fn traffic_is_counted_once_through_restarts_of_any_node() {
         let (disk, mut history) = (SimDisk::new(), History::default());
-        // Node 1 has run for long, and starts again; node 2 is new.
+        // Node 1 has been running for a long time and then restarts. Node 2 is new.
         for (node, up, hits) in [(1, 900, 50), (1, 905, 53), (1, 2, 60), (2, 3, 7)] {
             history.record(NOW, 10, NodeId(node), &report(up, hits));
         }

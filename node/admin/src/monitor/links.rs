@@ -12,7 +12,7 @@ use weir_state::placement::degraded::Degraded;
 
 use crate::monitor::member_reports::{MemberReports, Poller, fetch_report};
 
-/// Longest error text that is kept for a member, which bounds the size of a report.
+/// Maximum length of the error text that is stored for a member. This bounds the size of a report.
 const CAUSE_CHARS: usize = 160;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// The members that did not answer when they were last asked, each with the error.
+    /// Returns the members that did not respond to the last poll, each with the error.
     pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, String> {
         self.unreachable.lock().clone()
     }
@@ -36,7 +36,7 @@ impl Links {
         *self.unreachable.lock() = failed.collect();
     }
 
-    /// Asks the unreachable members again, and forgets those that answer.
+    /// Polls the unreachable members again, and removes those that respond from the list.
     pub(crate) async fn retry(&self, poller: &Poller) {
         let ask = |id| async move { (id, fetch_report(poller, id).await) };
         let mut responses: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
@@ -48,8 +48,8 @@ impl Links {
     }
 }
 
-/// A member that answers this node, but that others cannot reach. Nodes that have just started
-/// are left out: their peers need a moment to connect again.
+/// Reports a member that responds to this node, but that other nodes cannot reach. Nodes that have
+/// just started are ignored, because their peers need a moment to reconnect.
 pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option<Degraded> {
     if !reports.is_up(target) || reports.is_starting(target) {
         return None;

@@ -15,25 +15,25 @@ use weir_state::{
     placement::view::View,
 };
 
-/// Deadline for a member's report. A member that exceeds it counts as down.
+/// Timeout for a member's report. A member that exceeds it counts as down.
 pub(crate) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Time after its start in which a node of a healthy cluster may know no leader, or be
+/// Time after a node's start during which, even in a healthy cluster, it may know no leader or be
 /// unreachable for peers that are still backing off.
 const STARTING_SECONDS: u64 = 5;
 
-/// The means to get a report from any member. Cheap to clone.
+/// Everything needed to fetch a report from any member. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Poller {
     pub(crate) me: NodeId,
     pub(crate) consensus: Arc<dyn Consensus>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) peers: Arc<dyn Peers>,
-    /// Makes this node's own report.
+    /// Function that creates this node's own report.
     pub(crate) report: ReportSource,
 }
 
-/// The reports of all members, beside the placement view and the Raft roles.
+/// The reports of all members, together with the placement view and the Raft roles.
 pub(crate) struct MemberReports {
     pub(crate) view: Arc<View>,
     pub(crate) roles: Roles,
@@ -51,7 +51,8 @@ pub(crate) struct PendingTransfer {
 }
 
 impl PendingTransfer {
-    /// Estimated seconds until the transfer ends; none while nothing is fetched.
+    /// Returns the estimated seconds until the transfer ends, or `None` while nothing is being
+    /// fetched.
     pub(crate) fn seconds(self) -> Option<u64> {
         (self.bytes > 0 && self.bytes_per_second > 0)
             .then(|| self.bytes.div_ceil(self.bytes_per_second))
@@ -60,8 +61,8 @@ impl PendingTransfer {
 
 impl MemberReports {
     pub(crate) async fn collect(poller: &Poller) -> Self {
-        // The watched view follows a change a moment later, and an operator who
-        // has just made a change wants to see it.
+        // Build the view from the latest state. The watched view lags by a moment, and an operator
+        // who has just made a change expects to see it.
         let state = poller.consensus.state().borrow().clone();
         let known = poller.view.borrow().clone();
         let view = Arc::new(View::from_state(poller.me, &state, Some(&known)));
@@ -72,7 +73,7 @@ impl MemberReports {
             .collect();
         let mut reports = Self {
             by_node: asked.collect().await,
-            // After the reports, which may have taken long enough for an election.
+            // Read the roles after the reports, which may have taken long enough for an election.
             roles: poller.consensus.roles(),
             view,
             hidden_pins: Arc::default(),
@@ -81,8 +82,8 @@ impl MemberReports {
         reports
     }
 
-    /// A node knows how many blobs it lacks before it knows their sizes: assumes the mean size
-    /// in the cluster for those. Repair counts uncompressed bytes.
+    /// Estimates the missing bytes of nodes that know how many blobs they are missing but not yet
+    /// their sizes, using the cluster's mean blob size. Repair counts uncompressed bytes.
     fn estimate_missing_bytes(&mut self) {
         let bytes = self.sum(|report| report.bytes.max(report.uncompressed_bytes));
         let mean = bytes / self.sum(|report| report.blobs).max(1);
@@ -93,8 +94,8 @@ impl MemberReports {
         }
     }
 
-    /// The leader, if this node can reach it. One that only sends heartbeats takes no pushes
-    /// from here.
+    /// Returns the leader, if this node can reach it. A leader whose heartbeats arrive but that
+    /// cannot be called accepts no pushes from this node.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.roles.leader.filter(|id| self.is_up(*id))
     }
@@ -107,19 +108,19 @@ impl MemberReports {
         self.by_node.get(&id)?.as_ref().ok()
     }
 
-    /// Reports of the members that answer.
+    /// Returns the reports of the members that responded.
     pub(crate) fn answers(&self) -> impl Iterator<Item = (NodeId, &Report)> {
         let reports = self.by_node.iter();
         reports.filter_map(|(id, report)| Some((*id, report.as_ref().ok()?)))
     }
 
-    /// The sum of a figure over the members that respond.
+    /// Returns the sum of a statistic over the members that responded.
     pub(crate) fn sum(&self, of: fn(&Report) -> u64) -> u64 {
         let figures = self.answers().map(|(_, report)| of(report));
         figures.fold(0, u64::saturating_add)
     }
 
-    /// The mean compression on the members that respond.
+    /// Returns the mean compression ratio of the members that responded.
     pub(crate) fn compression(&self) -> CompressionRatio {
         CompressionRatio::of(self.answers().map(|(_, report)| report))
     }
@@ -128,12 +129,12 @@ impl MemberReports {
         self.report(id).is_some()
     }
 
-    /// `true` if a node answers and has only just started.
+    /// Returns `true` if a node responds and has only just started.
     pub(crate) fn is_starting(&self, id: NodeId) -> bool {
         self.report(id).is_some_and(is_starting)
     }
 
-    /// `true` if a node answers and its volume works, so that its copies count.
+    /// Returns `true` if a node responds and its volume works, so that its copies count.
     pub(crate) fn serves(&self, id: NodeId) -> bool {
         self.report(id)
             .is_some_and(|report| report.volume.is_working())
@@ -145,7 +146,7 @@ impl MemberReports {
             .is_some_and(|report| report.volume == VolumeState::Ok)
     }
 
-    /// Bytes that all nodes together hold before they evict.
+    /// Returns the total bytes that the responding nodes can hold before they evict.
     pub(crate) fn high_water_bytes(&self) -> u64 {
         let reports = self.answers().map(|(_, report)| report);
         reports.map(|report| report.usage.high_water_bytes).sum()
@@ -161,14 +162,14 @@ impl MemberReports {
             })
     }
 
-    /// A member's name; of a node that left, its id.
+    /// Returns a member's name, or the node's id if it has left the cluster.
     pub(crate) fn name(&self, id: NodeId) -> String {
         let member = self.members().get(&id);
         member.map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// Names of the owners in the current epoch whose handoff is not done: they may
-    /// lack blobs that they own.
+    /// Returns the names of the owners in the current epoch that have not finished their handoff,
+    /// and so may be missing blobs that they own.
     pub(crate) fn owners_not_done(&self) -> Vec<String> {
         let Some(current) = self.view.state().epochs.last() else {
             return Vec::new();
@@ -188,7 +189,7 @@ pub(crate) fn is_starting(report: &Report) -> bool {
     report.up_seconds < STARTING_SECONDS
 }
 
-/// Asks one member for its report; the reason as text if there is none.
+/// Fetches one member's report. On failure, returns the reason as text.
 pub(crate) async fn fetch_report(poller: &Poller, id: NodeId) -> Result<Report, String> {
     if id == poller.me {
         return Ok((poller.report)());

@@ -1,8 +1,8 @@
 //! `/metrics`, in the text format of Prometheus.
 //!
-//! The page has the counters of this node ([`Metrics`]), its report on itself, and the
-//! state of the cluster as any node knows it. Labels are bounded: names of promises, states,
-//! rules and upstreams, never of nodes or clients.
+//! The page has the counters of this node ([`Metrics`]), its report on itself, and the state of the
+//! cluster as any node knows it. Label values are bounded: they name guarantees, states, rules and
+//! upstreams, never nodes or clients.
 
 mod cluster;
 mod deprecated;
@@ -283,7 +283,7 @@ impl Page {
         self.0.register(name, help, ConstGauge::new(value));
     }
 
-    /// A counter since the start of the process.
+    /// Registers a counter that counts from the start of the process.
     fn counter<N>(&mut self, name: &str, help: &str, value: N)
     where
         N: EncodeCounterValue + std::fmt::Debug + Send + Sync + 'static,
@@ -291,7 +291,7 @@ impl Page {
         self.0.register(name, help, ConstCounter::new(value));
     }
 
-    /// One gauge with a value for each set of labels.
+    /// Registers one gauge with a value for each set of labels.
     fn gauges<const LABELS: usize>(
         &mut self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Polls all members, and keeps what status, metrics and the dashboard show.
+//! Polls all members, and holds the data that the status, metrics and dashboard show.
 
 pub(crate) mod build_logs;
 pub(crate) mod capacities;
@@ -50,18 +50,19 @@ use crate::{cluster_handle::ClusterHandle, status::ClusterStatus};
 /// Interval of the background polls of all members. The start of a degradation is
 /// known to this precision.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The same for each member of a large cluster, so that a node's idle traffic does not grow.
+/// Poll interval per member, which applies in a large cluster so that a node's idle traffic does
+/// not grow with its size.
 const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
-/// Attempts between two polls to reach the members that did not answer, so that this node stops
-/// reporting them as unreachable soon after they are back.
+/// Number of attempts between two polls to reach the members that did not respond, so that this
+/// node stops reporting them as unreachable soon after they return.
 const RETRIES_PER_POLL: u32 = 5;
 
-/// Longest wait of a status request for the first leader after the node's start, and the interval
+/// Time that a status request waits for the first leader after the node's start, and the interval
 /// at which it checks.
 const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
 const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
 
-/// Most traffic history that a crash costs.
+/// Interval at which the traffic history is saved, and so the most that a crash can lose.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The state of the cluster as this node sees it, with the latest reports of all members.
@@ -82,7 +83,8 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// This node's report for its peers: its own, and whom the node can reach.
+    /// Returns the source of this node's report for its peers: its own report, plus the members and
+    /// the leader that it cannot reach.
     pub(crate) fn peer_report(self: &Arc<Self>) -> ReportSource {
         let job = Arc::clone(self);
         Arc::new(move || Report {
@@ -92,7 +94,7 @@ impl Monitor {
         })
     }
 
-    /// The cluster as this node sees it now.
+    /// Returns the cluster's status as this node sees it now.
     pub(crate) async fn status(&self) -> ClusterStatus {
         self.wait_for_first_leader().await;
         let reports = self.poll_members().await;
@@ -117,8 +119,8 @@ impl Monitor {
         }
     }
 
-    /// Gives a node that has just started a moment to hear from the leader, so that it does not
-    /// call a healthy cluster unavailable.
+    /// Waits briefly for a node that has just started to hear from the leader, so that it does not
+    /// report a healthy cluster as unavailable.
     async fn wait_for_first_leader(&self) {
         let is_early = || {
             self.cluster.consensus.roles().leader.is_none()
@@ -140,7 +142,7 @@ impl Monitor {
         ) + &metrics::upstreams_text(&self.upstreams)
     }
 
-    /// Asks every member for its report, and keeps the answers.
+    /// Fetches the report of every member, and caches the result.
     pub(crate) async fn poll_members(&self) -> Arc<MemberReports> {
         let reports = Arc::new(MemberReports {
             hidden_pins: self.tracker.hidden_pins(),
@@ -153,7 +155,8 @@ impl Monitor {
         reports
     }
 
-    /// The latest reports, at most a few seconds old; asked for now if there are none.
+    /// Returns the cached reports, which are at most a few seconds old. Polls the members if there
+    /// are none yet.
     pub(crate) async fn last_reports(&self) -> Arc<MemberReports> {
         let last = {
             let last = self.last.lock();
@@ -165,7 +168,7 @@ impl Monitor {
         }
     }
 
-    /// Degraded promises, with how long each has been degraded.
+    /// Returns the degraded guarantees, with how long each has been degraded.
     pub(crate) fn promises(
         &self,
         reports: &MemberReports,
@@ -187,7 +190,7 @@ pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
         }
         if saved.elapsed() >= SAVE_INTERVAL {
             saved = Instant::now();
-            // A disk that hangs must not end the polls.
+            // Save in a separate task, so that a hanging disk does not stop the polls.
             let job = Arc::clone(&job);
             spawn(async move { job.save_history().await });
         }

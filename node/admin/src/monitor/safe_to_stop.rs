@@ -1,5 +1,5 @@
-//! The nodes of which any one may be stopped now: every blob stays readable, and uploads and
-//! pushes go on.
+//! Determines which nodes are safe to stop, one at a time, so that every blob stays readable and
+//! uploads and pushes continue.
 //!
 //! Each node is judged by what the remaining ones can do. A remaining node counts only if all the
 //! others can reach it, since a client may use any of them. When in doubt, a node is not safe.
@@ -14,7 +14,7 @@ use weir_state::placement::failure_impact::last_copies;
 
 use crate::monitor::{capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports};
 
-/// Names of the nodes that are safe to stop, sorted.
+/// Returns the sorted names of the nodes that are safe to stop.
 pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
     if reports.leader().is_none() {
         return Vec::new();
@@ -38,7 +38,8 @@ pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
     names
 }
 
-/// Whether a node has a valid certificate for all its names; none if it serves without TLS.
+/// Returns whether a node has a valid certificate for all its names, or `None` if it serves without
+/// TLS.
 fn is_trusted(report: &Report, now: u64) -> Option<bool> {
     Some(now < report.certificate?.expires_at && report.untrusted_domains.is_empty())
 }
@@ -47,7 +48,8 @@ fn is_trusted(report: &Report, now: u64) -> Option<bool> {
 struct Remaining<'a> {
     reports: &'a MemberReports,
     stopped: NodeId,
-    /// Those that all others can reach, and whose volume works: Raft writes to it, too.
+    /// The remaining nodes that all others can reach and whose volume works. Raft needs the volume
+    /// too.
     usable: BTreeMap<NodeId, &'a Report>,
 }
 
@@ -65,8 +67,8 @@ impl<'a> Remaining<'a> {
         }
     }
 
-    /// `true` if a majority of the voters takes part in Raft, and the leader is usable or is
-    /// replaced because it is the one that stops.
+    /// Returns `true` if a majority of the voters participates in Raft, and the leader either is
+    /// usable or is the stopped node and will be replaced.
     fn have_majority(&self) -> bool {
         let roles = &self.reports.roles;
         let votes = |id: &NodeId| {
@@ -80,8 +82,9 @@ impl<'a> Remaining<'a> {
                 .is_some_and(|id| id == self.stopped || votes(&id))
     }
 
-    /// `true` if enough owners accept blobs. A store reports that it rejects them only shortly
-    /// after it did, so one whose repair cannot store what it lacks does not count either.
+    /// Returns `true` if enough owners accept blobs. A store reports rejections only for a short
+    /// time after they happen, so an owner whose repair cannot store its missing blobs does not
+    /// count either.
     fn take_uploads(&self) -> bool {
         let view = &self.reports.view;
         let is_owner = |id| view.current().is_some_and(|current| current.contains(id));
@@ -95,7 +98,8 @@ impl<'a> Remaining<'a> {
         taking.count() >= view.write_quorum()
     }
 
-    /// `true` if each slot of the stopped node has another owner that holds all that it holds.
+    /// Returns `true` if each slot of the stopped node has another owner that holds all of its
+    /// blobs.
     fn hold_blobs(&self, room: &OwnerCapacities) -> bool {
         let view = &self.reports.view;
         let is_empty = copies::holds_nothing(self.reports);

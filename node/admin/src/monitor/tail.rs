@@ -1,4 +1,4 @@
-//! Live requests of clients for operators, filtered on the node.
+//! Streams live client requests to operators, filtered on the node.
 
 use futures::{Stream, StreamExt, future::ready};
 use tokio_stream::wrappers::{BroadcastStream, errors::BroadcastStreamRecvError};
@@ -9,8 +9,8 @@ use weir_state::refs::is_within;
 use crate::monitor::Monitor;
 
 impl Monitor {
-    /// The requests that this node answers from now on, as far as they fit a filter. They end
-    /// when the access rules change: a token that was removed must not listen on for ever.
+    /// Streams the requests that this node serves from now on and that match a filter. The stream
+    /// ends when the access rules change, so that a revoked token cannot keep listening.
     pub(crate) fn tail(&self, filter: RequestFilter) -> impl Stream<Item = RequestRow> + use<> {
         let mut states = self.cluster.consensus.state();
         let access = states.borrow().access.clone();

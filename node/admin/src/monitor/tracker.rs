@@ -8,7 +8,8 @@ use weir_state::placement::degraded::Degraded;
 use super::hidden_pins::HiddenPins;
 use crate::status::{DegradedGuarantee, guarantee_name};
 
-/// Start times of degradations. One that is absent from a single poll is forgotten.
+/// Tracks the start times of degradations. A degradation is forgotten as soon as one poll does not
+/// find it.
 #[derive(Default)]
 pub(crate) struct Tracker {
     // A blocking mutex: held for map operations only, never across an await.
@@ -18,7 +19,7 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
-    /// The result of the latest search for pinned refs that are misses.
+    /// Returns the result of the latest search for pinned refs that are misses for clients.
     pub(super) fn hidden_pins(&self) -> Arc<HiddenPins> {
         Arc::clone(&self.hidden_pins.lock())
     }
@@ -42,7 +43,7 @@ impl Tracker {
         *since = known.collect();
     }
 
-    /// The same degradations, with how long each has lasted.
+    /// Returns the given degradations, with how long each has lasted.
     pub(crate) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedGuarantee> {
         let since = self.since.lock();
         let entry = |entry: &Degraded| {
@@ -59,7 +60,7 @@ impl Tracker {
     }
 }
 
-/// Names of promises by their numbers, e.g. `P1, P2`.
+/// Returns the names of the guarantees in a list of numbers such as `P1, P2`.
 fn names(numbers: &str) -> Vec<String> {
     let names = numbers.split(", ").filter_map(guarantee_name);
     names.map(str::to_owned).collect()

@@ -1,4 +1,5 @@
-//! The part of a purge that concerns chunks: finds those that nothing else needs, and has them erased.
+//! The part of a purge that concerns chunks: finds the chunks that nothing else needs, and
+//! schedules their erasure.
 //!
 //! A chunk is an ordinary blob. Another chunked blob may share it, which
 //! [`weir_replication::chunking::purge`] finds out, and a ref may have the same bytes as a file.
@@ -17,10 +18,12 @@ use weir_state::{
 /// Time for the other gateways to learn that chunking is suspended, before the search begins.
 const SUSPENSION_DELAY: Duration = Duration::from_secs(1);
 
-/// Most searches of the refs. Each after the first covers only what has changed during the last.
+/// Maximum number of scans of the refs. Each scan after the first covers only the refs that changed
+/// during the previous one.
 const REF_SEARCHES: usize = 5;
 
-/// See the [module](self). Cheap to clone.
+/// Finds the chunks of purged blobs and proposes their purge. See the [module](self). Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct ChunkSearch {
     pub consensus: Arc<dyn Consensus>,
@@ -28,7 +31,7 @@ pub struct ChunkSearch {
     pub retention: RetentionAdmin,
 }
 
-/// The reason why nothing was purged, or why that is not known.
+/// Error of a purge. Either nothing was purged, or the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum SearchError {
     #[error("nothing was purged: {0}: {1}")]
@@ -40,7 +43,7 @@ pub enum SearchError {
 }
 
 impl ChunkSearch {
-    /// Determines which chunked blobs a purge of these hashes concerns. Changes nothing.
+    /// Determines which chunked blobs a purge of these hashes would affect. Changes nothing.
     pub(crate) async fn survey(
         &self,
         hashes: &BTreeSet<ContentHash>,
@@ -50,8 +53,8 @@ impl ChunkSearch {
         survey.map_err(|it| SearchError::Blobs("cannot determine which blobs use which chunks", it))
     }
 
-    /// Takes the chunks that a ref needs as a file out of a survey, unless the ref contains one of
-    /// `hashes`. Returns the last pin that was taken into account.
+    /// Removes from a survey the chunks that some ref needs as a file, unless that ref contains one
+    /// of `hashes`. Returns the revision of the last pin that was taken into account.
     pub(crate) async fn spare_files(
         &self,
         survey: &mut ChunkSurvey,
@@ -116,7 +119,8 @@ impl ChunkSearch {
         Ok(())
     }
 
-    /// The closure of a ref whose manifest is slow to find; empty if the nodes need not keep it.
+    /// Reads the closure of a ref whose manifest the batched read did not find. Returns an empty
+    /// closure if the nodes do not have to retain the ref's blobs.
     async fn closure(
         &self,
         state: &ClusterState,
@@ -133,7 +137,8 @@ impl ChunkSearch {
         }
     }
 
-    /// Purges blobs at a Unix second, all or none, with the chunks that only they use.
+    /// Atomically purges blobs, together with the chunks that only they use. `at` is the Unix time
+    /// of the purge.
     pub async fn purge(
         &self,
         blobs: &[BTreeSet<ContentHash>],

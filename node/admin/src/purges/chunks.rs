@@ -1,4 +1,4 @@
-//! The search for the chunks of a purge, as an operator sees it.
+//! Converts the results and errors of a purge's chunk search for the operator.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{
     to_status,
 };
 
-/// Most blobs that a report names in each of its lists.
+/// Maximum number of blobs in each list of a report.
 const NAMED_BLOBS: usize = 5;
 
 impl Purges {
@@ -28,7 +28,7 @@ impl Purges {
     }
 }
 
-/// The report for the operator; none if the purge concerns no chunked blob.
+/// Returns the report for the operator, or `None` if the purge affects no chunked blob.
 pub(crate) fn report(survey: &ChunkSurvey) -> Option<PurgedChunks> {
     let blob = |(blob, chunks): &(Digest, u64)| Blob {
         hash: blob.hash_hex(),

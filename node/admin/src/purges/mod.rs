@@ -1,4 +1,4 @@
-//! The purges in force: lists them with the progress of each node, and lifts them.
+//! Lists the active purges with the progress of each node, and lifts them.
 
 pub(crate) mod blobs;
 pub mod chunk_search;
@@ -24,10 +24,10 @@ use crate::{
     monitor::member_reports::{Poller, fetch_report},
 };
 
-/// Longest wait for a majority before the list is read from this node's own state.
+/// Time to wait for a read barrier, after which the list is read from this node's own state.
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
 
-/// Purges of blobs.
+/// Admin operations that purge blobs, and list and lift purges.
 pub(crate) struct Purges {
     pub(crate) cluster: ClusterHandle,
     pub(crate) archive: Arc<Archive>,
@@ -95,7 +95,8 @@ impl Purges {
         let purges = &state.blob_purges;
         let purged_hash = |hashes: &BTreeSet<ContentHash>| {
             let purged = hashes.iter().find(|hash| purges.contains(&hash.0));
-            // The command is rejected for a hash that is not purged, and names it.
+            // If no hash is purged, pass one anyway: the command is then rejected with an error
+            // that names it.
             purged.or(hashes.first()).copied()
         };
         let hashes: BTreeSet<_> = blobs.iter().filter_map(purged_hash).collect();
@@ -120,7 +121,7 @@ impl Purges {
         Ok(message)
     }
 
-    /// The reason why a node cannot erase blobs now; empty if none is known.
+    /// Returns the reason why a node cannot erase blobs now, or an empty string if none is known.
     async fn obstacle(&self, node: NodeId) -> String {
         match fetch_report(&self.poller, node).await {
             Err(error) => format!("it is unreachable, and erases when it returns ({error})"),
@@ -132,7 +133,7 @@ impl Purges {
     }
 }
 
-/// The hashes of each blob of a request.
+/// Parses the hashes of each blob in a request.
 pub(crate) fn parse(blobs: &[BlobHashes]) -> Result<Vec<BTreeSet<ContentHash>>, Status> {
     let has_no_hash = |blob: &BlobHashes| blob.hashes.is_empty();
     if !(1..=MAX_BLOB_PURGES).contains(&blobs.len()) || blobs.iter().any(has_no_hash) {

@@ -16,11 +16,12 @@ use weir_state::{ClusterState, Command, Ref, RefKey, archive::ArchiveStep, damag
 
 use crate::{refs::Refs, to_status};
 
-/// Of the checks of damaged refs.
+/// Duty cycle of the background checks of damaged refs.
 const CHECKS: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(2));
 
-/// Checks refs against the nodes and the archive. It lists the bucket once, and only if it has to.
+/// Checks refs against the nodes and the archive. It lists the bucket at most once, and only when
+/// needed.
 pub(crate) struct Checker<'a> {
     job: &'a Refs,
     archive: OnceCell<Snapshot<'a>>,
@@ -67,8 +68,8 @@ impl Refs {
         Ok(())
     }
 
-    /// Reports the damaged refs that are whole again, gone, or no longer protected. The bucket is asked
-    /// only if its packs may have changed.
+    /// Reports the damaged refs that are complete again, removed, or no longer protected. The
+    /// bucket is queried only if its packs may have changed.
     async fn find_healed(&self, packs_changed: bool) -> Result<(), Status> {
         let (state, now) = (
             self.cluster.consensus.state().borrow().clone(),
@@ -107,7 +108,7 @@ impl Refs {
             }
             concerns_archive |= is_archived && lost.is_none();
         }
-        // The state limits their keys, so they fit into one proposal.
+        // The state limits the size of these keys, so they fit into one proposal.
         if !healed.is_empty() || !damaged.is_empty() {
             tracing::info!(
                 healed = healed.len(),
@@ -133,7 +134,8 @@ impl<'a> Checker<'a> {
         snapshot.await.map_err(unreadable)
     }
 
-    /// The reason why a client of its instance gets a miss for a ref even if it is complete.
+    /// Returns the reason why a client of the ref's instance would get a miss even if the ref is
+    /// complete.
     pub(crate) async fn hidden(&self, key: &RefKey, found: &Ref) -> Result<Option<Hidden>, Status> {
         let cluster = &self.job.cluster;
         let state = cluster.consensus.state().borrow().clone();
@@ -143,7 +145,7 @@ impl<'a> Checker<'a> {
             .await?;
         let viewpoint = Viewpoint::of_client(&state, access, key, found, cluster.now());
         let hidden = viewpoint.check(key, found).err();
-        // A pin ends an expiry, so that must not conceal a wrong checksum.
+        // A pin overrides an expiry, so an expiry must not conceal a wrong checksum.
         if matches!(hidden, None | Some(Hidden::Expired)) && viewpoint.must_read_target(key, found)
         {
             let bytes = self.job.read_blob(found.value.digest).await?;
@@ -154,7 +156,8 @@ impl<'a> Checker<'a> {
         Ok(hidden)
     }
 
-    /// Has the nodes keep all that a ref needs, and checks that clients get it once it is pinned.
+    /// Marks all blobs of a ref for retention, and checks that clients will get the ref once it is
+    /// pinned.
     pub(crate) async fn prepare_pin(
         &self,
         key: &RefKey,
@@ -169,7 +172,7 @@ impl<'a> Checker<'a> {
             .map(Obstacle::Hidden))
     }
 
-    /// As [`Self::keep`], including the blobs that the ref's push did not list.
+    /// Marks blobs like [`Self::keep`], and also those that the ref's push did not list.
     async fn keep_all(&self, key: &RefKey, found: &Ref) -> Result<Option<Digest>, Status> {
         if let Some(lost) = self.keep(found).await? {
             return Ok(Some(lost));
@@ -178,8 +181,8 @@ impl<'a> Checker<'a> {
         self.job.keep_unlisted(&unlisted).await.map_err(to_status)
     }
 
-    /// Has the nodes keep what a ref needs of them. Returns a blob that clients cannot get, if there
-    /// is one. Fails if that cannot be determined now.
+    /// Marks for retention the blobs that a ref needs on the nodes. Returns a blob that clients
+    /// cannot get, if there is one. Fails if that cannot be determined now.
     pub(crate) async fn keep(&self, found: &Ref) -> Result<Option<Digest>, Status> {
         let (job, state) = (
             self.job,
@@ -205,7 +208,7 @@ impl<'a> Checker<'a> {
         if absent.is_empty() {
             return Ok(None);
         }
-        // A collection writes them again, before these marks end.
+        // The archive's next garbage collection rewrites these blobs before their marks expire.
         let step = ArchiveStep::Request;
         let lost = job.retention.mark(&absent, pass).await.map_err(to_status)?;
         let can_collect = state.archive.iter().all(|it| it.progress.error.is_none());
@@ -218,7 +221,8 @@ impl<'a> Checker<'a> {
         Ok(lost)
     }
 
-    /// The blobs of a ref that the archive lacks; none if its manifest is lost.
+    /// Returns the blobs of a ref that are missing from the archive, or `None` if its manifest is
+    /// lost.
     pub(crate) async fn absent_from_archive(
         &self,
         found: &Ref,
@@ -247,7 +251,7 @@ pub(crate) fn unreadable(error: anyhow::Error) -> Status {
     Status::unavailable(format!("the archive cannot be checked: {error:#}"))
 }
 
-/// Checks the damaged refs while this node leads. Ends when the listener is dropped.
+/// Checks the damaged refs while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
     let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
     loop {

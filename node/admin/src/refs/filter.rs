@@ -1,4 +1,4 @@
-//! Which refs a request selects.
+//! Filters that select the refs of a request.
 
 use tonic::Status;
 use weir_core::types::glob::Glob;
@@ -14,12 +14,12 @@ use weir_state::{
 
 use super::keys::{ArtifactKeys, MAX_KEYS};
 
-/// The conditions of a [`RefFilter`]. One that it leaves out matches all refs.
+/// The parsed conditions of a [`RefFilter`]. An omitted condition matches all refs.
 pub(crate) struct Filter {
     uri: Option<Glob>,
     pushed_by: Option<IdentityPattern>,
     pushed_since: u64,
-    /// This instance and those below it.
+    /// Instance to match, including the instances below it.
     instance: Option<String>,
     project: Option<Glob>,
     element: Option<Glob>,
@@ -29,9 +29,9 @@ pub(crate) struct Filter {
     pub(super) only_failures: bool,
     /// `true` if rows may leave out pins that the filter does not name.
     pub(super) is_brief: bool,
-    /// The pattern of [`Self::uri`].
+    /// The text of the pattern in [`Self::uri`].
     uri_text: String,
-    /// Unix second of the request: a pin that has ended by then counts as none.
+    /// Unix time of the request in seconds. Pins that have expired by then are ignored.
     pub(crate) now: u64,
 }
 
@@ -62,7 +62,7 @@ impl Filter {
         })
     }
 
-    /// `true` if the conditions on names and on the push match.
+    /// Returns `true` if a ref meets the conditions on its name and on its push.
     pub(super) fn matches(&self, key: &RefKey, found: &Ref) -> bool {
         let value = &found.value;
         let pushed_by = self.pushed_by.as_ref();
@@ -75,7 +75,8 @@ impl Filter {
         self.pin.is_some()
     }
 
-    /// `true` if a selected artifact was asked for by its cache key, or by one end of that.
+    /// Returns `true` if the filter names a selected artifact explicitly by its cache key, or by a
+    /// part of that key.
     pub(super) fn names_key_of(&self, key: &RefKey) -> bool {
         let cache_key = ArtifactName::of(key).map_or("", |name| name.key);
         let is_in_key = |part: &str| part.len() >= SHORT_KEY_DIGITS && cache_key.contains(part);
@@ -89,7 +90,7 @@ impl Filter {
         glob.is_none_or(|glob| glob.fits(pin_label(name, note)))
     }
 
-    /// `true` if the conditions on names match.
+    /// Returns `true` if a ref's key meets the conditions on names.
     pub(super) fn matches_key(&self, key: &RefKey) -> bool {
         let instance = self.instance.as_deref();
         instance.is_none_or(|prefix| is_within(&key.instance, prefix))
@@ -108,7 +109,8 @@ impl Filter {
     }
 }
 
-/// What a pin is listed and filtered by: its name, or else its note.
+/// Returns the label by which a pin is listed and filtered: its name, or its note if it has no
+/// name.
 pub fn pin_label<'a>(name: &'a str, note: &'a str) -> &'a str {
     if name.is_empty() { note } else { name }
 }

@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use weir_state::refs::artifact_name::{ArtifactName, KEY_DIGITS, SHORT_KEY_DIGITS};
 
-/// Most keys of one filter. A request of 4 MiB has room for as many full keys.
+/// Maximum number of keys in one filter. A request of 4 MiB can hold this many full keys.
 pub const MAX_KEYS: usize = 50_000;
 
-/// A list of entries, each `KEY` or `PROJECT/ELEMENT/KEY`.
+/// A set of entries that select artifacts, each in the form `KEY` or `PROJECT/ELEMENT/KEY`.
 #[derive(Default)]
 pub struct ArtifactKeys {
     by_key: HashMap<String, BTreeSet<String>>,
@@ -36,7 +36,7 @@ impl ArtifactKeys {
         !self.short.is_empty()
     }
 
-    /// The entries that select an artifact.
+    /// Returns the entries that match an artifact.
     pub fn matching(&self, name: ArtifactName<'_>) -> Vec<&str> {
         let prefixes = self.short.range(..name.key.len());
         let prefixes = prefixes.filter_map(|digits| name.key.get(..*digits));

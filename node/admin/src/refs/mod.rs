@@ -30,23 +30,23 @@ pub(crate) use self::selection::{Selected, Selection};
 use crate::{cluster_handle::ClusterHandle, refs::pins::Actor, to_status};
 pub(crate) use weir_state::refs::rows::row;
 
-/// Refs that are read at once.
+/// Number of refs that are read per page.
 pub(crate) const PAGE_REFS: usize = 2_000;
 
-/// Refs in one proposal: with the longest keys 2 MiB.
+/// Number of refs in one Raft proposal. With the longest keys, a proposal takes 2 MiB.
 pub(crate) const REF_BATCH_SIZE: usize = 128;
 
-/// Action on the refs that match.
+/// The action to perform on the refs that match a filter.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     List,
-    /// For this reason. Pinned refs stay.
+    /// Removes the refs, recording the given reason. Pinned refs are not removed.
     Remove {
         why: String,
     },
 }
 
-/// Refs and their pins.
+/// Admin operations on refs and their pins.
 pub(crate) struct Refs {
     pub(crate) cluster: ClusterHandle,
     pub(crate) archive: Arc<Archive>,
@@ -56,10 +56,10 @@ pub(crate) struct Refs {
 }
 
 impl Refs {
-    /// The refs that match a filter, in the order of their keys, after something was done with
-    /// them. Those that are pushed again meanwhile are left alone.
+    /// Performs an action on the refs that match a filter, and streams them in key order. Refs that
+    /// are pushed again in the meantime are left unchanged.
     ///
-    /// Nothing is done before the stream is read, nor after it is dropped.
+    /// The work is lazy: nothing happens before the stream is polled, or after it is dropped.
     pub(crate) async fn refs(
         self: &Arc<Self>,
         mut filter: RefFilter,
@@ -110,7 +110,7 @@ impl Refs {
         )))
     }
 
-    /// The selected refs, page by page in the order of their keys. `judged` asks for
+    /// Streams the selected refs page by page, in key order. If `judged` is set, also fills in
     /// [`Selected::kept_by`].
     pub(crate) fn pages(
         self: &Arc<Self>,
@@ -155,8 +155,8 @@ impl Refs {
         .await;
     }
 
-    /// Checks a selection before anything is changed: each abbreviated key has to stand for one
-    /// key, and there may be a limit of refs.
+    /// Validates a selection before anything is changed. Each abbreviated key must be unambiguous,
+    /// and at most `limit` refs may be selected.
     pub(crate) async fn check_selection(
         self: &Arc<Self>,
         selection: &Arc<Selection>,
@@ -191,14 +191,15 @@ impl Refs {
         Ok(())
     }
 
-    /// The refs that were removed, as far as this node remembers, and are not there again. Only
-    /// what the filter says of names counts.
+    /// Returns the refs in this node's removal log that do not exist now. Only the filter's
+    /// conditions on names apply.
     pub(crate) async fn removed_refs(&self, filter: RefFilter) -> Result<Vec<RemovedRef>, Status> {
         let filter = Filter::new(filter, self.cluster.now())?;
         self.removed_where(move |key| filter.matches_key(key)).await
     }
 
-    /// The same for any condition.
+    /// Returns the refs in this node's removal log that do not exist now and whose keys `fits`
+    /// accepts.
     pub(crate) async fn removed_where(
         &self,
         fits: impl Fn(&RefKey) -> bool + Send + 'static,
@@ -224,7 +225,8 @@ impl Refs {
         Ok(removed)
     }
 
-    /// Removes the refs on which no pin holds. Afterwards, those with pins are the ones that stay.
+    /// Removes the refs that have no active pin. Afterwards, the refs in `page` that have pins are
+    /// those that were not removed.
     async fn remove_unpinned(&self, page: &mut [Selected], why: &str) -> Result<(), Status> {
         let state = self.cluster.consensus.state().borrow().clone();
         for chunk in page.chunks_mut(REF_BATCH_SIZE) {
@@ -245,7 +247,7 @@ impl Refs {
         Ok(())
     }
 
-    /// The names of the rules that keep each ref of a page.
+    /// Returns the names of the retention rules that retain each ref of a page.
     pub(crate) async fn kept_by(
         &self,
         page: &[(RefKey, Ref)],

@@ -1,7 +1,8 @@
 //! Adds and removes pins, for operators and for clients that may push.
 //!
-//! A ref is pinned only after all its blobs were found in the archive, or found and marked as kept. Outcomes are read from
-//! the applied state, so they tell what happened and not what was proposed.
+//! A ref is pinned only after all its blobs were found in the archive, or found on the nodes and
+//! marked for retention. Outcomes are read from the applied state, so they report what happened and
+//! not what was proposed.
 
 mod actor;
 mod add;
@@ -32,17 +33,19 @@ use crate::{
     to_status,
 };
 
-/// Refs whose closures are read or marked at once.
+/// Number of refs whose closures are read or marked concurrently.
 const CLOSURE_BATCH_SIZE: usize = 8;
 
-/// Most refs that a client pins with one call: ten times a large release, and too few for a
-/// mistaken filter to keep a whole cache.
+/// Maximum number of refs that a client may pin with one call. This is ten times a large release,
+/// but too few for a mistaken filter to pin a whole cache.
 pub(crate) const MAX_CLIENT_REFS: usize = 20_000;
 
-/// Longest pattern for names or owners of pins. It is logged.
+/// Maximum length of a pattern for the names or owners of pins. The limit exists because the
+/// pattern is logged.
 const PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
 
-/// Nothing is done before the stream is read, nor after it is dropped.
+/// Stream of the outcomes of a pin change. The work is lazy: nothing happens before the stream is
+/// polled, or after it is dropped.
 pub(crate) type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
 enum Change {
@@ -51,13 +54,13 @@ enum Change {
 }
 
 struct Removal {
-    /// Reads the pins that are to be removed.
+    /// Reader of the pins that are to be removed.
     pins: PinReader,
     is_preview: bool,
 }
 
 impl Removal {
-    /// The ref with only the pins that are to be removed.
+    /// Returns the ref with only the pins that are to be removed.
     fn of(&self, one: &Selected) -> Result<Ref, Status> {
         let mut found = one.found.clone();
         self.pins.expand(&one.key, &mut found).map_err(to_status)?;
@@ -113,7 +116,7 @@ impl Refs {
                 "the name or the owner is longer than {PATTERN_BYTES} bytes"
             )));
         }
-        // A client's selection has none but its own pins.
+        // A client's selection contains only its own pins.
         let is_any_owner = actor.is_client() || !request.name.is_empty();
         let owner = match request.owner {
             owner if owner.is_empty() && is_any_owner => "*".to_owned(),
@@ -173,7 +176,8 @@ impl Refs {
         removal: &Arc<Removal>,
         selection: &Selection,
     ) -> Result<Outcomes, Status> {
-        // These are places in the page: with a pattern, each ref can lose thousands of pins.
+        // Store indices into the page rather than keys, because with a pattern each ref can lose
+        // thousands of pins.
         let mut by_pin = BTreeMap::<PinId, Vec<u32>>::new();
         for (place, one) in (0..).zip(&page) {
             for (id, _) in removal.of(one)?.pins() {
@@ -193,14 +197,14 @@ impl Refs {
         let may_request =
             !selection.actor.is_client() || state.allows_pass_request(self.cluster.now());
         if may_request && !by_pin.is_empty() && !removal.is_preview {
-            // Releases the blobs soon, and not at the next daily pass.
+            // Request a retention pass, to release the blobs before the next daily pass.
             self.cluster.propose(Command::RequestPass).await?;
         }
         let applied = page.iter().map(|one| self.cluster.applied(&one.key));
         let applied = in_place(|| applied.collect::<Result<Vec<_>, _>>())?;
         let (removal, now) = (Arc::clone(removal), selection.filter.now);
         let outcomes = page.into_iter().zip(applied).map(move |(one, after)| {
-            // The reader still knows the releases that are deleted by now.
+            // The reader still has the releases cached that have been deleted by now.
             let removed = removal
                 .of(&one)?
                 .pins()
@@ -227,7 +231,8 @@ impl Refs {
     }
 }
 
-/// Fails with the reason if a pin would protect nothing, or could not be named again.
+/// Validates a new pin. Fails if the pin would protect nothing, or if its name could not be used to
+/// select it later.
 fn check(new: &NewPin, now: u64) -> Result<(), String> {
     new.check()?;
     let name = &new.id.name;
@@ -247,7 +252,7 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
     }
 }
 
-/// A selected ref after its pins were changed.
+/// Returns a selected ref, updated to its state after the pin change.
 fn updated(mut one: Selected, mut after: Ref, now: u64) -> Selected {
     one.kept_by.retain(|rule| rule != PINS);
     if after.is_pinned_at(now) {

@@ -1,4 +1,4 @@
-//! Bytes of blobs for operators, who copy refs to other places.
+//! Streams the content of blobs to operators, who use it to copy refs elsewhere.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::{refs::Refs, to_status};
 
 const ZSTD_LEVEL: i32 = 1;
 
-/// The messages that carry a part of a blob.
+/// Converts a part of a blob into response messages, compressing it if requested.
 async fn messages(data: Bytes, compresses: bool) -> Result<Vec<ReadBlobsResponse>, Status> {
     let frames = match compresses {
         true => {
@@ -41,7 +41,7 @@ async fn messages(data: Bytes, compresses: bool) -> Result<Vec<ReadBlobsResponse
 }
 
 impl Refs {
-    /// The bytes of blobs, one after the other. Reading them is no use of them.
+    /// Streams the content of blobs, one after the other. Reading does not count as a use of them.
     pub(crate) fn read_blobs(
         self: &Arc<Self>,
         request: &ReadBlobsRequest,

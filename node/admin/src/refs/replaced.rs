@@ -15,20 +15,21 @@ use weir_state::{
 
 use super::Refs;
 
-/// How soon a new entry is noticed. The retention mark protects its blobs until then.
+/// Interval at which the leader checks for new history entries. Until then, the retention mark
+/// still protects their blobs.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often all old values are used again.
+/// Interval at which all old values are marked as recently used again.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 const PAGE_ENTRIES: usize = 32;
 
-/// The task takes a tenth of the time at most.
+/// Duty cycle that limits the task to a tenth of the time.
 const PACE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(60));
 
 impl Refs {
-    /// Uses the old values in the page of entries behind a position of [`Lane::Retained`]. Returns
-    /// the last position of the page, unless it is empty.
+    /// Marks the old values in one page of [`Lane::Retained`] as recently used, starting after the
+    /// position `after`. Returns the last position of the page, or `None` if it is empty.
     pub(crate) async fn touch_replaced(&self, after: u64) -> Result<Option<u64>, Error> {
         let (after, mut last) = (RecordKey::Entry(Lane::Retained, after), None);
         for row in self
@@ -52,7 +53,7 @@ impl Refs {
     }
 }
 
-/// Runs on the leader. Ends when the listener is dropped.
+/// Renews the old values while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn keep_in_background(weak: Weak<Refs>, task: Task) {
     let (mut position, mut begun) = (0, Instant::now());
     while let Some(job) = weak.upgrade() {

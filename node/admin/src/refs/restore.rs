@@ -23,10 +23,10 @@ use crate::{
     to_status,
 };
 
-/// Proposals that wait for Raft at once. They share its syncs.
+/// Maximum number of concurrent Raft proposals. Concurrent proposals share disk syncs.
 const PROPOSALS: usize = 256;
 
-/// Pinned refs whose blobs are looked for at once.
+/// Maximum number of refs whose blobs are checked concurrently.
 const CHECKS: usize = 8;
 
 const NAMES_NEED_FINALIZE: &str =
@@ -35,19 +35,20 @@ const NAMES_NEED_FINALIZE: &str =
 const PINNED_OTHERWISE: &str =
     "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore again";
 
-/// What became of one ref of a backup.
+/// The outcome of restoring one ref from a backup.
 #[derive(Default)]
 struct Outcome {
     is_restored: bool,
     has_pin: bool,
     lost_pin: Option<LostPin>,
-    /// Its key, if it is pinned and relies on the archive.
+    /// The ref's key, if it is pinned and relies on the archive.
     archived_pin: Option<RefKey>,
 }
 
 impl Refs {
-    /// Sets refs. Those that exist are newer than any backup, and stay unless it has a pin for
-    /// them, which would have kept a later push out, or has [`Precedence`] for another reason.
+    /// Restores refs from a backup. An existing ref is newer than any backup, and stays unless the
+    /// backup has a pin for it, which would have prevented a later push, or has [`Precedence`] for
+    /// another reason.
     pub(crate) async fn restore_refs(
         &self,
         rows: impl Stream<Item = Result<RefRow, Status>>,
@@ -71,11 +72,13 @@ impl Refs {
         }
         let state = self.cluster.consensus.state().borrow().clone();
         if has_pins || (sum.restored > 0 && !state.retention.rules.text.is_empty()) {
-            // Their blobs stay marked only if a pass has seen them. It also reports damage.
+            // The blobs of restored refs stay marked only once a retention pass has seen them. The
+            // pass also reports damage.
             self.cluster.propose(Command::RequestPass).await?;
         }
         if state.archive.is_some() {
-            // A collection that has not seen the refs ends here, but may have doomed their packs.
+            // Abort any garbage collection that has not seen the refs. It may already have retired
+            // their packs, so check them below.
             for step in [ArchiveStep::Begin, ArchiveStep::Request] {
                 self.cluster
                     .propose(Command::ChangeArchive { step })
@@ -143,7 +146,8 @@ impl Refs {
         let has_closure = |set: &Ref| {
             (set.value.digest, set.value.manifest) == (saved.value.digest, saved.value.manifest)
         };
-        // Also for one that was there: an earlier restore may have been interrupted at this point.
+        // Do this for an existing ref too, because an earlier restore may have been interrupted at
+        // this point.
         if let Some(set) = self.cluster.applied(&key)? {
             if let Some(archive) = archive.filter(|_| has_closure(&set) && set.archive != archive) {
                 let (refs, round) = (vec![(key.clone(), set.revision)], None);
@@ -158,7 +162,8 @@ impl Refs {
             self.trim_and_pin(&key, &set, &saved, now).await?;
         }
         let why = match self.cluster.applied(&key)? {
-            // An archived release stays replaced by a bad value.
+            // An archived release could not be restored, and the bad value that replaced it
+            // remains.
             _ if is_better && was_archived && !is_restored => {
                 trouble.or(Some(PINNED_OTHERWISE.into()))
             }
@@ -203,7 +208,7 @@ impl Refs {
         blobs.any(|blob| state.blob_purges.contains(&blob.hash))
     }
 
-    /// Replaces the `present` ref, on which no pin holds, by a saved one without its pins.
+    /// Replaces the `present` ref, which has no active pin, with a saved ref without its pins.
     async fn set_saved(
         &self,
         state: &ClusterState,
@@ -229,7 +234,7 @@ impl Refs {
         if self.cluster.applied(key)?.map(|it| it.revision) != expected {
             return Ok(());
         }
-        // The ref's pins have ended, but may have held at the time of the saved push.
+        // Remove the ref's expired pins, which may have been active at the time of the saved push.
         if let Some(present) = present {
             let ended: Vec<PinId> = present.pins().map(|(id, _)| id.clone()).collect();
             for id in ended {
@@ -242,15 +247,16 @@ impl Refs {
     }
 }
 
-/// Looks for the blobs of a saved ref. Returns the archive if the ref has to rely on it, or fails
-/// with the reason why the ref is incomplete.
+/// Checks where the blobs of a saved ref are. Returns the archive's id if the ref has to rely on
+/// the archive, or fails with the reason why the ref is incomplete.
 async fn locate_blobs(
     checker: &Checker<'_>,
     state: &ClusterState,
     saved: &Ref,
     was_archived: bool,
 ) -> Result<Option<ArchiveId>, String> {
-    // What the nodes have is archived again. The archive may have dropped it since the backup.
+    // If the nodes have all blobs, the ref is archived anew, since the archive may have dropped it
+    // after the backup.
     let Some(gap) = gap_text(checker.keep(saved).await) else {
         return Ok(None);
     };
@@ -264,13 +270,14 @@ async fn locate_blobs(
                 "neither the nodes nor the archive have all its blobs, such as {blob}"
             )),
         },
-        // Without the flag, the ref would be removed for the blobs that the nodes are missing.
+        // Keep the ref marked as archived, or it would be removed because of the blobs that the
+        // nodes are missing.
         Err(_) if was_archived => Ok(Some(agreed.config.id)),
         _ => Err(gap),
     }
 }
 
-/// Why a ref may be incomplete, if it may.
+/// Describes why a ref may be incomplete, or returns `None` if it is complete.
 fn gap_text(checked: Result<Option<Digest>, Status>) -> Option<String> {
     match checked {
         Ok(lacks) => lacks.map(|blob| format!("no node has its blob {blob}")),

@@ -1,4 +1,4 @@
-//! The refs that a request selects, and the pins of theirs that its caller gets to see.
+//! The refs that a request selects, and which of their pins the caller may see.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use weir_state::{
 use super::{filter::Filter, pins::Actor};
 use crate::to_status;
 
-/// The releases that a brief row lists, besides those that the filter names.
+/// Number of releases that a brief row lists, in addition to those that the filter names.
 const BRIEF_RELEASES: usize = 16;
 
 pub(super) type PinReader = ReleaseReader<Arc<dyn Consensus>>;
@@ -24,22 +24,23 @@ pub(crate) struct Selection {
     pins: Arc<VisiblePins>,
 }
 
-/// The pins that the actor may see. A filter is applied to these alone, or it would reveal others.
+/// Readers of the pins that the actor may see. Filters are applied only to these, or they would
+/// reveal other pins.
 struct VisiblePins {
     all: PinReader,
-    /// The pins that have not ended.
+    /// Reader of the unexpired pins.
     active: PinReader,
-    /// The pins that the filter names, if it names any.
+    /// Reader of the pins that the filter names, if it names any.
     named: Option<PinReader>,
     is_brief: bool,
 }
 
-/// A ref of a selection.
+/// A ref that a selection has matched.
 pub(crate) struct Selected {
     pub(crate) key: RefKey,
     /// The ref as it is stored, with the pins of all owners.
     pub(crate) found: Ref,
-    /// The rules that keep it, if they were asked for.
+    /// Names of the retention rules that retain the ref, if they were requested.
     pub(crate) kept_by: Vec<String>,
     pins: Arc<VisiblePins>,
 }
@@ -64,7 +65,8 @@ impl Selection {
         }
     }
 
-    /// Tests all conditions but [`Filter::only_failures`], which may need to read a blob.
+    /// Returns the ref if it meets all conditions except [`Filter::only_failures`], which may
+    /// require reading a blob.
     pub(super) fn select(&self, key: &RefKey, found: &Ref) -> Result<Option<Selected>, Error> {
         let is_pinned = || match self.actor.is_client() {
             true => self.pins.active.has_any(key, found),
@@ -88,12 +90,13 @@ impl Selection {
 }
 
 impl Selected {
-    /// The row with the pins that the actor may see. It can be large, so make it when it is sent.
+    /// Builds the ref's row with the pins that the actor may see. A row can be large, so build it
+    /// only when it is sent.
     pub(crate) fn into_row(self) -> Result<RefRow, Status> {
         self.into_row_with(|_, _| true)
     }
 
-    /// The same with only the pins for which `keep` is `true`.
+    /// Builds the ref's row with only the visible pins for which `keep` returns `true`.
     pub(super) fn into_row_with(
         mut self,
         keep: impl Fn(&PinId, &Pin) -> bool,

@@ -29,14 +29,15 @@ use weir_state::{
 
 use crate::refs::{PAGE_REFS, Refs};
 
-/// The push has applied the configured limits.
+/// Limits for walking a closure here. They are permissive, because the push has already applied the
+/// configured limits.
 const LIMITS: ClosureLimits = ClosureLimits {
     digests: MAX_CLOSURE_DIGESTS,
     directory_bytes: u64::MAX,
     depth: !0,
 };
 
-/// The pause after each step of a sweep over the pinned refs.
+/// Duty cycle that determines the pause after each step of a sweep over the pinned refs.
 const SWEEP: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(5));
 
 /// The blobs that a pull needs beyond the closure of a ref.

@@ -14,15 +14,15 @@ use weir_state::{Command, Ref, RefFlags, RefKey};
 use super::{PAGE_REFS, REF_BATCH_SIZE, Refs};
 use crate::to_status;
 
-/// The upgrade pauses for as long as it has worked.
+/// Duty cycle of the upgrade, which pauses for as long as it has worked.
 const PACE: DutyCycle = DutyCycle::new(1.0, Duration::from_secs(10));
 
-/// Artifacts that are read at once. The message of one takes up to 4 MiB.
+/// Maximum number of artifacts that are read concurrently. Each artifact message takes up to 4 MiB.
 const MAX_CONCURRENT_READS: usize = 4;
 
 impl Refs {
-    /// The flags of a ref, for which its target is read if nobody has done that yet. They lack
-    /// [`RefFlags::INSPECTED`] if the target cannot be read now.
+    /// Returns the flags of a ref, and reads its target if it has not been inspected yet. The flags
+    /// do not include [`RefFlags::INSPECTED`] if the target cannot be read now.
     pub(crate) async fn flags_of(&self, key: &RefKey, found: &Ref) -> RefFlags {
         self.archive
             .flags_of(key, found)
@@ -30,7 +30,7 @@ impl Refs {
             .unwrap_or(found.flags)
     }
 
-    /// Completes the flags of refs in memory.
+    /// Inspects the refs that have no flags yet, and sets their flags in memory only.
     pub(super) async fn inspect(&self, refs: Vec<(&RefKey, &mut Ref)>) {
         let mut reads = Vec::new();
         for (key, found) in refs {
@@ -55,7 +55,8 @@ impl Refs {
         Ok(())
     }
 
-    /// Upgrades the page of refs behind a key. Returns its last key, unless it is empty.
+    /// Upgrades the page of refs after a key. Returns the page's last key, or `None` if it is
+    /// empty.
     async fn upgrade_page(&self, after: Option<&RefKey>) -> Result<Option<RefKey>, Status> {
         let page = self.cluster.consensus.applied_refs(after, PAGE_REFS).await;
         let mut page = page.map_err(to_status)?;

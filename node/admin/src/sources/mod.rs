@@ -12,7 +12,7 @@ use weir_upstream::UpstreamClients;
 
 use crate::cluster_handle::ClusterHandle;
 
-/// Upstreams and the archive.
+/// Admin operations on upstreams and the archive.
 pub(crate) struct Sources {
     pub(crate) cluster: ClusterHandle,
     pub(crate) archive: Arc<Archive>,

@@ -15,27 +15,28 @@ const OVERDUE_SECONDS: u64 = 15 * 60;
 #[serde(default)]
 pub struct ArchiveStatus {
     pub url: String,
-    /// None for Amazon S3.
+    /// URL of the S3 service, or `None` for Amazon S3.
     pub endpoint: Option<String>,
     pub region: String,
-    /// `environment`, `instance-metadata`, `web-identity`, `container`, or the path of a file.
+    /// Source of the credentials: `environment`, `instance-metadata`, `web-identity`, `container`,
+    /// or the path of a file.
     pub credentials: String,
-    /// The profile in that file.
+    /// Name of the profile in the credentials file.
     pub profile: Option<String>,
     pub grace_seconds: u64,
     pub backup_seconds: u64,
     pub archived_refs: u64,
-    /// Refs that should be archived and are not yet.
+    /// Number of refs that should be archived but are not yet.
     pub waiting_refs: u64,
     pub waiting_since: u64,
     /// Time from `waiting_since` until now.
     pub waiting_seconds: u64,
-    /// Archived refs with a blob that is neither in the bucket nor on the nodes.
+    /// Number of archived refs with a blob that is neither in the bucket nor on the nodes.
     pub damaged_refs: u64,
-    /// Packs in the bucket, retired ones included, and their size.
+    /// Number of packs in the bucket, including retired ones, and their total size.
     pub packs: u64,
     pub pack_bytes: u64,
-    /// Packs that are deleted after the grace period.
+    /// Number of retired packs, which are deleted after the grace period.
     pub retired_packs: u64,
     pub backup_at: u64,
     /// Time from `backup_at` until now.
@@ -44,28 +45,29 @@ pub struct ArchiveStatus {
     pub collected_at: u64,
     /// Number of the last purge whose blobs are gone from the bucket.
     pub erased_purge: u64,
-    /// `true` if the blobs of a later purge may still be there.
+    /// `true` if the blobs of a later purge may still be in the bucket.
     pub purge_pending: bool,
     /// Number of the last request for a full round that has been served.
     pub covered: u64,
     /// The reason why the last round failed, if it did.
     pub error: Option<String>,
-    /// What the bucket still holds of purged blobs, and why.
+    /// Description of the purged data that the bucket still holds, and why.
     pub purge_remains: Option<String>,
-    /// Why the bucket has refused to delete garbage in the last collection, if it has.
+    /// The error with which the bucket rejected a deletion in the last garbage collection, if any.
     pub undeleted: Option<String>,
     /// Bytes that the scrub reads per day.
     pub scrub_bytes: u64,
-    /// Time at which it has last read a pack.
+    /// Time at which the scrub last read a pack.
     pub scrubbed_at: u64,
-    /// The fingerprint of the key that signs backups; none until the cluster is finalized.
+    /// Fingerprint of the key that signs backups, or `None` until the cluster is finalized.
     pub fingerprint: Option<String>,
     /// Backups that were edited or damaged, and that no operator has acknowledged.
     pub altered_backups: Vec<String>,
 }
 
 impl ArchiveStatus {
-    /// The status at the Unix second `now`; none without an archive.
+    /// Returns the archive's status at the Unix time `now`, or `None` if the cluster has no
+    /// archive.
     pub(crate) fn of(state: &ClusterState, now: u64) -> Option<Self> {
         let archive = state.archive.as_ref()?;
         let (bucket, progress) = (&archive.config.bucket, &archive.progress);
@@ -106,7 +108,7 @@ impl ArchiveStatus {
         })
     }
 
-    /// Its line in `weir status`.
+    /// Returns the archive's line in `weir status`.
     pub(super) fn line(&self) -> String {
         format!("archive {} · {}", self.url, self.facts().join(" · "))
     }
@@ -122,7 +124,8 @@ impl ArchiveStatus {
         [archived].into_iter().chain(waiting).chain(rest).collect()
     }
 
-    /// Problems that need an operator. They degrade the cluster, but it keeps serving.
+    /// Returns the problems that need an operator's attention. They make the cluster degraded, but
+    /// it keeps serving.
     #[doc(hidden)]
     pub fn troubles(&self) -> Vec<String> {
         let error = self.error.as_deref().map(printable);

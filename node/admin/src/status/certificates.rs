@@ -14,7 +14,7 @@ const SERVED: &str = "client";
 const FILE: &str = "file";
 const CLIENT_CA: &str = "client_ca";
 
-/// Each use for which a node has certificates, with their earliest expiry.
+/// Returns each use for which a node has certificates, with the earliest expiry among them.
 pub(crate) fn expiries(report: CertificateReport) -> impl Iterator<Item = (&'static str, u64)> {
     let all = [
         (SERVED, Some(report.expires_at)),
@@ -25,7 +25,7 @@ pub(crate) fn expiries(report: CertificateReport) -> impl Iterator<Item = (&'sta
         .filter_map(|(usage, end)| Some((usage, end?)))
 }
 
-/// A line about a certificate that has this many seconds left.
+/// Returns the status line for a certificate that expires in this many seconds.
 pub(crate) fn expiry_text(node: &str, usage: &str, seconds: u64) -> String {
     let (subject, consequence) = match usage {
         CLIENT_CA => ("a CA in tls.client_ca", "replace or remove it"),
@@ -38,7 +38,7 @@ pub(crate) fn expiry_text(node: &str, usage: &str, seconds: u64) -> String {
     }
 }
 
-/// Lines about the certificates of a node that expire soon, or have expired.
+/// Returns the status lines for the certificates of a node that expire soon or have expired.
 pub(super) fn expiry_lines(node: &NodeStatus) -> Vec<String> {
     let mut uses = node.certificate_seconds_by_use.clone();
     if uses.is_empty() {
@@ -55,7 +55,8 @@ pub(super) fn expiry_lines(node: &NodeStatus) -> Vec<String> {
         .collect()
 }
 
-/// A line that names the nodes with each set of `acme.domains`, unless all have the same.
+/// Returns a status line that lists the nodes for each set of `acme.domains`, or `None` if all
+/// nodes have the same set.
 pub(super) fn differing_domains(nodes: &[NodeStatus]) -> Option<String> {
     let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.is_up()) {

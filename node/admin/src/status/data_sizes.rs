@@ -8,29 +8,31 @@ use super::bytes_text;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataSizes {
-    /// Bytes without compression and deduplication: the stored bytes and both savings.
+    /// Size without compression and deduplication: the stored bytes plus both savings.
     pub logical_bytes: u64,
     /// Bytes on disk, without overhead.
     pub stored_bytes: u64,
-    /// Covers all blobs.
+    /// Bytes saved by compression, across all blobs.
     pub compression_saved_bytes: u64,
     /// Bytes that the compressors have not examined yet.
     pub compression_backlog_bytes: u64,
-    /// Estimate, before compression. Covers only the blobs that refs need.
+    /// Estimate of the bytes saved by deduplication, before compression. It covers only the blobs
+    /// that refs need.
     pub deduplication_saved_bytes: u64,
-    /// Unix second at which that was counted; none before the first count.
+    /// Unix time in seconds at which the deduplication savings were counted, or `None` before the
+    /// first count.
     pub deduplication_counted_at: Option<u64>,
-    /// Estimate of the bytes on disk that retention rules and pins keep.
+    /// Estimate of the bytes on disk that retention rules and pins retain.
     pub retained_stored_bytes: u64,
-    /// Bytes of the uploads that were cut into chunks since each node's start, with or without a
-    /// ref. One copy.
+    /// Total size of the uploads that were split into chunks since each node started, whether or
+    /// not a ref needs them. Only one copy is counted.
     pub chunked_upload_bytes: u64,
-    /// Of those, the bytes of chunks that were not stored yet.
+    /// The part of `chunked_upload_bytes` that was in chunks that were not already stored.
     pub chunked_upload_new_bytes: u64,
 }
 
 impl DataSizes {
-    /// The line of `weir status`; none while nothing is saved.
+    /// Returns the line about savings in `weir status`, or `None` while nothing is saved.
     pub(super) fn line(&self) -> Option<String> {
         let (mut savings, backlog) = (Vec::new(), self.compression_backlog_bytes);
         if self.compression_saved_bytes > 0 {
@@ -53,7 +55,8 @@ impl DataSizes {
         })
     }
 
-    /// The share of chunked uploads that was stored already; none below one percent.
+    /// Describes the share of chunked uploads that was already stored. Returns `None` below one
+    /// percent.
     pub(crate) fn uploads_text(&self) -> Option<String> {
         let all = self.chunked_upload_bytes;
         let known = all.saturating_sub(self.chunked_upload_new_bytes);

@@ -1,6 +1,6 @@
-//! Names of the promises P1 to P14, as `docs/guarantees.md` has them.
+//! Names of the guarantees P1 to P14, as in `docs/guarantees.md`.
 
-/// Number and name of each promise.
+/// Number and name of each guarantee.
 pub const GUARANTEES: [(&str, &str); 14] = [
     ("P1", "durable blobs"),
     ("P2", "fault tolerance"),
@@ -18,15 +18,15 @@ pub const GUARANTEES: [(&str, &str); 14] = [
     ("P14", "clock independence"),
 ];
 
-/// The name of a promise by its number: `durable blobs` for `P1`.
+/// Returns the name of a guarantee by its number, such as `durable blobs` for `P1`.
 #[must_use]
 pub fn guarantee_name(number: &str) -> Option<&'static str> {
     let promise = GUARANTEES.iter().find(|(known, _)| *known == number);
     promise.map(|(_, name)| *name)
 }
 
-/// A list of promises with their names: `P1 durable blobs, P2 fault tolerance` for
-/// `P1, P2`. A number that this version does not know stays alone.
+/// Adds the names to a list of guarantee numbers: `P1, P2` becomes `P1 durable blobs, P2 fault
+/// tolerance`. A number that this version does not know is left without a name.
 #[must_use]
 pub fn guarantees_text(numbers: &str) -> String {
     let named = numbers
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn the_names_are_those_of_the_guarantees() {
         let document = include_str!("../../../../docs/guarantees.md");
-        // Each promise begins as `**P1 Durable blobs.**`, alone or in a list.
+        // Each guarantee begins like `**P1 Durable blobs.**`, alone or in a list.
         let headings = document.lines().filter_map(|line| {
             let heading = line.trim_start_matches("- ").strip_prefix("**P")?;
             let (number, name) = heading.split_once(".**")?.0.split_once(' ')?;

@@ -6,24 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeLoss, ZoneLoss, bytes_text, table, text::losses_text};
 
-/// Effects of a change before it is made. Bytes are estimates, and count as stored on disk.
+/// The predicted effects of a change. Byte counts are estimates of the size on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// Description of the change.
     pub change: String,
-    /// The epochs compared; the same number if no new one would begin.
+    /// The epochs before and after the change. They are equal if no new epoch would begin.
     pub from_epoch: u64,
     pub to_epoch: u64,
-    /// Copies of each blob.
+    /// Number of copies of each blob, before and after the change.
     pub copies_before: u64,
     pub copies_after: u64,
-    /// Pairs of a slot (of 16,384) and an owner that it does not have now.
+    /// Number of new assignments of a slot (of 16,384) to an owner.
     pub moved: u64,
-    /// The least number of such pairs that fair shares need.
+    /// Minimum number of new assignments that a fair distribution would need.
     pub ideal: u64,
     /// Bytes that owners would fetch.
     pub moved_bytes: u64,
-    /// The same without compression, as `weir status` counts what is left to copy.
+    /// Uncompressed size of `moved_bytes`, which is how `weir status` counts what is left to copy.
     #[serde(default)]
     pub moved_uncompressed_bytes: u64,
     pub nodes: Vec<PlanNode>,
@@ -32,7 +32,7 @@ pub struct Plan {
     /// Impact of losing each single node after the change.
     #[serde(default)]
     pub singles: Vec<NodeLoss>,
-    /// Warnings.
+    /// Warnings about the change.
     pub notes: Vec<String>,
 }
 
@@ -45,17 +45,17 @@ pub struct PlanNode {
     pub zone: String,
     pub slots_before: u64,
     pub slots_after: u64,
-    /// Slots that it would own and does not now, and bytes to fetch for them.
+    /// Number of slots that the node would newly own, and the bytes that it would fetch for them.
     pub gains: u64,
     pub fetches_bytes: u64,
-    /// Bytes it would hold in the end.
+    /// Bytes that the node would hold after the change.
     pub bytes_after: u64,
-    /// 0 if not known.
+    /// Capacity of the node in bytes, or 0 if it is not known.
     pub capacity_bytes: u64,
 }
 
 impl Plan {
-    /// The document as text for people.
+    /// Formats the plan as human-readable text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut out = format!("{}\n", self.change);

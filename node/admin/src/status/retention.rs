@@ -9,37 +9,39 @@ use weir_state::retention::{Retention, Usage, UsageRow};
 
 use super::{NodeStatus, bytes_text, duration_text, table};
 
-/// Effects of retention rules before they are set. Bytes are estimates.
+/// The predicted effects of new retention rules. Byte counts are estimates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetentionPlan {
     #[serde(flatten)]
     pub usage: Usage,
-    /// Logical bytes of all that is kept, each blob once.
+    /// Logical size of everything that would be retained, counting each blob once.
     pub kept_bytes: u64,
     /// Disk space of the cluster for one copy.
     pub capacity_bytes: u64,
-    /// Days after which what is kept would fill the disks, if as much is pushed as in the last
-    /// week; none if that is more than ten years.
+    /// Days until the retained data would fill the disks at last week's push rate, or `None` if
+    /// that is more than ten years.
     pub full_in_days: Option<u32>,
-    /// None from a node of a release that stores every blob whole and uncompressed.
+    /// Estimate of the size on disk. It is `None` from a node of a release that stores every blob
+    /// whole and uncompressed.
     #[serde(default)]
     pub stored: Option<StoredEstimate>,
 }
 
-/// Disk space for one copy of what is kept. It assumes the cluster's mean compression.
+/// Estimated disk space for one copy of the retained data. It assumes the cluster's mean
+/// compression ratio.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredEstimate {
-    /// The logical bytes less both savings.
+    /// Size on disk: the logical size minus the savings from compression and deduplication.
     pub kept_bytes: u64,
     pub compression_saved_bytes: u64,
     pub deduplication_saved_bytes: u64,
-    /// By the name of each rule.
+    /// Size on disk for each retention rule, by name.
     pub rules: BTreeMap<String, u64>,
 }
 
 impl RetentionPlan {
-    /// The document as text for people.
+    /// Formats the plan as human-readable text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let stored = self.stored.as_ref();
@@ -68,7 +70,7 @@ impl RetentionPlan {
     }
 }
 
-/// Evictions of all nodes in the last day, in a sentence.
+/// Returns a sentence that summarises the evictions of all nodes in the last day.
 #[must_use]
 pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     let bytes: u64 = nodes.iter().map(|node| node.usage.evicted_bytes_day).sum();
@@ -85,11 +87,11 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     }
 }
 
-/// Rules that a message names.
+/// Maximum number of rules that a message names.
 const NAMED: usize = 3;
 
-/// The rules that keep most, in a few words: `month 1.5 TiB, pins 20 GiB logical`. Empty if
-/// nothing can be kept.
+/// Summarises the rules that retain the most data, such as `month 1.5 TiB, pins 20 GiB logical`.
+/// Returns an empty string if nothing can be retained.
 #[must_use]
 pub fn kept_text(retention: &Retention) -> String {
     let mut rows: Vec<_> = retention.usage.rules.iter().collect();
@@ -108,7 +110,7 @@ pub fn kept_text(retention: &Retention) -> String {
     }
 }
 
-/// Figures of a survey, as tables.
+/// Formats the usage by rule, instance and artifact part as tables.
 #[must_use]
 pub fn usage_text(usage: &Usage) -> String {
     tables(usage, None)
@@ -158,7 +160,7 @@ fn tables(usage: &Usage, stored: Option<&StoredEstimate>) -> String {
 mod tests {
     use super::*;
 
-    /// As a node of the previous release writes it.
+    /// A plan in the JSON format of the previous release.
     const PLAN: &str = r#"{"at": 1, "rules": [{"name": "all", "refs": 2, "bytes": 9216}],
         "instances": [], "parts": [], "kept_bytes": 9216, "capacity_bytes": 4096,
         "full_in_days": 5}"#;

@@ -1,4 +1,4 @@
-//! The text of `weir status`: trouble first, then the whole cluster in a few lines.
+//! The text of `weir status`: problems first, then the whole cluster in a few lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use super::{
     used_text,
 };
 
-/// Width up to which nodes share a line.
+/// Maximum width of a line that lists several nodes.
 const COLUMNS: usize = 120;
 
 /// Health of a cluster in one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     Healthy,
-    /// A promise is weaker than configured, or the archive has a problem.
+    /// A guarantee is degraded, or the archive has a problem.
     Degraded,
     /// Some blobs cannot be read, or nothing can be pushed.
     Unavailable,
@@ -39,8 +39,8 @@ impl Health {
 }
 
 impl ClusterStatus {
-    /// Five lines for a healthy cluster of three nodes. Savings, the archive, each upstream and
-    /// each trouble have a line more.
+    /// Formats the status as text. A healthy cluster of three nodes takes five lines; savings, the
+    /// archive, each upstream and each problem add one line each.
     #[must_use]
     pub fn to_text(&self) -> String {
         let (health, facts) = (self.health().name(), self.facts().join(" · "));
@@ -61,7 +61,7 @@ impl ClusterStatus {
         lines.join("\n") + "\n"
     }
 
-    /// Members, copies, and the nodes that are safe to stop.
+    /// Returns short summaries of the members, the copies, and the nodes that are safe to stop.
     pub(crate) fn facts(&self) -> Vec<String> {
         let zones: BTreeSet<_> = self.nodes.iter().map(|node| &node.zone).collect();
         let nodes = count_text(self.nodes.len(), "node");
@@ -90,8 +90,8 @@ impl ClusterStatus {
         }
     }
 
-    /// `true` if enough owners for an upload answer and have a working volume. One that has
-    /// just rejected a blob counts: it may take the next.
+    /// Returns `true` if enough owners for an upload respond and have a working volume. An owner
+    /// that has just rejected a blob still counts, since it may accept the next.
     fn takes_uploads(&self) -> bool {
         let owners = self.epochs.first().map_or(0, |epoch| epoch.owners);
         let takes = |node: &&NodeStatus| node.slots > 0 && node.is_up() && node.volume.is_working();
@@ -134,7 +134,8 @@ impl ClusterStatus {
         }
     }
 
-    /// Each promise that is weaker than configured, incidents, and losses that would cost something.
+    /// Returns one line for each degraded guarantee, each incident, and each zone or node whose
+    /// loss would have an impact.
     pub(crate) fn troubles(&self) -> Vec<String> {
         let mut lines: Vec<_> = self
             .promises
@@ -150,7 +151,7 @@ impl ClusterStatus {
             })
             .collect();
         if lines.is_empty() {
-            // An older node, whose document has no `promises`.
+            // The document comes from an older node, and has no `promises`.
             lines.clone_from(&self.weaker);
         }
         let expiries = self.nodes.iter().flat_map(certificates::expiry_lines);
@@ -163,7 +164,7 @@ impl ClusterStatus {
         lines.extend(self.purge_text());
         lines.extend(self.issuer_keys_text());
         lines.extend(self.archive_troubles());
-        // The only node is all there is to lose.
+        // With a single node, the impact of losing it is obvious.
         if self.nodes.len() > 1 {
             let is_costly = |zone: &&ZoneLoss| !costs(&zone.loss).is_empty();
             let zones: Vec<_> = self.zones.iter().filter(is_costly).cloned().collect();
@@ -173,7 +174,7 @@ impl ClusterStatus {
         lines
     }
 
-    /// One line for each notice, with the nodes that report it.
+    /// Returns one line for each notice, with the nodes that report it.
     fn notices(&self) -> impl Iterator<Item = String> {
         let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for node in &self.nodes {
@@ -196,7 +197,8 @@ impl ClusterStatus {
             .then(|| format!("purged blobs are not erased yet on {nodes}: weir blob purges"))
     }
 
-    /// Each node fetches the keys, and this document has the tasks of one.
+    /// Returns a line if fetching the keys of OIDC issuers is failing. Each node fetches them
+    /// itself, and this document has the tasks of only one node.
     fn issuer_keys_text(&self) -> Option<String> {
         let mut tasks = self.tasks.iter();
         let task = tasks.find(|task| task.name == ISSUER_KEYS_TASK && task.failing)?;
@@ -206,7 +208,7 @@ impl ClusterStatus {
         ))
     }
 
-    /// What is left to do of a rotation of the cluster CA.
+    /// Returns a line about the remaining steps of a cluster CA rotation, if there are any.
     fn ca_text(&self) -> Option<String> {
         match self.ca_rotation.as_deref() {
             Some("clients") => Some(
@@ -249,7 +251,7 @@ impl ClusterStatus {
         text
     }
 
-    /// The nodes, as many on a line as fit.
+    /// Formats the nodes, with as many on each line as fit.
     fn node_lines(&self) -> Vec<String> {
         let cells: Vec<_> = self.nodes.iter().map(node_text).collect();
         let width = |cell: &String| cell.chars().count();
@@ -284,7 +286,8 @@ impl ClusterStatus {
     }
 }
 
-/// Lines about what a node has recovered from since its start. They degrade no promise.
+/// Returns lines about the incidents that a node has recovered from since it started. They do not
+/// degrade any guarantee.
 fn incidents(node: &NodeStatus) -> Vec<String> {
     let (name, mut lines) = (&node.name, Vec::new());
     if node.state_reloads > 0 {
@@ -302,7 +305,7 @@ fn incidents(node: &NodeStatus) -> Vec<String> {
     lines
 }
 
-/// Zone, state, time and use of a node.
+/// Formats the name, zone, state, uptime and disk usage of a node.
 fn node_text(node: &NodeStatus) -> String {
     let mut text = format!("{}  zone {}", node.name, node.zone);
     if node.state != "active" {

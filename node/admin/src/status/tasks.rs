@@ -3,7 +3,7 @@
 use super::{ClusterStatus, TaskStatus, duration_text, table};
 
 impl ClusterStatus {
-    /// The background tasks of the node that responded.
+    /// Formats the background tasks of the responding node as a table.
     #[must_use]
     pub fn tasks_text(&self) -> String {
         let node = &self.seen_by;

@@ -1,4 +1,5 @@
-//! The node table, texts of losses, and formats of sizes, durations and tables.
+//! Text formatting for the status: the node table, the impact of losses, sizes, durations and
+//! tables.
 
 use std::fmt::Write;
 
@@ -12,7 +13,7 @@ use weir_state::placement::failure_impact::FailureImpact;
 use super::{ClusterStatus, NodeLoss, NodeStatus, RepairStatus, ZoneLoss};
 
 impl ClusterStatus {
-    /// The node table.
+    /// Formats the nodes as a table.
     #[must_use]
     pub fn nodes_text(&self) -> String {
         let rows = self.nodes.iter().map(|node| {
@@ -41,8 +42,8 @@ impl ClusterStatus {
     }
 }
 
-/// Fill level of a store: the time until it is full, or the eviction rate and how
-/// long the evicted blobs had been idle.
+/// Describes how a store is filling: the time until it is full, or the eviction rate and how long
+/// the evicted blobs had been idle.
 fn filling_text(usage: &StoreUsage) -> String {
     let idle = || match usage.evicted_idle_seconds {
         Some(idle) => format!(", idle {}", duration_text(idle)),
@@ -56,7 +57,7 @@ fn filling_text(usage: &StoreUsage) -> String {
     }
 }
 
-/// State of repair on a node, for the node table.
+/// Describes the state of repair on a node, for the node table.
 fn repair_text(node: &NodeStatus) -> String {
     let RepairStatus {
         lacking_bytes,
@@ -76,9 +77,8 @@ fn repair_text(node: &NodeStatus) -> String {
     }
 }
 
-/// Impact of losing a zone or a node, with one line for all of the same impact.
-/// Nodes are listed only if their loss has an impact, and if they are not alone in
-/// their zone.
+/// Describes the impact of losing each zone or node, with one line for all that have the same
+/// impact. A node is listed only if its loss has an impact and it is not alone in its zone.
 pub(super) fn losses_text(zones: &[ZoneLoss], singles: &[NodeLoss]) -> Vec<String> {
     let mut lines = grouped("zone", zones.iter().map(|zone| (&*zone.zone, &zone.loss)));
     let costly = |single: &&NodeLoss| {
@@ -139,7 +139,7 @@ pub(super) fn costs(loss: &FailureImpact) -> Vec<String> {
     costs
 }
 
-/// A number of slots as a share of all blobs.
+/// Formats a number of slots as a share of all blobs.
 #[must_use]
 pub fn share_text(slots: u64) -> String {
     match slots * 100 / SLOTS as u64 {
@@ -149,7 +149,8 @@ pub fn share_text(slots: u64) -> String {
     }
 }
 
-/// A time that is estimated from the rate of one hour, which says nothing beyond a year.
+/// Formats a forecast. It is based on the rate of one hour, so any time beyond a year is shown as
+/// "over a year".
 #[must_use]
 pub fn forecast_text(seconds: u64) -> String {
     match seconds > 365 * 86_400 {
@@ -158,7 +159,7 @@ pub fn forecast_text(seconds: u64) -> String {
     }
 }
 
-/// A table with aligned columns.
+/// Formats a table with aligned columns.
 #[must_use]
 pub fn table<const N: usize>(head: [String; N], rows: Vec<[String; N]>) -> String {
     let escaped = |row: [String; N]| row.map(|cell| printable(&cell).into_owned());
@@ -193,7 +194,8 @@ mod tests {
             ..Default::default()
         })]
 
-        /// Up to the digits and units that are left out.
+        /// Formatted values parse back to the original, up to the digits and units that were
+        /// rounded away.
         #[test]
         fn rounded_values_are_read_back(number: u64, shift in 1..64u32, seconds: u32) {
             let bytes = number >> shift;
@@ -275,7 +277,7 @@ mod tests {
             zone("c", most),
             zone("d", fewer.clone()),
         ];
-        // n3 is all that zone d has.
+        // n3 is the only node in zone d.
         let singles = [
             single("n1", "c", weak.clone()),
             single("n2", "c", weak),

@@ -19,7 +19,7 @@ pub(super) struct BlobCheck<'a> {
     job: &'a HistoryService,
     checker: Checker<'a>,
     rules: RulesSource,
-    /// A plan neither marks nor copies blobs.
+    /// `false` if the revert is only planned, in which case no blobs are marked or copied.
     is_confirmed: bool,
 }
 
@@ -33,8 +33,9 @@ impl<'a> BlobCheck<'a> {
         }
     }
 
-    /// Returns why the step cannot restore its value or pins, if it cannot. Otherwise the nodes now
-    /// retain the blobs, if a pin or a rule asks for that. Fails if an outage hides the answer.
+    /// Returns the reason why the step cannot restore its value or pins, if there is one. Otherwise
+    /// the blobs are now marked for retention, if a pin or a rule requires that. Fails if an outage
+    /// prevents the check.
     pub(super) async fn obstacle(&self, step: &Step) -> Result<Option<String>, Status> {
         let (is_pinned, now) = (!step.restored_pins.is_empty(), self.job.cluster.now());
         let lost = match (&step.previous, &step.current) {
@@ -106,7 +107,7 @@ impl<'a> BlobCheck<'a> {
     ) -> Result<Option<Digest>, Status> {
         let (retention, state) = (&self.job.refs.retention, self.job.state());
         blobs.retain(|blob| !blob.is_empty_blob());
-        // A node that lags behind may still have a purged blob.
+        // Check the purges explicitly, because a lagging node may still have a purged blob.
         if let Some(purged) = blobs.iter().find(|it| state.blob_purges.contains(&it.hash)) {
             return Ok(Some(*purged));
         }

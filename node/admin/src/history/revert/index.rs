@@ -23,9 +23,10 @@ use super::plan::{Cause, PinChange, REVERTED, Target, Timeline, ValueChange, Wri
 /// the lanes bound its size.
 #[derive(Default)]
 pub(super) struct ChangeIndex {
-    /// The changes by the hash of the ref's key, and the id of the entry.
+    /// The changes, keyed by the hash of the ref's key and the id of the history entry.
     changes: BTreeMap<(u64, u64), Indexed>,
-    /// It is seeded randomly, so that a writer cannot choose keys that collide.
+    /// Hasher for ref keys. It is seeded randomly, so that a writer cannot choose keys that
+    /// collide.
     hasher: RandomState,
     cursor: Cursor,
     /// The number of the writer's administrative changes.

@@ -11,11 +11,11 @@ use std::{
 use weir_core::Digest;
 use weir_state::{Pin, PinId, Ref, history::Entry, identity::IdentityPattern};
 
-/// The start of the reason with which a revert replaces or removes a ref. Later reverts recognize
+/// Prefix of the reason with which a revert replaces or removes a ref. Later reverts recognize
 /// those entries by it, so it must not change.
 pub(super) const REVERTED: &str = "reverted";
 
-/// Whose changes are undone, and from which Unix second.
+/// The writer whose changes are undone, and the Unix time from which they are undone.
 pub(super) struct Writer {
     pub(super) pattern: IdentityPattern,
     pub(super) since: u64,
@@ -51,17 +51,17 @@ pub(super) struct PinChange {
     pub(super) is_by_writer: bool,
 }
 
-/// The value that a pin was on, as the first half of its hash.
+/// Identifies the value that a pin was set on, by the first half of its hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target([u8; 16]);
 
-/// The states of a pin since somebody else last changed it: the one to restore first, and then
-/// each that the writer has set. There are at least two.
+/// The successive states of a pin since somebody else last changed it: first the state to restore,
+/// then each state that the writer has set. There are at least two.
 pub(super) type PinStates = Vec<Option<Pin>>;
 
-/// What should become of the value of a ref.
+/// The value that a ref should have after the revert.
 pub(super) struct Goal<'a> {
-    /// Whether the current value, or its absence, is the writer's work.
+    /// `true` if the writer caused the current value, or its absence, so that it has to change.
     pub(super) changes: bool,
     pub(super) value: Option<&'a Ref>,
     /// The digests to block, each with the identity that pushed it.
@@ -69,7 +69,8 @@ pub(super) struct Goal<'a> {
 }
 
 impl Writer {
-    /// Returns whether the writer introduced this value. Pushing it again does not shift the blame.
+    /// Returns whether the writer introduced this value. A repeated push by somebody else does not
+    /// change that.
     pub(super) fn pushed(&self, value: &Ref) -> bool {
         let (by, at) = value.origin();
         at >= self.since && self.pattern.matches(by)
@@ -87,13 +88,13 @@ impl From<Digest> for Target {
 }
 
 impl Timeline {
-    /// Walks back from the current value to the newest one that is not the writer's work.
+    /// Walks back from the current value to the newest one that the writer did not cause.
     pub(super) fn goal<'a>(&'a self, current: Option<&'a Ref>, writer: &Writer) -> Goal<'a> {
         let mut blocks = self.superseded(writer);
         let (mut value, mut earlier) = (current, &self.values[..]);
         let (mut changes, mut was_reverted) = (false, false);
         loop {
-            // A value that another revert has rejected is never a value to return to.
+            // Never return to a value that another revert has rejected.
             let is_rejected = |it: &Ref| was_reverted || self.blocked.contains(&it.value.digest);
             let goes_on =
                 is_writers(value, earlier, writer) || changes && value.is_some_and(is_rejected);
@@ -121,8 +122,9 @@ impl Timeline {
         }
     }
 
-    /// Returns the writer's values that are no longer current. Runners may have pulled those too.
-    /// Values that were reverted before are left out, because their blocks may have been lifted.
+    /// Returns the writer's values that are no longer current, since CI runners may have pulled
+    /// those too. Values that were reverted before are omitted, because their blocks may have been
+    /// lifted.
     fn superseded(&self, writer: &Writer) -> BTreeMap<Digest, String> {
         let (mut seen, mut values) = (BTreeSet::new(), BTreeMap::new());
         for change in &self.values {
@@ -163,7 +165,7 @@ impl Timeline {
     }
 }
 
-/// Returns whether a value, or the absence of one, is the writer's work.
+/// Returns whether the writer caused a value, or the absence of one.
 fn is_writers(value: Option<&Ref>, earlier: &[ValueChange], writer: &Writer) -> bool {
     value.is_some_and(|value| writer.pushed(value))
         || change_to(value, earlier).is_some_and(|(change, rest)| match change.cause {

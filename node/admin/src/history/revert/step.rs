@@ -1,4 +1,4 @@
-//! The work for one ref, and the commands that carry it out for a batch of refs.
+//! The revert's actions for one ref, and the commands that carry them out for a batch of refs.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,11 @@ use weir_state::{
 use super::plan::{PinStates, REVERTED, Target, Timeline, Writer};
 use crate::{history::ref_name, refs::REF_BATCH_SIZE};
 
-/// The pins that one command restores together with their refs: at most about 1 MiB.
+/// Number of pins that one command restores together with their refs. They take at most about 1
+/// MiB.
 const PIN_BATCH_SIZE: usize = 1_024;
 
-/// The pins that one message names.
+/// Maximum number of pins that one message lists by name.
 const MAX_NAMED_PINS: usize = 3;
 
 pub(super) type Releases<'a> = ReleaseReader<&'a dyn Consensus>;
@@ -111,7 +112,7 @@ impl Step {
 
     /// Removes the writer's pins from its value, unless somebody else has pinned that too.
     fn unpin_or_skip(&mut self, bad: &Ref, pins: &ChangedPins<'_>, writer: &Writer) {
-        // A pin is younger than its value, so the owner decides even without a history entry.
+        // A pin is always newer than its value, so its owner decides even without a history entry.
         let is_writers = |id: &PinId| {
             let states = pins.get(&(bad.value.digest.into(), id));
             states.is_some_and(|states| states.contains(&None))
@@ -138,7 +139,8 @@ impl Step {
         self.blocks.clear();
     }
 
-    /// Gives up the previous value and pins. The writer's value is removed all the same.
+    /// Abandons the restoration of the previous value and pins. The writer's value is still
+    /// removed.
     pub(super) fn restore_nothing(&mut self, reason: String) {
         if self.previous.take().is_some() {
             self.action = match self.current {
@@ -164,7 +166,7 @@ impl Step {
         }
     }
 
-    /// Returns the line for the operator, if there is anything to say.
+    /// Returns the report of this step for the operator, if there is anything to report.
     pub(super) fn report(&self) -> Option<RevertedRef> {
         let digest =
             |value: &Option<Ref>| value.iter().map(|it| it.value.digest.to_string()).collect();
@@ -221,7 +223,7 @@ pub(super) fn commands(steps: &[Step], now: u64) -> Vec<Command> {
         for (id, _) in &step.removed_pins {
             unpins.entry(id).or_default().extend(current());
         }
-        // A value returns together with its pins, so that an interruption cannot separate them.
+        // Restore a value together with its pins, so that an interruption cannot separate them.
         let mut with = step.previous.clone();
         for (id, pin) in step.restored_pins.iter().cloned() {
             match &mut with {

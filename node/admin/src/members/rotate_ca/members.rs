@@ -18,22 +18,23 @@ use weir_state::{ClusterState, authority::CaId};
 
 use crate::members::Members;
 
-/// Deadline of a call to one member: a handshake, a read barrier and a synced write.
+/// Timeout of a call to one member, which covers a handshake, a read barrier and a synced write.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Most members that are called at once.
+/// Maximum number of members that are called concurrently.
 const CONCURRENT_CALLS: usize = 32;
 
-/// The service on the peer port.
+/// The CA rotation service on the peer port.
 pub struct CaRotationService(Arc<Members>);
 
 impl Members {
-    /// The service with which other nodes take this one through a rotation.
+    /// Returns the service through which another node drives this one through a CA rotation.
     pub(crate) fn ca_rotation_service(self: &Arc<Self>) -> CaRotationServer<CaRotationService> {
         CaRotationServer::new(CaRotationService(Arc::clone(self)))
     }
 
-    /// Sends a step to every member, or only inspects them. Fails unless all of them succeed.
+    /// Sends a rotation step to every member, or only inspects them if `step` is `None`. Fails
+    /// unless all calls succeed.
     pub(super) async fn call_members(
         &self,
         state: &ClusterState,
@@ -87,7 +88,8 @@ impl Members {
         Ok(response.into_inner())
     }
 
-    /// Takes a step on this node, if there is one, and reports how the node uses the CA.
+    /// Performs a rotation step on this node, if one is given, and reports how the node uses the
+    /// CA.
     async fn take_step(&self, step: Option<CaStepRequest>) -> anyhow::Result<CaUsage> {
         let ca = &self.ca;
         if let Some(CaStepRequest { ca: id, pem }) = step {

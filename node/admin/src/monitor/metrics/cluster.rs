@@ -98,7 +98,8 @@ impl Page {
         );
     }
 
-    /// One family for all sizes, since each further one costs two lines of a page that has a limit.
+    /// Registers the cluster's data sizes. They share one metric family, since each further family
+    /// would add two lines to a page of limited length.
     pub(super) fn data(&mut self, reports: &MemberReports) {
         let data = data_sizes::of(reports);
         self.gauges(
@@ -116,7 +117,7 @@ impl Page {
         );
     }
 
-    /// Refs and bytes that each retention rule keeps; there are 64 rules at most.
+    /// Registers the refs and bytes that each retention rule retains. There are at most 64 rules.
     pub(super) fn retention(&mut self, usage: &Usage) {
         type ByRule = Family<Vec<(&'static str, String)>, Gauge>;
         let (refs, bytes) = (ByRule::default(), ByRule::default());

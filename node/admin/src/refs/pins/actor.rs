@@ -1,4 +1,4 @@
-//! Who acts on pins, and which refs and pins it may see and change.
+//! The caller that acts on pins, and which refs and pins it may see and change.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use weir_state::{Pin, PinId, consensus::Consensus};
 
 use crate::refs::{Refs, selection::PinReader};
 
-/// Pages of refs, or lists of blobs, that are read for clients at once. Each of their calls goes
-/// through all refs, and must not crowd out builds.
+/// Maximum number of pages of refs, or lists of blobs, that are read concurrently for clients. Each
+/// client call scans all refs, and must not crowd out builds.
 pub(crate) const MAX_CONCURRENT_CLIENT_CALLS: usize = 8;
 
 pub(crate) enum Actor {
-    /// Sees and changes everything.
+    /// An administrator, who can see and change everything.
     Operator,
-    /// Sees all pins in the instances in which it may pull.
+    /// A read-only operator, who can see all pins in the instances from which it may pull.
     Observer(Connection),
-    /// Sees and changes its own pins in the instances in which it may push.
+    /// A client, who can see and change its own pins in the instances to which it may push.
     Client(Connection),
 }
 
 impl Actor {
-    /// The actor of a change.
+    /// Returns the actor for a request that changes pins.
     pub(super) fn changing(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
         match connection.check_operator(Permission::Admin) {
             Ok(()) => Ok(Self::Operator),
@@ -32,7 +32,7 @@ impl Actor {
         }
     }
 
-    /// The actor of a request that changes nothing. On a client port, a CI job lists only its own
+    /// Returns the actor for a read-only request. On a client port, a CI job lists only its own
     /// pins, whether or not `listen.public_admin` is set.
     pub(super) fn reading(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
         match Self::changing(connection.clone(), instance) {
@@ -42,7 +42,8 @@ impl Actor {
         }
     }
 
-    /// Fails unless the caller may push in the instance, or in any if it names none.
+    /// Returns a client actor. Fails unless the caller may push to the instance or, if none is
+    /// given, to some instance.
     fn client(connection: Connection, instance: Option<&str>) -> Result<Self, Status> {
         let caller = connection.caller(instance.unwrap_or_default())?;
         if instance.is_none() && may_push_somewhere(&connection) {
@@ -50,7 +51,7 @@ impl Actor {
         }
         match caller.check(Permission::Push)? {
             Permit::Keep => Ok(Self::Client(connection)),
-            // A push may be dropped silently, since it only costs a rebuild.
+            // Unlike a push, whose loss only costs a rebuild, a pin must not be dropped silently.
             Permit::Skip => Err(Status::permission_denied(format!(
                 "{} needs permission to push in order to pin",
                 connection.identity
@@ -58,7 +59,7 @@ impl Actor {
         }
     }
 
-    /// The owner of the pins that it adds; empty for operators.
+    /// Returns the owner to record for the pins that this actor adds. It is empty for operators.
     pub(super) fn owner(&self) -> String {
         match self {
             Self::Operator | Self::Observer(_) => String::new(),
@@ -80,7 +81,7 @@ impl Actor {
         }
     }
 
-    /// A reader of the pins that the actor may see, and that meet a condition.
+    /// Returns a reader of the pins that the actor may see and that meet a condition.
     pub(in crate::refs) fn pins_where(
         &self,
         consensus: &Arc<dyn Consensus>,
@@ -94,8 +95,8 @@ impl Actor {
 }
 
 impl Refs {
-    /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] if the actor is a client. It is not to be held while
-    /// waiting for the client.
+    /// Waits for one of the [`MAX_CONCURRENT_CLIENT_CALLS`] permits if the actor is a client. The
+    /// permit must not be held while waiting for the client.
     pub(crate) async fn client_permit(&self, actor: &Actor) -> Option<SemaphorePermit<'_>> {
         match actor.is_client() {
             true => self.client_permits.acquire().await.ok(),

@@ -30,11 +30,12 @@ struct Candidate {
     previous: Option<Pin>,
 }
 
-/// What became of a ref. Its row is made only when it is sent.
+/// The outcome of pinning one ref. Its row is built only when it is sent.
 struct Report {
     selected: Selected,
     outcome: PinOutcome,
-    /// Commands of earlier releases recognize a failure only by this blob.
+    /// The blob to report as missing. The CLI of earlier releases recognizes a failure only by this
+    /// field.
     lacks: Option<Digest>,
 }
 
@@ -62,7 +63,8 @@ impl Refs {
                 .map(|(it, _)| &it.selected),
         );
         for batch in complete.chunks(REF_BATCH_SIZE) {
-            // Read again: before named pins, nothing else protects a pin that was set since.
+            // Read the refs again. In cluster versions without named pins, nothing else protects a
+            // pin that was set in the meantime.
             let refs = in_place(|| {
                 batch
                     .iter()
@@ -75,7 +77,8 @@ impl Refs {
             }
         }
         if pass != state.borrow().retention.next_pass() {
-            // A retention pass has ended meanwhile, and the next one may come to them late.
+            // A retention pass has ended in the meantime, and the next one may reach these refs
+            // late, so mark them again.
             self.keep(&candidates, actor).await?;
         }
 
@@ -93,8 +96,9 @@ impl Refs {
         Ok(stream::iter(reports).map(Report::into_outcome).boxed())
     }
 
-    /// Leaves out the weak keys that the selection does not name, because they are meant to move.
-    /// One that has this pin already stays, so that the pin can be extended.
+    /// Returns the refs of a page that are to be pinned. Weak keys are meant to move, so they are
+    /// skipped unless the selection names them. A weak key that already has this pin is included,
+    /// so that the pin can be extended.
     fn candidates(
         &self,
         page: Vec<Selected>,
@@ -114,7 +118,8 @@ impl Refs {
         Ok(candidates)
     }
 
-    /// Has all nodes keep what refs need; returns for each why it cannot be pinned, if so.
+    /// Marks the blobs of refs for retention on all nodes. Returns for each ref the reason why it
+    /// cannot be pinned, if any.
     async fn keep(
         &self,
         refs: &[Candidate],
@@ -131,7 +136,7 @@ impl Refs {
         marks.try_collect().await
     }
 
-    /// Reads from the applied state what the proposal has done to a ref.
+    /// Determines the outcome of the proposal for one ref from the applied state.
     fn confirm(
         &self,
         candidate: Candidate,
@@ -170,7 +175,8 @@ impl Refs {
         reader.pin_by_id(found, &new.id).map_err(to_status)
     }
 
-    /// The ref as it is now; fails if it is not the one that was selected.
+    /// Returns the current state of a selected ref. Fails if it was removed or pushed again since
+    /// it was selected.
     fn unchanged(&self, one: &Selected) -> Result<(RefKey, Ref), Status> {
         match self.cluster.applied(&one.key)? {
             Some(now) if now.revision == one.found.revision => Ok((one.key.clone(), now)),

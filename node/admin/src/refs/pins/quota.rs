@@ -12,7 +12,8 @@ use weir_server::listen::caller::Connection;
 use super::{Actor, CLOSURE_BATCH_SIZE};
 use crate::refs::{Refs, Selection};
 
-/// The distinct bytes of a client's refs, by the number and the limit of the rule for their instance.
+/// The distinct bytes of a client's refs, keyed by the number and the limit of the access rule for
+/// their instance.
 type Totals = BTreeMap<(usize, u64), DistinctBytes>;
 
 impl Refs {

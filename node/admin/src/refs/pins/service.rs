@@ -14,7 +14,7 @@ use crate::{refs::Refs, service::reject_web_pages};
 
 pub struct PinsService(pub(crate) Arc<Refs>);
 
-/// Rejects callers that may call no method, before their message takes memory.
+/// Interceptor that rejects callers who may not call any method, before their message takes memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     Actor::reading(connection(request.extensions())?, None)?;

@@ -1,4 +1,4 @@
-//! The list of pins: for each name and owner, its refs, their size and its end.
+//! Lists pins: for each name and owner, the number of refs, their size and the pin's expiry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,17 +23,18 @@ use crate::{
     to_status,
 };
 
-/// The most rows of one list: all releases, and some pins without a name.
+/// Maximum number of rows in one list. This is enough for all releases and some unnamed pins.
 const MAX_ROWS: usize = MAX_RELEASES as usize + 2_000;
 
-/// The rows that are counted in one scan of the refs. Counting the bytes of one takes up to 70 KB.
+/// Number of rows that are computed in one scan of the refs. Counting the bytes of one row takes up
+/// to 70 KB.
 const ROWS_PER_SCAN: usize = 500;
 
-/// What tells the rows apart: the id of a pin, and its name or else its note.
+/// Key of a row: the id of a pin, and its name or, if it has none, its note.
 type Label = (PinId, String);
 
 struct Total {
-    /// The pin that ends first.
+    /// The row's pin that expires first.
     pin: Pin,
     refs: u64,
     unread_refs: u64,
@@ -41,7 +42,8 @@ struct Total {
 }
 
 impl Refs {
-    /// The pins of the selected refs, by name. Those without a name are told apart by their notes.
+    /// Streams a summary of each pin on the selected refs, sorted by name. Unnamed pins are
+    /// distinguished by their notes.
     pub(crate) async fn list_pins(
         self: &Arc<Self>,
         filter: RefFilter,
@@ -66,7 +68,7 @@ impl Refs {
         Ok(stream::once(counted).try_flatten())
     }
 
-    /// A reader of the pins that are listed, and whose labels pass a test.
+    /// Returns a reader of the pins that match the selection and whose labels `is_wanted` accepts.
     fn listed_pins(
         &self,
         selection: &Selection,
@@ -83,7 +85,7 @@ impl Refs {
             })
     }
 
-    /// Finds out which rows the list has.
+    /// Scans the selected refs, and returns the labels of the list's rows.
     async fn find_labels(
         self: &Arc<Self>,
         selection: &Arc<Selection>,
@@ -99,7 +101,7 @@ impl Refs {
                     seen.insert(number);
                     labels.extend(reader.get(number).map(|(id, pin)| label(&id, &pin)));
                 }
-                // This leaves the inline pins.
+                // Expanding zero releases leaves only the inline pins.
                 reader
                     .expand_newest(&key, &mut found, 0)
                     .map_err(to_status)?;
@@ -114,7 +116,7 @@ impl Refs {
         Ok(labels)
     }
 
-    /// Counts the rows with these sorted labels.
+    /// Computes the rows with these labels, which must be sorted.
     async fn count_pins(
         self: &Arc<Self>,
         selection: &Arc<Selection>,
@@ -157,7 +159,8 @@ impl Refs {
         Ok(rows.collect())
     }
 
-    /// A ref with the blobs that it needs here; none if its manifest cannot be read now.
+    /// Returns a ref together with the blobs that it needs in this cluster, or with `None` if its
+    /// manifest cannot be read now.
     pub(super) async fn with_closure(
         &self,
         found: Ref,

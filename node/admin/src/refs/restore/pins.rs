@@ -9,8 +9,8 @@ use weir_state::{
 use crate::{refs::Refs, to_status};
 
 impl Refs {
-    /// Gives a ref the trimmed parts and the pins of a saved one with the same content. A pin is
-    /// never shortened.
+    /// Applies the trimming and the pins of a saved ref to the cluster's ref with the same content.
+    /// A pin is never shortened.
     pub(super) async fn trim_and_pin(
         &self,
         key: &RefKey,
@@ -51,7 +51,8 @@ impl Refs {
         Ok(())
     }
 
-    /// The pins of a saved ref that the cluster's ref does not have, or has for a shorter time.
+    /// Returns the pins of a saved ref that the cluster's ref does not have, or has with an earlier
+    /// expiry.
     pub(super) fn unrestored_pins(
         &self,
         set: &Ref,

@@ -11,16 +11,17 @@ const FAILED: &str = "it is a failed build, which does not replace the cluster's
 
 #[derive(PartialEq, Eq)]
 pub(super) enum Precedence {
-    /// The cluster's value is newer, and gives way only to a pinned one.
+    /// The cluster's value is newer, and is replaced only by a pinned value from the backup.
     Cluster,
     /// The cluster's value is blocked, or is a failure where the backup has a success.
     Backup,
-    /// The value of the backup must not come back, for this reason.
+    /// The backup's value must not be restored, for the given reason.
     LeaveOut(String),
 }
 
 impl Refs {
-    /// Compares a saved ref with the `present` one. It gets its flags if they had to be read.
+    /// Decides whether a saved ref or the `present` one takes precedence. Updates the saved ref's
+    /// flags if they had to be read.
     pub(super) async fn precedence(
         &self,
         key: &RefKey,

@@ -1,4 +1,4 @@
-//! Counts the intact copies of one blob on the nodes, and tells a loss from an outage.
+//! Counts the intact copies of one blob on the nodes, and distinguishes a loss from an outage.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -7,12 +7,13 @@ use weir_core::{Digest, Error, blob::verify_stream};
 use weir_replication::retention::RetentionAdmin;
 use weir_state::ClusterState;
 
-/// Blobs that are looked for concurrently, and blobs that are read concurrently. The same limits
-/// apply to the chunks of each.
+/// Maximum numbers of blobs that are looked up, and that are read, concurrently. The same limits
+/// apply to the chunks of each blob.
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
 const MAX_CONCURRENT_READS: usize = 4;
 
-/// The copies of a blob on the nodes. For a chunked blob, those of the part that has the fewest.
+/// The number of copies of a blob on the nodes. For a chunked blob, this is the count of the part
+/// with the fewest copies.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Copies {
     pub(super) nodes: u32,
@@ -24,7 +25,7 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    /// The copies of something that needs both blobs.
+    /// Combines the counts of two blobs that are both needed.
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             nodes: self.nodes.min(other.nodes),
@@ -84,8 +85,9 @@ impl CopyCounter<'_> {
         copies
     }
 
-    /// Returns `None` if the blob is not stored as chunks. Its list may come from a cache, but the
-    /// stored record and table of the list are among the parts that are checked.
+    /// Counts the copies of a chunked blob, or returns `None` if the blob is not stored as chunks.
+    /// Its list may come from a cache, but the stored record and table of the list are among the
+    /// parts that are checked.
     async fn count_chunked(self, blob: Digest) -> Option<Copies> {
         let Ok(mut lists) = self.blobs.stored_as(&[blob]).await else {
             return Some(Copies::default());

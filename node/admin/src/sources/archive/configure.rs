@@ -28,7 +28,7 @@ pub(crate) struct ArchiveChange {
     config: ArchiveConfig,
     bucket: Bucket,
     found: Option<Marker>,
-    /// The sequence number of the newest backup that is given up.
+    /// Sequence number of the newest backup that `--discard-later-history` discards.
     discarded: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ impl Sources {
         let current = state.archive.as_ref().map(|archive| &archive.config);
         config.id = match (&found, current) {
             (Some(marker), _) => marker.id,
-            // Its marker was deleted.
+            // The archive's marker object was deleted.
             (None, Some(current))
                 if request.take_over && current.bucket.url == config.bucket.url =>
             {
@@ -194,7 +194,8 @@ impl Sources {
     }
 }
 
-/// Tells the operator which fingerprint to keep. `before` is the state from before the command.
+/// Returns the message that tells the operator which fingerprint to save. `before` is the state
+/// before the command.
 fn fingerprint_text(before: &ClusterState, fingerprint: &Fingerprint) -> String {
     let advice = match before.archive.as_ref().and_then(|it| it.signing.as_ref()) {
         Some(known) if known.trust.signer == *fingerprint => "It has not changed",

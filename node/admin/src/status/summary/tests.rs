@@ -113,7 +113,7 @@ fn an_upgrade_that_can_be_finalized_is_mentioned() {
             .to_text()
             .ends_with("can be downgraded: weir finalize\n")
     );
-    // It may run an older version.
+    // A node that reports no newest version may run an older release.
     status.nodes[1].newest_version = 0;
     assert!(status.to_text().ends_with("version 0.4.1 everywhere\n"));
 }
