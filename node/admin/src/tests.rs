@@ -61,7 +61,7 @@ mod true_status;
 mod upgrade;
 mod upstreams;
 
-/// Nodes n1, n2, … in zones of their own; n1 is the one that is asked.
+/// A test cluster with the nodes n1, n2, …, each in its own zone. Requests go to n1.
 pub(crate) struct Cluster {
     pub(crate) admin: Arc<Admin>,
     nodes: TestCluster,
@@ -164,7 +164,7 @@ impl Cluster {
         self.admin.members.remove(&request).await
     }
 
-    /// Has a node join with a token of its own.
+    /// Joins a node to the cluster, with a new join token.
     async fn join(&self, request: JoinRequest) -> Result<(), Status> {
         let token = JoinSecret::mint().token(1, unix_now(), Duration::from_secs(60));
         let name = token_name(&token.key);
@@ -314,13 +314,13 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
     refused(join, Code::AlreadyExists, taken);
     cluster.down(3);
     cluster.join(request()).await.unwrap();
-    // Its answer was lost.
+    // The node repeats its request, as if the response had been lost.
     cluster.join(request()).await.unwrap();
     let state = cluster.state();
     assert!(state.removed.contains(&NodeId(3)));
     assert_eq!(state.members[&id].name, "n3");
     assert_eq!(state.members[&id].status, MemberStatus::Joining);
-    // Not where the dead one may have the only copies.
+    // A dead node is not replaced if it may have the only copies.
     let alone = Cluster::of(2, 1, 1);
     alone.down(2);
     let request = JoinRequest {
@@ -461,7 +461,7 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
     let plan = cluster.admin.members.plan(&join).await.unwrap();
     assert!(plan.moved > 10_000 && plan.moved * 10 < plan.ideal * 12);
     assert_eq!((plan.nodes.len(), plan.zones.len()), (4, 4));
-    // n1 is full: the estimate is from its account, and it says no capacity.
+    // n1 is full. The estimate is based on its report, which states no capacity.
     assert!(plan.moved_bytes > 0, "{plan:?}");
     assert!(plan.notes.iter().any(|note| note.contains("n1 would hold")));
     let heavy = PlanRequest {
@@ -564,7 +564,7 @@ fn since_when_is_known_as_long_as_it_is_seen() {
     tracker.record(at(10), &[]);
     tracker.record(at(15), &entry("9 slots"));
     assert_eq!(since(16, &entry("9 slots")), 1);
-    // Not noted yet: since now.
+    // A degradation that was not recorded yet counts as starting now.
     let other = [Degraded::new("leader", "P3", "no leader", "one is there")];
     assert_eq!(since(20, &other), 0);
 }

@@ -1,6 +1,6 @@
 //! Rounds of archiving on one node, with the store, the consensus and the bucket in memory.
 //!
-//! These tests check that every archived ref can be read from the bucket alone, despite garbage
+//! Protects: every archived ref can be read from the bucket alone, despite garbage
 //! collection, purges, damage and former leaders.
 
 mod altered_backups;

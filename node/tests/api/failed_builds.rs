@@ -1,5 +1,5 @@
-//! Protects: a failed or differing build does not replace a good artifact, also one that an earlier
-//! release stored, and the pusher is told without an error.
+//! Protects: a failed or differing build does not replace a good artifact, even one that an earlier
+//! release stored, and the pusher is informed without an error.
 
 use weir_cluster::{
     Digest,
@@ -17,7 +17,8 @@ fn uri(key: &str) -> String {
     format!("{PREFIX}os/app/{key}")
 }
 
-/// Pushes a build under its strong key and the key `weak`. Returns it, and whether it was kept.
+/// Pushes a build under its strong key and the key `weak`. Returns its digest, and whether it was
+/// stored.
 async fn build(server: &Server, strong: &str, succeeded: bool, runner: &str) -> (Digest, bool) {
     let target = server
         .put(artifact_message([strong, "weak"], succeeded, runner))

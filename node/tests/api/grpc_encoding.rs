@@ -1,4 +1,4 @@
-//! Protects: a client that compresses its gRPC messages is told so alike by every method.
+//! Protects: a client that compresses its gRPC messages gets the same error from every method.
 
 use bytes::Bytes;
 use http::Request;

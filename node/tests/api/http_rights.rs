@@ -1,4 +1,4 @@
-//! Protects: HTTP asks for the same rights as gRPC, and a client learns if it needs other
+//! Protects: HTTP requires the same permissions as gRPC, and a client learns if it needs other
 //! credentials.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE};
@@ -8,8 +8,8 @@ use weir_node::config::ApiConfig;
 
 use crate::support::{Server, sample};
 
-/// Every token has the right that it is named after; `ÿ?ÿ?` is one whose Base64 differs between
-/// the alphabets.
+/// Tokens with their permissions. Each is named after its permission, except `ÿ?ÿ?`, whose Base64
+/// encoding differs between the two alphabets.
 const TOKENS: [(&str, &str); 4] = [
     ("pull", "pull"),
     ("store", "store"),
@@ -120,7 +120,7 @@ async fn only_what_anybody_may_read_is_for_shared_caches() {
     }
 }
 
-/// Else the client would see a broken connection, and never look for other credentials.
+/// Otherwise the client would see a broken connection, and never look for other credentials.
 #[tokio::test]
 async fn a_large_upload_without_a_right_gets_its_answer() {
     let server = server("").await;

@@ -27,7 +27,7 @@ async fn get(server: &Server, rest: &str) -> Option<Bytes> {
 async fn status_and_events_need_no_quorum() {
     let server = Server::start().await;
     server.store.lose_quorum(true);
-    // The second is what a `TURBO_API` with a trailing slash gives.
+    // The second prefix results from a `TURBO_API` with a trailing slash.
     for api in ["/kv/turbo", "/kv/turbo/"] {
         let status = Request::get(format!("{api}/v8/artifacts/status?slug=a"));
         let status = server.http(status, "").await;

@@ -1,5 +1,5 @@
-//! Protects: what clients of the key-value cache send gets the answers that they go on with:
-//! ccache, sccache, Gradle.
+//! Protects: the key-value cache gives ccache, sccache and Gradle responses with which they keep
+//! working.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -68,7 +68,7 @@ async fn an_upload_needs_no_length_and_one_that_is_cut_short_changes_nothing() {
     assert!(get(&server, path).await.unwrap() == bytes);
 }
 
-/// A value of which a piece was evicted is a miss, before anything of it is sent.
+/// A value with an evicted piece is a miss, before any of it is sent.
 #[tokio::test]
 async fn what_is_not_whole_is_a_miss() {
     let server = Server::start().await;
@@ -84,7 +84,7 @@ async fn what_is_not_whole_is_a_miss() {
     }
 }
 
-/// Gradle switches its cache off for the build on any other status.
+/// On any other status, Gradle disables its cache for the rest of the build.
 #[tokio::test]
 async fn a_cluster_in_trouble_is_a_cache_that_misses() {
     let config = ApiConfig {
@@ -108,7 +108,8 @@ async fn a_cluster_in_trouble_is_a_cache_that_misses() {
     assert_eq!(put(&server, path, sample(2, 4 << 20)).await, 202);
 }
 
-/// ccache's layouts `subdirs`, `flat` and `bazel`: it asks for the value before it stores one.
+/// Covers ccache's layouts `subdirs`, `flat` and `bazel`. ccache requests a value before it stores
+/// one.
 #[tokio::test]
 async fn ccache_has_its_layouts() {
     let server = Server::start().await;
@@ -200,7 +201,7 @@ async fn other_requests_are_told_what_there_is() {
     }
 }
 
-/// As `curl --continue-at` sends it.
+/// `curl --continue-at` sends such partial uploads.
 #[tokio::test]
 async fn a_part_of_a_value_does_not_replace_the_whole() {
     let server = Server::start().await;
@@ -257,7 +258,8 @@ async fn repeated_slashes_before_the_key_count_as_one() {
 mod slow {
     use super::*;
 
-    /// Sizes around those at which a value is in the record, in one piece, and in several.
+    /// Uses sizes around the limits at which a value is stored in its record, in one piece, and in
+    /// several.
     #[tokio::test]
     async fn values_of_any_size_are_returned_until_they_are_replaced_or_removed() {
         let server = Server::start().await;

@@ -1,5 +1,5 @@
-//! Protects: whatever nodes fail, a key has a value that was written to it, whole, or none; and
-//! after the last write that was answered with 200 none of before it.
+//! Protects: whichever nodes fail, a key has either a complete value that was written to it or no
+//! value, and never one from before the last write that got status 200.
 
 use std::time::Duration;
 
@@ -49,11 +49,11 @@ impl Cluster {
     }
 }
 
-/// Values that a key may have. None is a removed value.
+/// The values that a key may have. `None` stands for a removed value.
 #[derive(Default)]
 struct Expected {
     written: Option<u64>,
-    /// Writes that were answered with no success. They may still count.
+    /// Writes that were not confirmed as successful. They may still have taken effect.
     in_doubt: Vec<Option<u64>>,
 }
 
@@ -61,7 +61,7 @@ impl Expected {
     fn write(&mut self, status: u16, value: Option<u64>) {
         match status {
             200 => self.written = value,
-            // Of a removal: there was nothing.
+            // A removal found no value.
             404 => {}
             202 | 503 => self.in_doubt.push(value),
             _ => panic!("{status}"),

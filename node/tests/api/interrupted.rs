@@ -31,7 +31,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A header as an HPACK literal.
+/// Encodes a header as an HPACK literal.
 fn header((name, value): (&str, &str)) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     [vec![0], text(name), text(value)].concat()
@@ -94,7 +94,7 @@ async fn an_interrupted_upload_neither_replaces_nor_creates_an_entry() {
         };
         Bytes::from(result.encode_to_vec())
     };
-    // What is sent would be a valid entry by itself.
+    // The bytes that are sent would be a valid entry by themselves.
     for (path, stored, sent) in [
         ("/kv/test/key".to_owned(), Some(good.clone()), other.clone()),
         ("/kv/test/new".to_owned(), None, other.clone()),

@@ -13,7 +13,7 @@ use crate::{
     support::{Server, code, sample, until},
 };
 
-/// Sends the first `sent` bytes of an upload and vanishes.
+/// Sends the first `sent` bytes of an upload, and then disconnects.
 async fn vanish(server: &Server, name: &str, bytes: &Bytes, sent: usize) {
     let (sender, receiver) = mpsc::channel(4);
     sender
@@ -43,7 +43,7 @@ async fn an_upload_goes_on_where_it_stood_when_its_client_vanished() {
         status(&server, &name).await == (300_000, false)
     })
     .await;
-    // Another name is another upload, and another offset is none.
+    // A different name is a different upload, and a different offset cannot be resumed.
     assert_eq!(status(&server, &format!("other/{name}")).await, (0, false));
     let wrong = write(&server, messages(&name, &bytes, 300_001, 500_000)).await;
     assert_eq!(code(wrong), Code::Aborted);
@@ -63,7 +63,7 @@ async fn an_upload_goes_on_where_it_stood_when_its_client_vanished() {
             .unwrap()
             == bytes
     );
-    // A client that asks late and resends the end finds it done.
+    // A client that resends the end late finds the upload finished.
     assert_eq!(
         write(&server, messages(&name, &bytes, 900_000, 500_000))
             .await

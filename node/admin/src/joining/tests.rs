@@ -1,4 +1,5 @@
-//! Protects: a join token admits whom it is for, and nobody in between learns anything.
+//! Protects: a join token admits only the nodes that it is meant for, and a man in the middle
+//! learns nothing.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -155,7 +156,7 @@ async fn a_node_whose_clock_is_ahead_neither_deletes_nor_rejects_valid_tokens() 
 async fn whoever_is_in_between_can_pass_no_proof_on() {
     let scene = Scene::new().await;
     let secret = scene.token(1, HOUR).await;
-    // It speaks TLS with both, and passes everything on.
+    // The man in the middle has a TLS connection to each side, and relays everything.
     let own = node_tls(&scene.cluster, &ClusterCa::create().unwrap());
     let between = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = between.local_addr().unwrap();

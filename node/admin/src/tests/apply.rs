@@ -1,5 +1,5 @@
-//! Protects: `weir apply` asks before it locks its caller out, and checks the cluster version of all
-//! parts before it changes any.
+//! Protects: `weir apply` requires confirmation before it locks its caller out, and checks the
+//! cluster version of all parts before it changes any.
 
 use weir_auth::access::Access;
 use weir_proto::cluster::{ApplyRequest, apply_request::Access::AccessRules};

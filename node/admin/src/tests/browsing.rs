@@ -1,5 +1,5 @@
-//! Protects: the pages show a viewer only what it may pull, keep what clients wrote as text, and
-//! list everything exactly once. `long::browser` clicks through them with real builds.
+//! Protects: the pages show a viewer only what it may pull, escape everything that clients wrote,
+//! and list everything exactly once. `long::browser` clicks through them with real builds.
 
 use axum::{Router, body::Body};
 use http::{HeaderMap, Request, StatusCode, request::Builder};
@@ -29,7 +29,7 @@ use weir_state::{
 
 use super::*;
 
-/// The token `secret` may pull in `team`, and anybody in `public`.
+/// Returns access rules under which the token `secret` may pull in `team`, and anybody in `public`.
 fn rules() -> String {
     format!(
         "token = [{{ name = 'dev', sha256 = '{}' }}]
@@ -114,7 +114,7 @@ impl Site {
         self.cluster.consensus.propose(push).await.unwrap();
     }
 
-    /// Pushes the artifact `os/ELEMENT/KEY`, under the key `weak` too.
+    /// Pushes the artifact `os/ELEMENT/KEY`, and the same artifact under the key `weak`.
     async fn push(
         &self,
         instance: &str,
@@ -203,7 +203,7 @@ impl Site {
         self.send(Request::get(path), headers, "").await
     }
 
-    /// A page, once nothing on it is being counted.
+    /// Returns a page, after waiting until its background statistics are complete.
     async fn get(&self, link: &str) -> String {
         let is_counted = |it: &str| !it.contains("Counting now") && !it.contains("being counted");
         self.get_when(link, is_counted).await
@@ -221,7 +221,7 @@ impl Site {
         panic!("{link} did not get ready");
     }
 
-    /// The links that start with `wanted`, on a page and on all that follow it.
+    /// Returns the links that start with `wanted`, on a page and on all following pages.
     async fn all_links(&self, first: &str, wanted: &str) -> Vec<String> {
         let (mut found, mut next) = (Vec::new(), Some(first.to_owned()));
         while let Some(link) = next {
@@ -437,7 +437,7 @@ mod slow {
     #[tokio::test]
     async fn lists_have_each_name_once_whatever_lies_between() {
         let site = Site::new("");
-        // As keys, `e1-x/` sorts before `e1/`, and `e10/` right behind it.
+        // As keys, `e1-x/` sorts before `e1/`, and `e10/` directly after it.
         let names = (0..60).flat_map(|number| [format!("e{number}"), format!("e{number}-x")]);
         let mut expected = Vec::new();
         for (number, name) in names.enumerate() {

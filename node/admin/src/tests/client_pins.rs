@@ -84,7 +84,7 @@ impl Caller {
         outcomes.try_collect().await
     }
 
-    /// The owners of the listed pins.
+    /// Returns the owners of the listed pins.
     async fn owners(&mut self, filter: RefFilter) -> Result<Vec<String>, Status> {
         let rows = self.0.list_pins(filter).await?.into_inner();
         let owners = rows.map_ok(|row| row.pin.unwrap().owner);

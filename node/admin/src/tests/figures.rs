@@ -1,5 +1,5 @@
-//! Protects: what `/metrics` and `weir status` say of copies is true, and the page of metrics
-//! stays small.
+//! Protects: `/metrics` and `weir status` report the copies of blobs correctly, and the metrics
+//! page stays small.
 
 use std::{collections::BTreeSet, convert::Infallible};
 
@@ -85,7 +85,7 @@ async fn metrics_are_numbers_with_bounded_labels() {
     }
 }
 
-/// A cluster with an upstream and an archive, neither of which is ever contacted.
+/// Creates a cluster with an upstream and an archive, neither of which is ever contacted.
 async fn with_sources() -> Cluster {
     let cluster = Cluster::of(3, 3, 2);
     let (name, upstream) = (
@@ -191,7 +191,8 @@ async fn no_requests_make_a_page_longer_than_its_documented_limit() {
         }
     }
     let page = page(&cluster, &Report::default()).await;
-    // Of 64 retention rules and the pins, and of four metrics that this node lacks.
+    // Add the lines for 64 retention rules and the pins, and for four metrics that this node does
+    // not export.
     let lines = page.lines().count() + 65 * 2 + 4 * 3;
     assert!(lines < 1_100, "{lines} lines");
     let counts = page.lines().filter_map(|line| {
@@ -220,7 +221,7 @@ async fn copies_are_those_on_nodes_that_answer() {
     assert_eq!(copies().await, SlotCopies { one: all, ..none });
     cluster.down(2);
     assert_eq!(copies().await, SlotCopies { none: all, ..none });
-    // While blobs move, those count that have not moved yet.
+    // While blobs are moving, those that have not moved yet count.
     let growing = Cluster::of(4, 1, 1);
     growing.admin.members.drain("n4", false).await.unwrap();
     growing.down(4);
@@ -240,7 +241,7 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
     };
     let cluster = Cluster::of(3, 3, 2);
     assert_eq!(safe(&cluster).await, ["n1", "n2", "n3"]);
-    // Without n2 or n3 a single node would take uploads.
+    // Without n2 or n3, only one node would accept uploads.
     cluster.report.lock().unwrap().volume = VolumeState::Refusing;
     assert_eq!(safe(&cluster).await, ["n1"]);
     cluster.report.lock().unwrap().volume = VolumeState::Ok;
@@ -250,7 +251,7 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
         [""; 0],
         "two of three voters are left"
     );
-    // What n1 still has to fetch may be on one of the others alone.
+    // The blobs that n1 still has to fetch may be on only one of the other nodes.
     let lacking = Cluster::of(4, 2, 1);
     lacking.report.lock().unwrap().repair.lacking_blobs = 1;
     assert_eq!(safe(&lacking).await, ["n1"]);

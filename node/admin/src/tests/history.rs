@@ -30,7 +30,7 @@ const RULES: &str = "rule = [
     { who = 'anyone', may = 'push' },
 ]";
 
-/// The admin port, for a caller with a certificate of this name.
+/// Returns the admin port as seen by a caller with a certificate of this name.
 fn port(
     cluster: &Cluster,
     name: &str,

@@ -1,5 +1,5 @@
-//! Protects: a pin holds what it says or tells at once that it cannot, pins of several releases
-//! are independent, and all of them survive a backup.
+//! Protects: a pin either protects its refs or fails immediately, pins of several releases are
+//! independent, and all of them survive a backup.
 
 mod releases;
 
@@ -24,7 +24,7 @@ pub(super) fn by_uri(uri: &str) -> RefFilter {
     }
 }
 
-/// A request for a pin that ends in so many seconds, or never for 0.
+/// Returns a request for a pin that expires in `seconds`, or never if that is 0.
 pub(super) fn pin(uri: &str, name: &str, seconds: u64) -> AddPinRequest {
     AddPinRequest {
         filter: Some(by_uri(uri)),
@@ -46,7 +46,7 @@ pub(super) fn unpin(name: &str) -> RemovePinsRequest {
 }
 
 impl Cluster {
-    /// Gets refs, each `(instance, URI)`, whose blob all nodes have.
+    /// Adds refs, each given as `(instance, URI)`, whose blob is on all nodes.
     pub(super) async fn with_refs(self, refs: &[(&str, &str)]) -> Self {
         for store in self.stores.values() {
             put_bytes(store, "built".into()).await.unwrap();
@@ -57,7 +57,7 @@ impl Cluster {
         self
     }
 
-    /// One node whose upgrade to this version is not finalized.
+    /// Creates a one-node cluster whose upgrade to this version is not finalized.
     pub(super) async fn before_finalize(version: ClusterVersion) -> Self {
         let id = NodeId(1);
         let consensus = MemoryConsensus::empty(id);
@@ -102,7 +102,7 @@ impl Cluster {
         self.rows(by_uri(""), Action::List).await.unwrap()
     }
 
-    /// Each ref as `URI NAME/OWNER …`.
+    /// Returns each ref with its pins, formatted as `URI NAME/OWNER …`.
     pub(super) async fn pins(&self) -> Vec<String> {
         let text = |row: &RefRow| {
             let pins = pins_of_row(row).into_iter();
@@ -119,7 +119,7 @@ fn remove() -> Action {
     Action::Remove { why }
 }
 
-/// Two releases that share `urn:4.2+4.3`.
+/// Creates a cluster with two releases that share `urn:4.2+4.3`.
 async fn two_releases() -> Cluster {
     let refs = [("", "urn:4.2"), ("", "urn:4.2+4.3"), ("", "urn:4.3")];
     let cluster = Cluster::of(3, 3, 2).with_refs(&refs).await;
@@ -186,7 +186,8 @@ async fn the_outcome_tells_which_pin_stays_before_and_after_finalize() {
         Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
     ] {
         let cluster = cluster.with_refs(&[("", "urn:a")]).await;
-        // Seconds and force; then whether a longer pin stays, and whether one is replaced.
+        // Each case has the pin's duration and `force`, then whether a longer pin stays and whether
+        // a pin is replaced.
         for (seconds, force, expected) in [
             (0, false, (false, false)),
             (3_600, false, (true, false)),

@@ -1,4 +1,5 @@
-//! Protects: after a leaked key its refs are found and removed, and no others.
+//! Protects: after a key has leaked, exactly the refs that were pushed with it are found and
+//! removed.
 
 use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::Digest;
@@ -103,7 +104,7 @@ async fn a_restore_that_was_cut_off_is_finished_by_the_next() {
             .await;
         rows.unwrap().try_collect().await.unwrap()
     };
-    // The first one has set these, and neither trimmed nor pinned them.
+    // An interrupted first restore has set these refs, but neither trimmed nor pinned them.
     push(&cluster, "token:ci", 100, "", "urn:a").await;
     push(&cluster, "token:ci", 100, "", "urn:b").await;
     let mut backup = list().await;

@@ -1,5 +1,5 @@
-//! Protects: wrong results are found, removed and stay away, and an operator learns why a client
-//! misses one.
+//! Protects: wrong results are found and removed permanently, and an operator learns why a client
+//! misses a result.
 
 use futures::TryStreamExt;
 use prost::Message;
@@ -155,7 +155,7 @@ async fn removed_results_stay_away_though_a_node_still_has_them() {
         "{why}"
     );
 
-    // The same client again, by a clock that goes after.
+    // The same client writes again, with a clock that is behind.
     write(&cluster, "b", "team/a", "token:ci", 150, whole).await;
     assert!(explained(&cluster, "b", "team/a").await.0);
     assert_eq!(found(&cluster, wrong).await.len(), 1);

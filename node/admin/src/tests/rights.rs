@@ -1,6 +1,6 @@
-//! Protects: operators on other machines do what their right allows, and change the cluster by
-//! TLS alone; on the node's own machine nobody is locked out. A new method has to be in the
-//! table.
+//! Protects: operators on other machines can do only what their permission allows, and can change
+//! the cluster only over TLS. Nobody is locked out on the node's own machine. Every new method has
+//! to be added to the table.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,10 +21,10 @@ use super::Cluster;
 
 const SERVICE: &str = "weir.cluster.v1.Admin";
 
-/// Rights in their order. Callers are named after theirs.
+/// Permissions in ascending order. Each caller is named after its permission.
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
-/// Every method and page, with the right that it needs.
+/// Every method and page, with the permission that it requires.
 const NEEDED: &[(&str, &str)] = &[
     ("Status", "pull"),
     ("ListRefs", "pull"),
@@ -75,7 +75,7 @@ const NEEDED: &[(&str, &str)] = &[
     ("/readyz/quorum", "nothing"),
 ];
 
-/// An empty message to a method, or a question for a page.
+/// Builds a gRPC request with an empty message, or an HTTP request for a page.
 fn request(what: &str, connection: Connection) -> Request<Body> {
     let request = match what.starts_with('/') {
         true => Request::get(what).body(Body::empty()),
@@ -88,7 +88,7 @@ fn request(what: &str, connection: Connection) -> Request<Body> {
     request
 }
 
-/// `true` if the answer is that the caller may not, or has shown nothing.
+/// Returns `true` if the response says that the caller is not permitted or not authenticated.
 fn is_denied(answer: &Response<Body>) -> bool {
     let status = answer.headers().get("grpc-status");
     let code = status.map(|status| status.to_str().unwrap());
@@ -128,7 +128,8 @@ fn callers() -> Vec<(&'static str, Identity)> {
     callers
 }
 
-/// A browser posts any bytes to `localhost` for any page, and a web hook for anybody.
+/// Any web page can make a browser post arbitrary bytes to `localhost`, and so can anybody through
+/// a web hook.
 #[tokio::test]
 async fn a_web_page_cannot_call_methods_from_the_own_machine() {
     let routes = Cluster::of(1, 1, 1).admin.routes().prepare();

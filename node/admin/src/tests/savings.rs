@@ -25,7 +25,8 @@ const CENSUS: Census = Census {
     kept_deduplicated_bytes: 200,
 };
 
-/// Each node stores 100 bytes. n1 and n2 compress; n3 reports as the previous release does.
+/// Returns reports in which each node stores 100 bytes. n1 and n2 compress, and n3 reports like the
+/// previous release.
 async fn mixed_reports(cluster: &Cluster) -> MemberReports {
     let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
     for id in 1..=3 {

@@ -13,7 +13,7 @@ const NOW: u64 = 1_800_000_000;
 const DAY: u64 = 86_400;
 const GIB: u64 = 1 << 30;
 
-/// A cluster in which every node votes, and reports that a test can change.
+/// A cluster in which every node votes, together with member reports that a test can change.
 struct Scene {
     cluster: Cluster,
     reports: MemberReports,
@@ -24,7 +24,7 @@ impl Scene {
         Self::on(Cluster::of(count, replicas, write_quorum)).await
     }
 
-    /// Every member that answers has run for a day and is settled.
+    /// Creates a scene in which every responding member has been up for a day and is settled.
     async fn on(cluster: Cluster) -> Self {
         cluster.consensus.promote_all();
         let mut reports = MemberReports::collect(&cluster.admin.monitor.poller).await;
@@ -205,7 +205,7 @@ mod slow {
         scene.cut(2, 1);
         scene.check(Health::Degraded, &["n2"], "the leader: pushes from there");
         assert_eq!(scene.status().nodes[1].unreachable, ["n1", "n3"]);
-        // Its peers are still backing off.
+        // The peers of a node that has just started are still backing off.
         let mut scene = Scene::of(3, 3, 2).await;
         scene.cut(2, 3);
         scene.node(3).up_seconds = 1;
@@ -301,7 +301,7 @@ mod slow {
         scene.node(2).unix_seconds += 30;
         scene.check(Health::Healthy, ALL, "");
         scene.node(2).unix_seconds = NOW;
-        // The node that is asked.
+        // This time the wrong clock is on the node that serves the request.
         scene.node(1).unix_seconds = NOW - 400 * DAY;
         let said = "the clock of n1 is 400d behind the other nodes";
         scene.check(Health::Degraded, ALL, said);
@@ -329,7 +329,7 @@ mod slow {
         assert!(!scene.status().to_text().contains("certificate"));
     }
 
-    /// Three nodes with a valid ACME certificate for a.example.
+    /// Creates three nodes with a valid ACME certificate for a.example.
     async fn with_acme() -> Scene {
         let mut scene = Scene::of(3, 3, 2).await;
         for id in 1..=3 {

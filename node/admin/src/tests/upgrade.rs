@@ -1,4 +1,4 @@
-//! End of an upgrade, and nodes of other versions.
+//! Tests of finalizing an upgrade, and of nodes with other versions.
 
 use tonic::Code;
 use weir_proto::cluster::JoinRequest;

@@ -1,4 +1,4 @@
-//! Tests that a message is charged to the memory budget when it is complete, not when its length is
+//! Protects: a message is charged to the memory budget when it is complete, not when its length is
 //! announced.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests that a cluster detects every way of altering its backups, and that changes are backed up
+//! Protects: a cluster detects every way of altering its backups, and that changes are backed up
 //! without a round.
 
 use serde_json::Value;

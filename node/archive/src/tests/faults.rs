@@ -1,4 +1,4 @@
-//! Tests that later history and damage cause no avoidable loss, and that a purge leaves no piece of
+//! Protects: later history and damage cause no avoidable loss, and that a purge leaves no piece of
 //! the blob behind.
 
 use weir_state::ClusterVersion;

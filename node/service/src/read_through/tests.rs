@@ -1,4 +1,4 @@
-//! Tests that concurrent reads share a transfer, that wrong bytes are neither served nor stored,
+//! Protects: concurrent reads share a transfer, that wrong bytes are neither served nor stored,
 //! and that the smallest memory budget does not deadlock.
 
 use std::{

@@ -11,14 +11,14 @@ use tokio::{
 
 pub(super) struct Origin {
     pub(super) base: String,
-    /// Responses wait while a test holds it for writing.
+    /// Responses are held back while a test holds this lock for writing.
     pub(super) gate: RwLock<()>,
     responses: Mutex<HashMap<String, Vec<u8>>>,
     requests: Mutex<Vec<String>>,
 }
 
 impl Origin {
-    /// It ends with the runtime of the test.
+    /// Starts the server, which stops when the test's runtime does.
     pub(super) async fn start() -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let origin = Arc::new(Self {
@@ -68,7 +68,7 @@ impl Origin {
         self.raw(path, &format!("302 Found\r\nlocation: {target}"), b"")
     }
 
-    /// The heads of all requests so far.
+    /// Returns the heads of all requests so far.
     pub(super) fn requests(&self) -> Vec<String> {
         self.requests.lock().clone()
     }

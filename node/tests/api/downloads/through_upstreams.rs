@@ -1,5 +1,5 @@
-//! Protects: an upstream's files are verified, its slow downloads are awaited, and it is not asked
-//! for what depends on headers.
+//! Protects: an upstream's files are verified, its slow downloads are awaited, and requests that
+//! depend on headers are not sent to it.
 
 use weir_cluster::state::upstreams::Upstream;
 

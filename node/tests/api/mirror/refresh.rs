@@ -1,5 +1,5 @@
 //! Protects: a mirror follows the corrections and, on request, the removals of its upstream, but
-//! never takes an outage for a removal, and never serves a value that is blocked.
+//! never mistakes an outage for a removal, and never serves a blocked value.
 
 use std::sync::Arc;
 

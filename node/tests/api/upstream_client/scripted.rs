@@ -1,8 +1,8 @@
-//! An upstream that responds as a test tells it to.
+//! An upstream whose responses are scripted by the test.
 
 use super::*;
 
-/// The messages and the status of a response; none to hang.
+/// The messages and the status of a response, or `None` to make the call hang.
 pub(crate) type Reply = Option<(Vec<Vec<u8>>, Code)>;
 
 /// A gRPC server that records requests, and replies as a script says.
@@ -12,7 +12,7 @@ pub(crate) struct Scripted {
 }
 
 impl Scripted {
-    /// The script gets the name of the method and the request message.
+    /// Starts the server. The script receives the name of the method and the request message.
     pub(crate) async fn start(
         script: impl Fn(&str, Bytes) -> Reply + Clone + Send + Sync + 'static,
     ) -> Self {

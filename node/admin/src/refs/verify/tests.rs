@@ -1,5 +1,5 @@
 //! Protects: whatever makes a pinned ref a miss is reported by verification, by pinning and in the
-//! status, and a pin also keeps what the pusher left out.
+//! status, and a pin also retains the blobs that the push did not list.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn propose(cluster: &Cluster, command: Command) {
     cluster.admin.cluster.propose(command).await.unwrap();
 }
 
-/// A cluster with one ref in the instance `team`, whose push referred to nothing but its target.
+/// Creates a cluster with one ref in the instance `team`, whose push referenced only its target.
 async fn with_ref(target: &[u8], edit: impl FnOnce(&mut RefKey, &mut RefValue)) -> Cluster {
     let cluster = Cluster::of(3, 3, 2);
     let mut key = RefKey::new(RefKind::Blob, "team", "urn:release", Vec::new());
@@ -148,7 +148,7 @@ async fn a_pin_overrides_the_expiry_that_the_pusher_set() {
 
 #[tokio::test]
 async fn a_file_that_contradicts_its_checksum_is_neither_intact_nor_pinned() {
-    // The digest decides the first, and only the bytes decide the second.
+    // The first checksum can be checked against the digest, and the second only against the bytes.
     for checksum in [
         format!("sha256-{}=", "A".repeat(43)),
         format!("sha384-{}", "A".repeat(64)),

@@ -1,4 +1,4 @@
-//! Protects: a pin takes neither failed builds nor weak keys by accident, also among refs that an
+//! Protects: neither failed builds nor weak keys are pinned by accident, even among refs that an
 //! earlier release stored, and long lists of releases stay usable.
 
 use weir_reapi::inspect::testing::artifact_message;
@@ -6,7 +6,7 @@ use weir_state::{RefFlags, RefValue};
 
 use super::*;
 
-/// A cluster with a good and a failed artifact, stored without flags.
+/// Creates a cluster with a successful and a failed artifact, both stored without flags.
 async fn good_and_failed() -> Cluster {
     let cluster = Cluster::before_finalize(ClusterVersion::RELEASES).await;
     for (element, succeeded) in [("good", true), ("broken", false)] {

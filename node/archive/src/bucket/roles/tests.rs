@@ -1,4 +1,4 @@
-//! Tests that a role's keys are used and renewed, and that a source with missing variables is an
+//! Protects: a role's keys are used and renewed, and that a source with missing variables is an
 //! error.
 //!
 //! The library's defaults are real addresses. So only roles whose URL is a mock on loopback are
