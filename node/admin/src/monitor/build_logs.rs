@@ -117,17 +117,20 @@ impl BuildLogs for Monitor {
                 records.ok_or(&member.name)
             });
         }
-        let (mut found, mut silent) = (BuildRecords::default(), Vec::new());
+        let (mut found, mut unresponsive) = (BuildRecords::default(), Vec::new());
         for records in join_all(calls).await {
             match records {
                 Ok(records) => {
                     found.builds.extend(records.builds);
                     found.rebuilds.extend(records.rebuilds);
                 }
-                Err(name) => silent.push(name.clone()),
+                Err(name) => unresponsive.push(name.clone()),
             }
         }
-        Gathered { found, silent }
+        Gathered {
+            found,
+            unresponsive,
+        }
     }
 }
 

@@ -31,7 +31,7 @@ pub trait BuildLogs: Send + Sync {
 pub struct Gathered<T> {
     pub found: T,
     /// Names of the nodes that did not respond.
-    pub silent: Vec<String>,
+    pub unresponsive: Vec<String>,
 }
 
 /// Explanation of a build log entry: its outcome in a word or two, and any further details.
@@ -73,7 +73,10 @@ impl Browser {
     /// Reads and merges the builds that the viewer may see. A guest could be anybody, so guests see
     /// only the builds with their own identity and address.
     async fn read_builds(&self, viewer: &Connection, query: BuildQuery) -> Gathered<Vec<Build>> {
-        let Gathered { mut found, silent } = self.parts.builds.read(query).await;
+        let Gathered {
+            mut found,
+            unresponsive,
+        } = self.parts.builds.read(query).await;
         found.builds.retain(|build| viewer.may_see(&build.instance));
         if viewer.is_guest() && !viewer.is_operator() {
             let identity = viewer.identity.to_string();
@@ -87,7 +90,10 @@ impl Browser {
             });
         }
         let found = merge(found.builds);
-        Gathered { found, silent }
+        Gathered {
+            found,
+            unresponsive,
+        }
     }
 }
 
@@ -104,9 +110,15 @@ impl Instance {
             since_ms,
             ..self.query()
         };
-        let Gathered { found, silent } = self.browser.read_builds(viewer, query).await;
+        let Gathered {
+            found,
+            unresponsive,
+        } = self.browser.read_builds(viewer, query).await;
         let found = found.into_iter().find(|build| build.first_ms >= since_ms);
-        Gathered { found, silent }
+        Gathered {
+            found,
+            unresponsive,
+        }
     }
 
     /// Returns the artifacts that were rebuilt with different files, newest first.
@@ -115,13 +127,19 @@ impl Instance {
             rebuilds: true,
             ..self.query()
         };
-        let Gathered { found, silent } = self.parts().builds.read(query).await;
+        let Gathered {
+            found,
+            unresponsive,
+        } = self.parts().builds.read(query).await;
         let mut found = found.rebuilds;
         found.retain(|rebuild| rebuild.name.starts_with(name_prefix));
         found.sort_by_key(|rebuild| Reverse(rebuild.second.as_ref().map(|push| push.at)));
         let mut names = HashSet::new();
         found.retain(|rebuild| names.insert(rebuild.name.clone()));
-        Gathered { found, silent }
+        Gathered {
+            found,
+            unresponsive,
+        }
     }
 
     /// Returns an explanation for each entry. A lookup records only that a name was absent. Whether
@@ -131,7 +149,7 @@ impl Instance {
         let reasons = entries.iter().map(|entry| async {
             let removal = removals.get(&entry.name).filter(|(at, _)| *at <= entry.at);
             let short = match (entry.outcome(), entry.cache(), removal) {
-                (Outcome::Absent, Cache::Actions, _) => self.fate_of_result(entry).await,
+                (Outcome::Absent, Cache::Actions, _) => self.reason_for_absent_result(entry).await,
                 (Outcome::Absent, Cache::Values, _) => "never stored, or evicted",
                 (Outcome::Absent, _, Some((_, why))) if why.contains("evicted") => "evicted",
                 (Outcome::Absent, _, Some(_)) | (Outcome::Removed, ..) => "removed",
@@ -173,13 +191,13 @@ impl Instance {
         found.map(|it| (it.key.uri, (it.at, it.why))).collect()
     }
 
-    async fn fate_of_result(&self, entry: &BuildEntry) -> &'static str {
+    async fn reason_for_absent_result(&self, entry: &BuildEntry) -> &'static str {
         let Ok(action) = BlobHash::parse(&entry.name) else {
             return "absent";
         };
         let cache = &self.parts().results.cache;
         let keys = self
-            .readings(action)
+            .hash_variants(action)
             .map(|it| ActionKey::of(self.name(), it));
         let events = join_all(Vec::from_iter(keys.map(|key| cache.events(key))));
         let Ok(events) = timeout(EVENTS_TIMEOUT, events).await else {

@@ -24,12 +24,12 @@ pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
 
 /// Number of refs in the first read. Reads start small and then grow, since most elements have few
 /// refs.
-const FIRST_READ: usize = 8;
-const LARGEST_READ: usize = 2_048;
+const FIRST_READ_REFS: usize = 8;
+const MAX_READ_REFS: usize = 2_048;
 
 /// Time after which a search returns the matches found so far and the position at which to
 /// continue.
-const SEARCH_TIME: Duration = Duration::from_millis(120);
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(120);
 
 /// The ref of an artifact.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(crate) struct ArtifactRef {
 }
 
 /// An artifact with all its keys: BuildStream pushes it under a strong and a weak one.
-pub struct Listed {
+pub struct ListedArtifact {
     /// Names of the artifact, each in the form `PROJECT/ELEMENT/KEY`.
     pub names: Vec<String>,
     pub target: Target,
@@ -52,7 +52,7 @@ pub struct Listed {
 /// Artifacts, newest first.
 #[derive(Default)]
 pub struct Artifacts {
-    pub listed: Vec<Listed>,
+    pub listed: Vec<ListedArtifact>,
     /// `true` if there are more refs than were read.
     pub is_partial: bool,
 }
@@ -112,8 +112,8 @@ fn target(kind: RefKind, digest: Digest) -> Target {
 }
 
 impl Instance {
-    pub(crate) async fn projects(&self, after: &str, most: usize) -> Result<NamePage, Error> {
-        page(Names::new(self, String::new(), 1, after), most, |_| {
+    pub(crate) async fn projects(&self, after: &str, limit: usize) -> Result<NamePage, Error> {
+        page(Names::new(self, String::new(), 1, after), limit, |_| {
             ready(Ok(true))
         })
         .await
@@ -125,7 +125,7 @@ impl Instance {
         &self,
         selector: &Selector,
         after: &str,
-        most: usize,
+        limit: usize,
     ) -> Result<NamePage, Error> {
         let wanted = &selector.element.to_lowercase();
         let matches = |name: String| async move {
@@ -133,7 +133,7 @@ impl Instance {
             Ok(element.to_lowercase().contains(wanted)
                 && (selector.key.is_empty() || self.has_key(&name, &selector.key).await?))
         };
-        page(self.elements_of(&selector.project, after), most, matches).await
+        page(self.elements_of(&selector.project, after), limit, matches).await
     }
 
     /// Returns the artifacts that match a selector exactly. Only the key may be abbreviated.
@@ -182,14 +182,14 @@ impl Instance {
     }
 
     /// Returns the artifacts whose names start with `start`. Reads at most `limit` refs.
-    pub(crate) async fn artifacts(&self, start: &str, most: usize) -> Result<Artifacts, Error> {
+    pub(crate) async fn artifacts(&self, start: &str, limit: usize) -> Result<Artifacts, Error> {
         let (mut artifacts, mut places) = (Artifacts::default(), HashMap::new());
         let (now, mut count) = (self.browser.now(), 0);
         for format in FORMATS {
             let first = self.key(format, start);
             let exact = self.parts().consensus.applied_ref(&first)?;
             let mut refs = Vec::from_iter(exact.map(|found| (first.clone(), found)));
-            let (mut after, mut size) = (Some(first.clone()), FIRST_READ);
+            let (mut after, mut size) = (Some(first.clone()), FIRST_READ_REFS);
             while let Some(key) = after.take() {
                 let mut page = self
                     .parts()
@@ -203,14 +203,14 @@ impl Instance {
                 after = page.get(size - 1).map(|(key, _)| key.clone());
                 refs.append(&mut page);
                 for (key, found) in refs.drain(..) {
-                    if count == most {
+                    if count == limit {
                         artifacts.is_partial = true;
                         return Ok(artifacts.sorted());
                     }
                     count += 1;
                     artifacts.add(&mut places, &key, found, now);
                 }
-                size = (size * 4).min(LARGEST_READ).min(most - count + 1);
+                size = (size * 4).min(MAX_READ_REFS).min(limit - count + 1);
             }
         }
         Ok(artifacts.sorted())
@@ -228,7 +228,7 @@ impl Instance {
     }
 
     /// Returns the name and expiry time of each unexpired pin of a ref.
-    pub(crate) fn pins_keeping(
+    pub(crate) fn active_pins(
         &self,
         it: &ArtifactRef,
     ) -> Result<Vec<(String, u64)>, weir_core::Error> {
@@ -243,13 +243,17 @@ impl Instance {
     }
 
     /// Returns the names of the retention rules that retain a ref.
-    pub(crate) async fn rules_keeping(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
+    pub(crate) async fn retaining_rules(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
         let parts = self.parts();
         let rules = RulesSource::new(parts.consensus.state()).rules();
         // Evaluate the ref without its pins, which would otherwise count as a rule.
         let page = [(it.key.clone(), it.found.without_pins())];
-        let kept = (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
-        let by = kept.await?.into_iter().flat_map(|kept| kept.by.iter());
+        let verdict =
+            (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
+        let by = verdict
+            .await?
+            .into_iter()
+            .flat_map(|verdict| verdict.by.iter());
         Ok(by.map(|index| rules.name(index).to_owned()).collect())
     }
 
@@ -272,12 +276,12 @@ fn prefix_of(project: &str) -> String {
 
 async fn page<F: Future<Output = Result<bool, Error>>>(
     mut names: Names<'_>,
-    most: usize,
+    limit: usize,
     matches: impl Fn(String) -> F,
 ) -> Result<NamePage, Error> {
     let (mut page, begun, mut last) = (NamePage::default(), Instant::now(), None);
     while let Some(name) = names.next().await? {
-        if last.is_some() && (page.names.len() == most || begun.elapsed() > SEARCH_TIME) {
+        if last.is_some() && (page.names.len() == limit || begun.elapsed() > SEARCH_TIMEOUT) {
             page.next = last;
             break;
         }
@@ -297,7 +301,7 @@ impl Artifacts {
         let (is_pinned, value) = (found.is_pinned_at(now), found.value);
         let place = *places.entry(value.digest).or_insert(self.listed.len());
         if place == self.listed.len() {
-            self.listed.push(Listed {
+            self.listed.push(ListedArtifact {
                 names: Vec::new(),
                 target: target(key.kind, value.digest),
                 pushed_at: value.pushed_at,

@@ -35,10 +35,10 @@ impl<'a> Names<'a> {
         segments: usize,
         after: &str,
     ) -> Self {
-        let behind = Some(after).filter(|it| !it.is_empty()).map(behind);
+        let seek_past = Some(after).filter(|it| !it.is_empty()).map(seek_past);
         Self {
             instance,
-            after: behind.unwrap_or_default().max(prefix.clone()),
+            after: seek_past.unwrap_or_default().max(prefix.clone()),
             prefix,
             segments,
             has_more: [true; FORMATS.len()],
@@ -59,13 +59,13 @@ impl<'a> Names<'a> {
             return Ok(None);
         };
         let name = Vec::from_iter(first.split('/').take(self.segments)).join("/");
-        self.after = behind(&name);
+        self.after = seek_past(&name);
         Ok(Some(name))
     }
 }
 
 /// Returns a string that sorts after every `NAME/…`, since `0` follows `/` in ASCII.
-fn behind(name: &str) -> String {
+fn seek_past(name: &str) -> String {
     format!("{name}0")
 }
 

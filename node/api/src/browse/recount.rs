@@ -20,7 +20,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_millis(80);
 
 /// Duty cycle applied after each step of a scan. After a complete scan, the pause is as long as the
 /// scan took.
-const STEPS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
+const STEP_DUTY_CYCLE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
 
 /// Maximum age of a result. Even if no ref changes, pins expire and the period of the growth
 /// statistics moves on.
@@ -87,7 +87,7 @@ impl<T: Send + Sync + 'static> Recount<T> {
         if self.0.send_if_modified(|state| state.begin(applied, now)) {
             let (state, reported, begun) = (self.0.clone(), self.0.clone(), Instant::now());
             let counting = count(Pace {
-                pacer: Pacer::new(STEPS, begun + WAIT_TIMEOUT),
+                pacer: Pacer::new(STEP_DUTY_CYCLE, begun + WAIT_TIMEOUT),
                 report: Box::new(move |refs| {
                     reported.send_modify(|it| it.latest.progress = Some(refs))
                 }),
@@ -129,7 +129,7 @@ impl<T> State<T> {
 
 impl Pace {
     /// Reports that `refs` refs have been scanned so far, and pauses as the duty cycle requires.
-    pub(super) async fn rest(&mut self, refs: u64) {
+    pub(super) async fn pause(&mut self, refs: u64) {
         (self.report)(refs);
         self.pacer.pause().await;
     }

@@ -106,6 +106,6 @@ async fn count(browser: Arc<Browser>, mut pace: Pace) -> Result<Releases, Error>
             return Ok(releases);
         };
         after = Some(last);
-        pace.rest(refs).await;
+        pace.pause(refs).await;
     }
 }

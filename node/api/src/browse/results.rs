@@ -20,10 +20,10 @@ pub(crate) struct StoredResult {
 impl Instance {
     /// Returns the action's hash once for each digest function, since the hash does not show which
     /// function produced it.
-    pub(super) fn readings(&self, action: BlobHash) -> impl Iterator<Item = BlobHash> + use<> {
+    pub(super) fn hash_variants(&self, action: BlobHash) -> impl Iterator<Item = BlobHash> + use<> {
         let space = self.space;
-        let readings = DigestFunction::ALL.into_iter();
-        readings.map(move |function| action.within(space.hashed_by(function)))
+        let hash_variants = DigestFunction::ALL.into_iter();
+        hash_variants.map(move |function| action.within(space.hashed_by(function)))
     }
 
     /// Returns the record of an action's result, or `None` if the result is absent or was removed.
@@ -32,7 +32,7 @@ impl Instance {
         action: BlobHash,
     ) -> Result<Option<(BlobHash, ActionRecord)>, Error> {
         let results = &self.parts().results;
-        for action in self.readings(action) {
+        for action in self.hash_variants(action) {
             let record = results.newest(self.name(), action).await?;
             if let Some(record) = record.filter(|it| it.value.is_none() && !results.is_removed(it))
             {

@@ -18,40 +18,40 @@ use super::Instance;
 const CACHED_DIRECTORIES: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
 /// Maximum number of size computations that are queued or running. They run one at a time.
-const WAITING_COUNTS: usize = 16;
+const MAX_QUEUED_COUNTS: usize = 16;
 
 pub(super) struct TreeSizes {
-    known: Mutex<LruCache<Digest, Totals>>,
+    cache: Mutex<LruCache<Digest, Totals>>,
     queue: Arc<Semaphore>,
-    turn: Semaphore,
+    running: Semaphore,
 }
 
 impl Default for TreeSizes {
     fn default() -> Self {
         Self {
-            known: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_DIRECTORIES))),
-            queue: Arc::new(Semaphore::new(WAITING_COUNTS)),
-            turn: Semaphore::new(1),
+            cache: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_DIRECTORIES))),
+            queue: Arc::new(Semaphore::new(MAX_QUEUED_COUNTS)),
+            running: Semaphore::new(1),
         }
     }
 }
 
 impl TreeSizes {
     fn cached(&self, roots: &[Digest]) -> Option<Vec<Totals>> {
-        let mut known = self.known.lock();
-        roots.iter().map(|root| known.get(root).copied()).collect()
+        let mut cache = self.cache.lock();
+        roots.iter().map(|root| cache.get(root).copied()).collect()
     }
 
     async fn count(&self, source: &dyn Source, roots: &[Digest]) -> Result<Vec<Totals>, Error> {
-        let _turn = self.turn.acquire().await;
+        let _permit = self.running.acquire().await;
         if let Some(totals) = self.cached(roots) {
             return Ok(totals);
         }
         let all = count(source, roots).await?;
-        let mut known = self.known.lock();
+        let mut cache = self.cache.lock();
         // Insert the roots last, so that they are evicted last.
         for directory in all.keys().chain(roots) {
-            known.put(*directory, all[directory]);
+            cache.put(*directory, all[directory]);
         }
         Ok(roots.iter().map(|root| all[root]).collect())
     }
@@ -75,10 +75,10 @@ impl Instance {
             return Ok(totals);
         }
         let busy = || Error::Unavailable("this node is counting many trees; try again".into());
-        let place = Arc::clone(&browser.sizes.queue).try_acquire_owned();
-        let place = place.map_err(|_| busy())?;
+        let queue_permit = Arc::clone(&browser.sizes.queue).try_acquire_owned();
+        let queue_permit = queue_permit.map_err(|_| busy())?;
         let counting = spawn(async move {
-            let _place = place;
+            let _queue_permit = queue_permit;
             browser.sizes.count(&*source, &roots).await
         });
         counting.await.map_err(|_| busy())?

@@ -33,18 +33,18 @@ use super::{
 };
 
 /// Maximum size of a GetActionResult request.
-pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Bytes allowed in an UpdateActionResult request for the fields other than the result.
 const UPDATE_OVERHEAD_BYTES: u64 = 4 << 10;
 
 /// Returns the maximum size of an UpdateActionResult request, given the maximum size of a result.
-pub(super) fn update_bytes(max_result_bytes: u64) -> usize {
+pub(super) fn max_update_bytes(max_result_bytes: u64) -> usize {
     usize::try_from(max_result_bytes + UPDATE_OVERHEAD_BYTES).unwrap_or(usize::MAX)
 }
 
 /// Maximum number of output files that a client may request to have inlined in a response.
-const INLINE_FILES: usize = 1_000;
+const MAX_INLINE_FILES: usize = 1_000;
 
 /// The action cache service. It is cloned for each call.
 #[derive(Clone)]
@@ -100,9 +100,9 @@ async fn get(
     let caller = connection.caller(message.instance_name)?;
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let action = digest::required(message.action_digest.as_ref(), "action_digest")?;
-    if message.inline_output_files.len() > INLINE_FILES {
+    if message.inline_output_files.len() > MAX_INLINE_FILES {
         return Err(Status::invalid_argument(format!(
-            "more than {INLINE_FILES} inline_output_files"
+            "more than {MAX_INLINE_FILES} inline_output_files"
         )));
     }
     let inline = Inline {
@@ -161,16 +161,19 @@ impl Service<Request<Body>> for ActionCacheService {
         match method::method_name(&request) {
             "GetActionResult" => {
                 let codec = ReservingCodec::<Encoded, GetActionResultRequest>::default();
-                method::unary(codec, MESSAGE_BYTES, request, move |connection, message| {
-                    get(results, connection, message)
-                })
+                method::unary(
+                    codec,
+                    MAX_MESSAGE_BYTES,
+                    request,
+                    move |connection, message| get(results, connection, message),
+                )
             }
             "UpdateActionResult" => {
                 let tool = tool_of(request.headers());
                 let codec = ReservingCodec::<Encoded, Update>::default();
                 method::unary(
                     codec,
-                    update_bytes(results.max_bytes()),
+                    max_update_bytes(results.max_bytes()),
                     request,
                     move |connection, message| update(results, connection, message, tool),
                 )

@@ -30,7 +30,7 @@ use weir_server::{
 use weir_service::Error;
 
 use super::{
-    action_cache::update_bytes,
+    action_cache::max_update_bytes,
     framing::{self, GrpcFraming},
     gzip::Gzip,
     method::method_name,
@@ -110,7 +110,7 @@ where
         let is_update = method_name(&request) == "UpdateActionResult";
         let result_bytes = self.limits.max_result_bytes;
         let limit = match is_update {
-            true => update_bytes(result_bytes),
+            true => max_update_bytes(result_bytes),
             false => self.message_bytes,
         };
         let to_status = move |error| match error {
@@ -172,7 +172,7 @@ fn unsupported_encoding(headers: &HeaderMap) -> Option<Status> {
 /// Puts the routes of the admin port under admission control.
 pub fn admit_operators(routes: Routes, limits: &Arc<Limits>) -> Routes {
     let routes = routes.prepare();
-    let admitted = Admission::new(routes.clone(), limits, super::REQUEST_BYTES);
+    let admitted = Admission::new(routes.clone(), limits, super::MAX_REQUEST_BYTES);
     let serve = move |request: Request<axum::body::Body>| {
         let (request, routes, admitted) =
             (request.map(Body::new), routes.clone(), admitted.clone());

@@ -16,26 +16,26 @@ pub(crate) mod fetch;
 pub(crate) mod push;
 
 /// Maximum number of URIs in one call. BuildStream sends two, and mirrors add a few more.
-const URIS: usize = 64;
+const MAX_URIS: usize = 64;
 
 /// Maximum length of a URI. The URI is part of a ref key, which every node stores.
-const URI_BYTES: usize = 4_096;
+const MAX_URI_BYTES: usize = 4_096;
 
 /// Maximum number of qualifiers in one call. Qualifiers are part of each ref key.
-const QUALIFIERS: usize = 32;
+const MAX_QUALIFIERS: usize = 32;
 
 /// Maximum length of a qualifier's name or value.
-const QUALIFIER_BYTES: usize = 1_024;
+const MAX_QUALIFIER_BYTES: usize = 1_024;
 
 /// Maximum number of header qualifiers in one call. Bazel repeats them for each URI.
-const HEADERS: usize = 4 * URIS;
+const MAX_HEADERS: usize = 4 * MAX_URIS;
 
 /// Maximum total size of the names and values of header qualifiers. A single token can take several
 /// KiB.
-const HEADER_BYTES: usize = 128 << 10;
+const MAX_HEADER_BYTES: usize = 128 << 10;
 
 /// Response metadata key that carries the reason why a push was not stored.
-const NOT_KEPT: &str = "weir-not-kept";
+const NOT_KEPT_KEY: &str = "weir-not-kept";
 
 /// Validates the arguments of a call that identify refs. Header qualifiers are not part of a ref's
 /// name.
@@ -51,8 +51,10 @@ fn ref_names<'a>(
     if uris.is_empty() {
         return Err(Status::invalid_argument("uris is empty; name at least one"));
     }
-    if uris.len() > URIS {
-        return Err(Status::invalid_argument(format!("more than {URIS} uris")));
+    if uris.len() > MAX_URIS {
+        return Err(Status::invalid_argument(format!(
+            "more than {MAX_URIS} uris"
+        )));
     }
     let scope = InstanceScope::new(instance)?;
     for uri in uris {
@@ -84,20 +86,20 @@ pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
 }
 
 /// Builds the response to a push. If the push was not stored, the metadata gives the reason.
-pub(super) fn answer<T>(published: Published, message: T) -> Response<T> {
+pub(super) fn push_response<T>(published: Published, message: T) -> Response<T> {
     let mut response = Response::new(message);
-    if let Published::NotKept(why) = published {
-        let why = MetadataValue::from_static(why);
-        response.metadata_mut().insert(NOT_KEPT, why);
+    if let Published::NotKept(reason) = published {
+        let reason = MetadataValue::from_static(reason);
+        response.metadata_mut().insert(NOT_KEPT_KEY, reason);
     }
     response
 }
 
 /// Checks a URI, or a key of BuildStream 1.
 pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
-    if uri.is_empty() || uri.len() > URI_BYTES || uri.chars().any(is_unprintable) {
+    if uri.is_empty() || uri.len() > MAX_URI_BYTES || uri.chars().any(is_unprintable) {
         return Err(Status::invalid_argument(format!(
-            "uri must have 1 to {URI_BYTES} bytes and no control characters"
+            "uri must have 1 to {MAX_URI_BYTES} bytes and no control characters"
         )));
     }
     Ok(())
@@ -110,29 +112,29 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
         .iter()
         .map(|it| it.name.len() + it.value.len())
         .sum();
-    if headers.len() > HEADERS || header_bytes > HEADER_BYTES {
+    if headers.len() > MAX_HEADERS || header_bytes > MAX_HEADER_BYTES {
         return Err(Status::invalid_argument(format!(
-            "more than {HEADERS} header qualifiers, or more than {HEADER_BYTES} bytes in them"
+            "more than {MAX_HEADERS} header qualifiers, or more than {MAX_HEADER_BYTES} bytes in them"
         )));
     }
-    if qualifiers.len() > QUALIFIERS {
+    if qualifiers.len() > MAX_QUALIFIERS {
         return Err(Status::invalid_argument(format!(
-            "more than {QUALIFIERS} qualifiers"
+            "more than {MAX_QUALIFIERS} qualifiers"
         )));
     }
     let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
     for Qualifier { name, value } in qualifiers {
         // Bazel's id lists every mirror of a file.
-        let value = match name == CANONICAL_ID && value.len() > QUALIFIER_BYTES {
+        let value = match name == CANONICAL_ID && value.len() > MAX_QUALIFIER_BYTES {
             true => &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex()),
             false => value,
         };
         // Backups and exports write `name=value`, and split it at the first '='.
         let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');
-        if name.is_empty() || !is_plain || name.len().max(value.len()) > QUALIFIER_BYTES {
+        if name.is_empty() || !is_plain || name.len().max(value.len()) > MAX_QUALIFIER_BYTES {
             return Err(Status::invalid_argument(format!(
                 "qualifiers must have a printable name without '=', and at most \
-                 {QUALIFIER_BYTES} bytes in name and value each"
+                 {MAX_QUALIFIER_BYTES} bytes in name and value each"
             )));
         }
         if checked.iter().any(|(other, _)| other == name) {
@@ -151,11 +153,11 @@ fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Statu
 
 /// Converts a timestamp to Unix seconds, rounded down like the recorded time of a push.
 fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
-    let refuse = || Status::invalid_argument(format!("{field} is not a time after 1970"));
+    let invalid = || Status::invalid_argument(format!("{field} is not a time after 1970"));
     if !(0..1_000_000_000).contains(&timestamp.nanos) {
-        return Err(refuse());
+        return Err(invalid());
     }
-    u64::try_from(timestamp.seconds).map_err(|_| refuse())
+    u64::try_from(timestamp.seconds).map_err(|_| invalid())
 }
 
 #[cfg(test)]
@@ -171,7 +173,7 @@ mod tests {
 
     #[test]
     fn arguments_are_bounded_and_printable() {
-        let (good, long) = (qualifier("a", "b"), "x".repeat(URI_BYTES + 1));
+        let (good, long) = (qualifier("a", "b"), "x".repeat(MAX_URI_BYTES + 1));
         let header = qualifier("http_header_url:0:Authorization", &long);
         for (instance, uris, qualifiers, expected) in [
             ("", vec!["urn:x"], vec![good.clone()], true),
@@ -181,7 +183,7 @@ mod tests {
             ("", vec!["urn:x", ""], vec![], false),
             ("", vec!["urn:\n"], vec![], false),
             ("", vec![&long], vec![], false),
-            ("", vec!["urn:x"; URIS + 1], vec![], false),
+            ("", vec!["urn:x"; MAX_URIS + 1], vec![], false),
             ("..", vec!["urn:x"], vec![], false),
             ("", vec!["urn:x"], vec![good.clone(), good.clone()], false),
             ("", vec!["urn:x"], vec![qualifier("", "b")], false),
@@ -199,7 +201,7 @@ mod tests {
             (
                 "",
                 vec!["urn:x"],
-                vec![qualifier("http_header:A", ""); HEADERS + 1],
+                vec![qualifier("http_header:A", ""); MAX_HEADERS + 1],
                 false,
             ),
         ] {

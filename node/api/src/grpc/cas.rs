@@ -33,11 +33,11 @@ const BATCH_OVERHEAD_BYTES: u64 = 4 << 20;
 
 /// Maximum size of a FindMissingBlobs request, enough for about 850,000 digests. Pants sends
 /// 180,000 in one request, which exceeds gRPC's default limit of 4 MiB.
-const FIND_MISSING_BYTES: usize = 64 << 20;
+const MAX_FIND_MISSING_BYTES: usize = 64 << 20;
 
 /// Maximum number of blobs in one batch. This is enough to fill the largest batch with 300-byte
 /// blobs.
-const BATCH_BLOBS: usize = 200_000;
+const MAX_BATCH_BLOBS: usize = 200_000;
 
 /// The CAS service. It is cloned for each call.
 #[derive(Clone)]
@@ -69,17 +69,17 @@ impl Cas {
         let batch = self.max_batch_bytes.saturating_add(BATCH_OVERHEAD_BYTES);
         usize::try_from(batch)
             .unwrap_or(usize::MAX)
-            .max(FIND_MISSING_BYTES)
+            .max(MAX_FIND_MISSING_BYTES)
     }
 
     async fn find_missing(
         self: Arc<Self>,
         connection: Connection,
-        question: FindMissingRequest,
+        lookup: FindMissingRequest,
     ) -> Result<tonic::Response<FindMissingResponse>, Status> {
-        let caller = connection.caller(question.instance)?;
-        let caller = caller.hashing_by(digest_function(question.function)?);
-        let missing = self.blobs.find_missing(&caller, &question.digests).await?;
+        let caller = connection.caller(lookup.instance)?;
+        let caller = caller.hashing_by(digest_function(lookup.function)?);
+        let missing = self.blobs.find_missing(&caller, &lookup.digests).await?;
         let response = FindMissingResponse(missing);
         let share = self.limits.responses.share_of(&caller);
         let permit = share.acquire(response.bytes()).await?;
@@ -105,30 +105,30 @@ impl Service<Request<Body>> for CasService {
         let limit = cas.message_bytes();
         match method::method_name(&request) {
             "FindMissingBlobs" => {
-                method::unary(FindMissingCodec, limit, request, |connection, question| {
-                    cas.find_missing(connection, question)
+                method::unary(FindMissingCodec, limit, request, |connection, lookup| {
+                    cas.find_missing(connection, lookup)
                 })
             }
             "BatchUpdateBlobs" => {
-                let codec = FieldLimitCodec::new(BATCH_BLOBS);
+                let codec = FieldLimitCodec::new(MAX_BATCH_BLOBS);
                 method::unary(codec, limit, request, |connection, batch| {
                     cas.batch_update(connection, batch)
                 })
             }
             "BatchReadBlobs" => {
-                let codec = FieldLimitCodec::new(BATCH_BLOBS);
+                let codec = FieldLimitCodec::new(MAX_BATCH_BLOBS);
                 method::unary(codec, limit, request, |connection, batch| {
                     cas.batch_read(connection, batch)
                 })
             }
             "SplitBlob" => {
-                let codec = FieldLimitCodec::new(split::SPLIT_FIELDS);
+                let codec = FieldLimitCodec::new(split::MAX_SPLIT_FIELDS);
                 method::unary(codec, limit, request, |connection, message| {
                     cas.split_blob(connection, message)
                 })
             }
             "SpliceBlob" => {
-                let codec = FieldLimitCodec::new(split::SPLICE_FIELDS);
+                let codec = FieldLimitCodec::new(split::MAX_SPLICE_FIELDS);
                 method::unary(codec, limit, request, |connection, message| {
                     cas.splice_blob(connection, message)
                 })

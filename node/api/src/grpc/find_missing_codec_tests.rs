@@ -23,10 +23,9 @@ fn reads_what_others_write_and_writes_what_others_read() {
         .iter()
         .map(|digest| digest::to_wire(*digest))
         .collect();
-    let question =
-        FindMissingRequest::decode(&request(wire.clone()).encode_to_vec().into()).unwrap();
-    assert_eq!(question.digests, digests);
-    assert_eq!((&question.instance[..], question.function), ("a/b", 1));
+    let lookup = FindMissingRequest::decode(&request(wire.clone()).encode_to_vec().into()).unwrap();
+    assert_eq!(lookup.digests, digests);
+    assert_eq!((&lookup.instance[..], lookup.function), ("a/b", 1));
     let mut response = Vec::new();
     for digest in &digests {
         put_entry(digest, &mut response);

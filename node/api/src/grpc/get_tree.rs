@@ -28,10 +28,10 @@ use super::{
 };
 
 /// Maximum size of a page, unless it holds a single directory. Clients accept messages up to 4 MiB.
-const PAGE_BYTES: usize = 3 << 20;
+const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// Maximum number of directories on a page. A client may request fewer.
-const PAGE_DIRECTORIES: usize = 10_000;
+const MAX_PAGE_DIRECTORIES: usize = 10_000;
 
 /// Memory budget of one call: digests seen, directories read ahead, and a page or two
 /// that are being sent.
@@ -99,8 +99,8 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let root = digest::required(message.root_digest.as_ref(), "root_digest")?;
     let directories = match usize::try_from(message.page_size) {
-        Ok(0) => PAGE_DIRECTORIES,
-        Ok(size) => size.min(PAGE_DIRECTORIES),
+        Ok(0) => MAX_PAGE_DIRECTORIES,
+        Ok(size) => size.min(MAX_PAGE_DIRECTORIES),
         Err(_) => return Err(Status::invalid_argument("page_size is negative")),
     };
     let skip = match message.page_token.as_str() {
@@ -113,7 +113,7 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
     };
     let page = PageLimits {
         directories,
-        bytes: PAGE_BYTES,
+        bytes: MAX_PAGE_BYTES,
     };
     Ok(blobs.tree(&caller, root, skip, page)?)
 }

@@ -62,7 +62,7 @@ pub use admission::with_permit;
 pub use health::Health;
 
 /// Maximum request size of the services whose messages carry only names and references.
-const REQUEST_BYTES: usize = 4 << 20;
+const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// Creates the routes of all gRPC services, including health and reflection. All services start in
 /// the NOT_SERVING state.
@@ -107,18 +107,22 @@ pub async fn routes(
     let health = Health::new(health, &names);
     health.set(tonic_health::ServingStatus::NotServing).await;
     let routes = Routes::default()
-        .add_service(Admission::new(capabilities, limits, REQUEST_BYTES))
+        .add_service(Admission::new(capabilities, limits, MAX_REQUEST_BYTES))
         .add_service(Admission::new(cas, limits, cas_message_bytes))
-        .add_service(Admission::new(results, limits, action_cache::MESSAGE_BYTES))
+        .add_service(Admission::new(
+            results,
+            limits,
+            action_cache::MAX_MESSAGE_BYTES,
+        ))
         .add_service(Admission::new(
             bytestream,
             limits,
-            bytestream::MESSAGE_BYTES,
+            bytestream::MAX_MESSAGE_BYTES,
         ))
-        .add_service(Admission::new(fetch, limits, REQUEST_BYTES))
-        .add_service(Admission::new(push, limits, REQUEST_BYTES))
-        .add_service(Admission::new(references, limits, REQUEST_BYTES))
-        .add_service(Admission::new(health_server, limits, REQUEST_BYTES));
+        .add_service(Admission::new(fetch, limits, MAX_REQUEST_BYTES))
+        .add_service(Admission::new(push, limits, MAX_REQUEST_BYTES))
+        .add_service(Admission::new(references, limits, MAX_REQUEST_BYTES))
+        .add_service(Admission::new(health_server, limits, MAX_REQUEST_BYTES));
     Ok((reflection::add(routes, limits, &names)?, health))
 }
 
@@ -132,7 +136,7 @@ where
 {
     let service = service
         .map_response(|response: S::Response| response.into_response().map(tonic::body::Body::new));
-    let admitted = Admission::new(service, limits, REQUEST_BYTES);
+    let admitted = Admission::new(service, limits, MAX_REQUEST_BYTES);
     let admitted =
         admitted.map_request(|request: Request<Body>| request.map(tonic::body::Body::new));
     let path = format!("/{}/{{*method}}", S::NAME);

@@ -19,11 +19,11 @@ use weir_state::RefKind;
 
 use super::{
     arguments::caller,
-    asset::{answer, check_uri, hit},
+    asset::{check_uri, hit, push_response},
 };
 
 /// Maximum number of keys in one update. BuildStream sends one or two.
-const KEYS: usize = 64;
+const MAX_KEYS: usize = 64;
 
 /// The ReferenceStorage service.
 pub(crate) struct ReferenceStorage {
@@ -67,9 +67,9 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
     ) -> Result<Response<UpdateReferenceResponse>, Status> {
         let caller = caller(&request, &request.get_ref().instance_name)?;
         let update = request.into_inner();
-        if update.keys.is_empty() || update.keys.len() > KEYS {
+        if update.keys.is_empty() || update.keys.len() > MAX_KEYS {
             return Err(Status::invalid_argument(format!(
-                "keys must be 1 to {KEYS}"
+                "keys must be 1 to {MAX_KEYS}"
             )));
         }
         let names = ref_names(&update.keys)?;
@@ -78,7 +78,7 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
             .publisher
             .publish(&caller, &names, target, Roots::default(), None)
             .await?;
-        Ok(answer(published, UpdateReferenceResponse {}))
+        Ok(push_response(published, UpdateReferenceResponse {}))
     }
 
     async fn status(

@@ -12,7 +12,7 @@ use super::admission::Admission;
 const PRIVATE_PACKAGE: &str = "weir.cluster";
 
 /// Maximum size of a reflection request, which contains little more than a name.
-const REQUEST_BYTES: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// Adds the reflection services (v1 and v1alpha) for the named services.
 pub(crate) fn add(
@@ -29,9 +29,13 @@ pub(crate) fn add(
             |builder, name| builder.with_service_name(*name),
         )
     };
-    routes = routes.add_service(Admission::new(builder().build_v1()?, limits, REQUEST_BYTES));
+    routes = routes.add_service(Admission::new(
+        builder().build_v1()?,
+        limits,
+        MAX_REQUEST_BYTES,
+    ));
     let old = builder().build_v1alpha()?;
-    Ok(routes.add_service(Admission::new(old, limits, REQUEST_BYTES)))
+    Ok(routes.add_service(Admission::new(old, limits, MAX_REQUEST_BYTES)))
 }
 
 /// Returns the descriptors of the public protocols, without those of the protocols between nodes.

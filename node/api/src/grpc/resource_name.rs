@@ -18,7 +18,7 @@ use weir_reapi::digest;
 use weir_server::listen::instance::{InstanceError, InstanceScope, RESERVED, is_unprintable};
 
 /// Maximum length of a resource name, enough for an instance, a digest and some free text.
-pub(crate) const NAME_BYTES: usize = 2_048;
+pub(crate) const MAX_NAME_BYTES: usize = 2_048;
 
 /// A parsed resource name.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +36,7 @@ pub struct ResourceName {
 pub enum NameError {
     #[error("resource name is empty")]
     Empty,
-    #[error("resource name is longer than {NAME_BYTES} bytes")]
+    #[error("resource name is longer than {MAX_NAME_BYTES} bytes")]
     TooLong,
     #[error("resource name has a control character")]
     Unprintable,
@@ -59,7 +59,7 @@ const UPLOAD_FORM: &str = "[{instance}/]uploads/{uuid}/blobs/{hash}/{size}";
 
 /// Digest functions that a client may put into a resource name and that are not
 /// supported.
-const FUNCTIONS: [&str; 8] = [
+const UNSUPPORTED_FUNCTIONS: [&str; 8] = [
     "sha1",
     "md5",
     "vso",
@@ -71,7 +71,7 @@ const FUNCTIONS: [&str; 8] = [
 ];
 
 /// Compressors that a client may put into a resource name and that are not supported.
-const COMPRESSORS: [&str; 3] = ["deflate", "brotli", "identity"];
+const UNSUPPORTED_COMPRESSORS: [&str; 3] = ["deflate", "brotli", "identity"];
 
 /// Parses the name of a blob to read.
 pub fn read(name: &str) -> Result<ResourceName, NameError> {
@@ -152,7 +152,7 @@ fn split<'a>(
     if name.is_empty() {
         return Err(NameError::Empty);
     }
-    if name.len() > NAME_BYTES {
+    if name.len() > MAX_NAME_BYTES {
         return Err(NameError::TooLong);
     }
     if name.chars().any(is_unprintable) {
@@ -188,7 +188,10 @@ fn digest(
     form: &'static str,
 ) -> Result<(Option<DigestFunction>, Digest), NameError> {
     let mut hash = rest.next().ok_or(NameError::Form(form))?;
-    if let Some(function) = FUNCTIONS.iter().find(|function| **function == hash) {
+    if let Some(function) = UNSUPPORTED_FUNCTIONS
+        .iter()
+        .find(|function| **function == hash)
+    {
         return Err(NameError::Function(function));
     }
     // The specification forbids naming SHA-256 explicitly, but the meaning is clear.
@@ -216,7 +219,10 @@ fn check_compressor(rest: &mut Segments<'_>) -> Result<(), NameError> {
     if compressor == Some("zstd") {
         return Ok(());
     }
-    match COMPRESSORS.iter().find(|name| compressor == Some(**name)) {
+    match UNSUPPORTED_COMPRESSORS
+        .iter()
+        .find(|name| compressor == Some(**name))
+    {
         Some(name) => Err(NameError::Compressed(name)),
         None => Err(NameError::Compressor),
     }

@@ -85,7 +85,7 @@ fn the_fault_is_named() {
     let hash = digest.hash_hex();
     for (name, expected) in [
         (String::new(), NameError::Empty),
-        ("x".repeat(NAME_BYTES + 1), NameError::TooLong),
+        ("x".repeat(MAX_NAME_BYTES + 1), NameError::TooLong),
         (format!("blobs/{digest}\n"), NameError::Unprintable),
         (format!("blobs/sha1/{digest}"), NameError::Function("sha1")),
         (
@@ -150,7 +150,7 @@ pub(crate) fn hostile_names() -> Vec<String> {
         "$(reboot)/4".into(),
         "{hash}/{size}".into(),
     ];
-    for function in FUNCTIONS {
+    for function in UNSUPPORTED_FUNCTIONS {
         digests.push(format!("{function}/{hash}/4"));
     }
     digests.push(format!("sha256/sha256/{hash}/4"));
@@ -166,9 +166,9 @@ pub(crate) fn hostile_names() -> Vec<String> {
         "uploads".into(),
         "uploads/".into(),
         "compressed-blobs".into(),
-        "a".repeat(NAME_BYTES + 1),
-        "a/".repeat(NAME_BYTES / 2),
-        "/".repeat(NAME_BYTES),
+        "a".repeat(MAX_NAME_BYTES + 1),
+        "a/".repeat(MAX_NAME_BYTES / 2),
+        "/".repeat(MAX_NAME_BYTES),
         format!("{}blobs/{digest}", "/".repeat(3)),
     ];
     for bad in &digests {

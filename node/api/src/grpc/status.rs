@@ -60,17 +60,17 @@ pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
 }
 
 /// Maximum number of full error messages in one batch response.
-const EXPLAINED: usize = 100;
+const MAX_FULL_MESSAGES: usize = 100;
 
 /// Converts an error like [`from_error`], but shortens the messages so that thousands fit into one
 /// response.
-pub(crate) fn short(error: &Error, explained: &mut usize) -> Status {
+pub(crate) fn short_status(error: &Error, explained: &mut usize) -> Status {
     if matches!(error, Error::NotFound(_)) {
         return Status::new(Code::NotFound, "not found");
     }
     let status = from_error(error);
     *explained += 1;
-    if *explained > EXPLAINED {
+    if *explained > MAX_FULL_MESSAGES {
         return Status::new(status.code(), "as above");
     }
     status

@@ -108,7 +108,7 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         let checked = caller.check(Permission::Store).map(drop);
-        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))?;
         let uncompressed = uncompressed_size(headers)?;
         let size = uncompressed.or(body.length()).ok_or_else(|| {
             let text = "the upload has no Content-Length; send it from a file, not from a pipe";
@@ -156,7 +156,7 @@ fn upload_rejection(error: weir_service::Error) -> Rejection {
             "This instance expects BLAKE3, as its digest_function in the access rules says"
         }
     };
-    Rejection::from(error).advising(advice)
+    Rejection::from(error).with_advice(advice)
 }
 
 fn absent(blob: BlobHash) -> Rejection {

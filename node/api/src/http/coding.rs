@@ -20,8 +20,8 @@ pub(super) fn accepts_zstd(headers: &HeaderMap) -> bool {
     codings.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().strip_prefix("q=");
-        let is_refused = weight.is_some_and(|weight| weight.parse() == Ok(0.0));
-        name.trim().eq_ignore_ascii_case("zstd") && !is_refused
+        let is_rejected = weight.is_some_and(|weight| weight.parse() == Ok(0.0));
+        name.trim().eq_ignore_ascii_case("zstd") && !is_rejected
     })
 }
 

@@ -62,13 +62,13 @@ impl Rejection {
     }
 
     /// Appends a sentence of advice to the error text.
-    pub(super) fn advising(mut self, advice: &str) -> Self {
+    pub(super) fn with_advice(mut self, advice: &str) -> Self {
         self.text = format!("{}. {advice}", self.text);
         self
     }
 
     /// `true` if the cluster is at fault, and not the client.
-    pub(super) fn is_of_cluster(&self) -> bool {
+    pub(super) fn is_cluster_fault(&self) -> bool {
         self.status.is_server_error()
     }
 
@@ -160,12 +160,12 @@ impl From<Error> for Rejection {
 /// credentials.
 impl From<Denied> for Rejection {
     fn from(error: Denied) -> Self {
-        let refusal = |status| Self::new(status, error.to_string());
+        let reject = |status| Self::new(status, error.to_string());
         match error {
-            Denied::NoRules => refusal(StatusCode::SERVICE_UNAVAILABLE),
-            Denied::Forbidden(_) | Denied::Insecure => refusal(StatusCode::FORBIDDEN),
-            Denied::Unauthenticated(_) => refusal(StatusCode::UNAUTHORIZED)
-                .advising(
+            Denied::NoRules => reject(StatusCode::SERVICE_UNAVAILABLE),
+            Denied::Forbidden(_) | Denied::Insecure => reject(StatusCode::FORBIDDEN),
+            Denied::Unauthenticated(_) => reject(StatusCode::UNAUTHORIZED)
+                .with_advice(
                     "A token goes into \"Authorization: Bearer TOKEN\", or is the password of \
                      any user",
                 )

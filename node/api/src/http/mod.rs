@@ -88,8 +88,10 @@ impl HttpCache {
         call.begin().await;
         let mut body = UploadBody::new(&head, body, &call);
         let target = target::parse(head.uri.path());
-        let refuse = match &target {
-            Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => turborepo::refuse,
+        let error_response = match &target {
+            Ok(Target::Value(_, path)) if turborepo::is_api(path.key()) => {
+                turborepo::error_response
+            }
             _ => Rejection::into_response,
         };
         let outcome = match target {
@@ -97,7 +99,7 @@ impl HttpCache {
             Err(rejection) => Err(rejection),
         };
         let discard = body.finish(outcome.is_ok());
-        let mut response = outcome.unwrap_or_else(refuse);
+        let mut response = outcome.unwrap_or_else(error_response);
         response.extensions_mut().insert(discard);
         let response = response.map(|body| match head.method {
             Method::HEAD => tonic::body::Body::empty(),
@@ -131,7 +133,7 @@ impl HttpCache {
             .get::<Connection>()
             .ok_or_else(no_listener)?;
         let method = &head.method;
-        let (door, instance, hash) = match target {
+        let (kind, instance, hash) = match target {
             Target::Welcome if is_read(method) => {
                 return Ok(pages::welcome(head, connection, self.has_pages));
             }
@@ -146,10 +148,10 @@ impl HttpCache {
                 let entry = Entry::at(&path);
                 return self.respond_value(&caller, entry, head, body).await;
             }
-            Target::Cache(door, instance, hash) => (door, instance, hash),
+            Target::Cache(kind, instance, hash) => (kind, instance, hash),
         };
         let caller: Caller = connection.caller(instance)?;
-        match (door, method.as_str()) {
+        match (kind, method.as_str()) {
             (EntryKind::Blobs, "GET") => self.get_blob(&caller, hash, &head.headers).await,
             (EntryKind::Blobs, "HEAD") => self.head_blob(&caller, hash).await,
             (EntryKind::Blobs, "PUT") => self.put_blob(&caller, hash, &head.headers, body).await,
@@ -169,7 +171,7 @@ fn is_read(method: &Method) -> bool {
 }
 
 /// Returns the name of the client's tool, taken from `User-Agent`.
-fn program(headers: &HeaderMap) -> String {
+fn client_tool(headers: &HeaderMap) -> String {
     let agent = headers.get(USER_AGENT);
     tool_name(
         agent

@@ -20,12 +20,13 @@ use weir_service::{
 };
 
 use super::{
-    HttpCache, blobs::READ_ONLY, error_status::Rejection, program, upload_body::UploadBody, whole,
+    HttpCache, blobs::READ_ONLY, client_tool, error_status::Rejection, upload_body::UploadBody,
+    whole,
 };
 
 /// Maximum size of a result that is converted from or to JSON. The conversion takes many times that
 /// size in memory.
-const JSON_BYTES: u64 = 4 << 20;
+const MAX_JSON_BYTES: u64 = 4 << 20;
 
 const JSON: &str = "application/json";
 
@@ -67,7 +68,7 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         let checked = self.results.check_update(caller, action);
-        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))?;
         self.check_expectation(caller, headers, body.length().unwrap_or(0))
             .await?;
         let result = match names_json(headers, &CONTENT_TYPE) {
@@ -75,7 +76,7 @@ impl HttpCache {
                 let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
                 self.json.read(
                     &body
-                        .read(JSON_BYTES, LIST_WEIGHT)
+                        .read(MAX_JSON_BYTES, LIST_WEIGHT)
                         .await?
                         .ok_or_else(too_large)?,
                 )?
@@ -89,14 +90,14 @@ impl HttpCache {
         };
         check_entries(&result)?;
         ActionResult::decode(result.clone()).map_err(no_result)?;
-        let tool = program(headers);
+        let tool = client_tool(headers);
         self.results.update(caller, action, result, tool).await?;
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
 }
 
 fn no_json() -> String {
-    format!("an action result in JSON may have {JSON_BYTES} bytes; use Protobuf")
+    format!("an action result in JSON may have {MAX_JSON_BYTES} bytes; use Protobuf")
 }
 
 fn no_result(error: impl std::fmt::Display) -> Rejection {
@@ -144,16 +145,16 @@ impl JsonMapping {
 
     /// Converts an action result from Protobuf to JSON.
     fn write(&self, result: Bytes) -> Result<Vec<u8>, Rejection> {
-        if result.len() as u64 > JSON_BYTES {
+        if result.len() as u64 > MAX_JSON_BYTES {
             return Err(Rejection::new(StatusCode::NOT_ACCEPTABLE, no_json()));
         }
-        let unsaid = |error: String| {
+        let unrepresentable = |error: String| {
             let text =
                 format!("this result cannot be represented in JSON: {error}; request Protobuf");
             Rejection::new(StatusCode::NOT_ACCEPTABLE, text)
         };
         let message = DynamicMessage::decode(self.0.clone(), result);
-        let message = message.map_err(|error| unsaid(error.to_string()))?;
-        serde_json::to_vec(&message).map_err(|error| unsaid(error.to_string()))
+        let message = message.map_err(|error| unrepresentable(error.to_string()))?;
+        serde_json::to_vec(&message).map_err(|error| unrepresentable(error.to_string()))
     }
 }

@@ -74,8 +74,8 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         return Ok(Target::Value(format!("{SPACES}/{space}"), key));
     }
     let (rest, hash) = split_last(path);
-    let (instance, door) = split_last(rest);
-    let door = match door {
+    let (instance, kind) = split_last(rest);
+    let kind = match kind {
         "cas" => EntryKind::Blobs,
         "ac" => EntryKind::Results,
         _ => return Err(unknown()),
@@ -89,7 +89,7 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
             decode(&segments.join("/"))?.into_owned().into()
         }
     };
-    Ok(Target::Cache(door, instance, hash))
+    Ok(Target::Cache(kind, instance, hash))
 }
 
 /// Splits a path before its last segment.
@@ -169,7 +169,7 @@ mod tests {
     fn an_instance_name_may_stand_before_the_door() {
         let digest = Digest::of(b"weir");
         let (hash, blob) = (digest.hash_hex(), BlobHash::from(digest));
-        for (path, door, instance) in [
+        for (path, kind, instance) in [
             ("/cas/", EntryKind::Blobs, ""),
             // moon, without an instance.
             ("//ac/", EntryKind::Results, ""),
@@ -186,7 +186,7 @@ mod tests {
         ] {
             let path = format!("{path}{hash}");
             let target = parse(&path).ok();
-            assert_eq!(target, Some(Target::Cache(door, instance.into(), blob)));
+            assert_eq!(target, Some(Target::Cache(kind, instance.into(), blob)));
         }
         assert_eq!(parse("/").ok(), Some(Target::Welcome));
         assert_eq!(parse("/status").ok(), Some(Target::Status));

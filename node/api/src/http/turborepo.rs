@@ -42,7 +42,7 @@ const STORED_HEADERS: [&str; 4] = [
 ];
 
 /// Maximum length of a stored header's value. The longest in practice, the signature, has 44 bytes.
-const HEADER_BYTES: usize = 1_024;
+const MAX_HEADER_BYTES: usize = 1_024;
 
 /// Query parameters that name the team, in order of precedence. Signatures cover the first.
 const TEAM_PARAMETERS: [&str; 3] = ["teamId", "slug", "teamSlug"];
@@ -103,8 +103,8 @@ impl HttpCache {
 }
 
 /// Converts an error into the JSON response that Turborepo parses.
-pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
-    let code = match refusal.status() {
+pub(super) fn error_response(rejection: Rejection) -> Response<Body> {
+    let code = match rejection.status() {
         StatusCode::UNAUTHORIZED => "unauthorized",
         // The usual code is `forbidden`. On that, Turborepo hides the message and stops reading
         // from the cache as well, although only an upload was rejected.
@@ -113,15 +113,15 @@ pub(super) fn refuse(refusal: Rejection) -> Response<Body> {
         status if status.is_server_error() => "unavailable",
         _ => "bad_request",
     };
-    let body = json!({ "error": { "code": code, "message": refusal.text() } });
-    refusal.into_response_with(JSON, body.to_string())
+    let body = json!({ "error": { "code": code, "message": rejection.text() } });
+    rejection.into_response_with(JSON, body.to_string())
 }
 
 /// Returns a constant response. Only a missing permission is an error: a node that is not ready yet
 /// behaves like an empty cache.
 fn fixed(caller: &Caller, json: &'static str) -> Result<Response<Body>, Rejection> {
     match caller.check_pull().map_err(Rejection::from) {
-        Err(rejection) if !rejection.is_of_cluster() => Err(rejection),
+        Err(rejection) if !rejection.is_cluster_fault() => Err(rejection),
         _ => Ok(whole(StatusCode::OK, JSON, json)),
     }
 }
@@ -141,12 +141,12 @@ fn stored_headers(headers: &HeaderMap) -> Result<Vec<StoredHeader>, Rejection> {
         .into_iter()
         .filter_map(|name| Some((name, headers.get(name)?)));
     let stored = present.map(|(name, value)| match value.to_str() {
-        Ok(value) if value.len() <= HEADER_BYTES => Ok(StoredHeader {
+        Ok(value) if value.len() <= MAX_HEADER_BYTES => Ok(StoredHeader {
             name: name.into(),
             value: value.into(),
         }),
         _ => {
-            let text = format!("{name}: expected at most {HEADER_BYTES} ASCII characters");
+            let text = format!("{name}: expected at most {MAX_HEADER_BYTES} ASCII characters");
             Err(Rejection::new(StatusCode::BAD_REQUEST, text))
         }
     });

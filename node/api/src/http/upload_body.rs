@@ -16,7 +16,7 @@ use weir_server::listen::{
 use super::error_status::Rejection;
 
 /// Maximum number of bytes of a rejected upload that are read and discarded.
-const REJECTED_BYTES: u64 = 64 << 20;
+const MAX_DISCARDED_BYTES: u64 = 64 << 20;
 
 /// The body of a request. With `Expect: 100-continue`, the first read makes the client send the
 /// body, so all checks that may reject the request must come first.
@@ -52,8 +52,8 @@ impl UploadBody {
         limit: u64,
         weight: u64,
     ) -> Result<Option<Bytes>, RequestError<axum::Error>> {
-        let most = self.length.unwrap_or(limit);
-        if most > limit {
+        let max_bytes = self.length.unwrap_or(limit);
+        if max_bytes > limit {
             return Ok(None);
         }
         let mut backlog = self.inner.backlog();
@@ -61,7 +61,7 @@ impl UploadBody {
             if backlog.len() + data.len() as u64 > limit {
                 return Ok(None);
             }
-            backlog.push(data, most * weight * COPIES).await?;
+            backlog.push(data, max_bytes * weight * COPIES).await?;
         }
         let permit = backlog.admit(backlog.len() * weight * COPIES).await?;
         self.inner.call().hold_message(Some(permit));
@@ -73,6 +73,6 @@ impl UploadBody {
     /// discarded, because some clients would keep sending for hours.
     pub(super) fn finish(self, is_accepted: bool) -> DiscardBytes {
         let length = self.length.filter(|_| is_accepted);
-        DiscardBytes(length.unwrap_or(REJECTED_BYTES))
+        DiscardBytes(length.unwrap_or(MAX_DISCARDED_BYTES))
     }
 }

@@ -27,8 +27,8 @@ use weir_service::values::{FoundValue, ValueKey};
 use super::{
     HttpCache,
     blobs::{READ_ONLY, body_of, tag},
+    client_tool,
     error_status::Rejection,
-    program,
     range::Selection,
     target::KeyPath,
     upload_body::UploadBody,
@@ -40,7 +40,7 @@ use super::{
 const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
 
 /// Maximum length of a value's `Content-Encoding` header.
-const CODING_BYTES: usize = 128;
+const MAX_CODING_BYTES: usize = 128;
 
 /// Prefix of the keys that Nx uses.
 const NX_KEYS: &[u8] = b"v1/cache/";
@@ -58,8 +58,8 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn at(path: &KeyPath<'_>) -> Self {
         let name = path.key();
-        let is_folder = name.is_empty() || name.ends_with(b"/");
-        let key = (!is_folder).then(|| match name == &*path.whole {
+        let is_directory = name.is_empty() || name.ends_with(b"/");
+        let key = (!is_directory).then(|| match name == &*path.whole {
             true => ValueKey::new(name),
             // Earlier releases stored the key with its repeated slashes.
             false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
@@ -166,7 +166,7 @@ impl HttpCache {
         }
         stored_headers.extend(content_coding(headers)?);
         self.values.check_size(body.length().unwrap_or(0))?;
-        if let Some(mut upload) = self.values.upload(caller, key, program(headers))? {
+        if let Some(mut upload) = self.values.upload(caller, key, client_tool(headers))? {
             self.check_expectation(caller, headers, body.length().unwrap_or(0))
                 .await?;
             while let Some(data) = body.next().await? {
@@ -192,17 +192,17 @@ impl HttpCache {
 
     /// Acknowledges an upload that failed through a fault of the cluster. Errors that the client
     /// caused are passed on.
-    fn skip(&self, refusal: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
-        if !refusal.is_of_cluster() {
-            return Err(refusal);
+    fn skip(&self, rejection: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
+        if !rejection.is_cluster_fault() {
+            return Err(rejection);
         }
         self.unkept.fetch_add(1, Relaxed);
         tracing::warn!(
-            reason = refusal.text(),
+            reason = rejection.text(),
             "a value was acknowledged but dropped"
         );
-        let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
-        Ok(refusal.with_status(status).into_response())
+        let rejection = rejection.with(NOT_STORED, HeaderValue::from_static("true"));
+        Ok(rejection.with_status(status).into_response())
     }
 }
 
@@ -216,23 +216,23 @@ fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection
     let codings: Result<Vec<_>, _> = codings.collect();
     match codings.map(|codings| codings.join(", ")) {
         Ok(value) if value.is_empty() || value.eq_ignore_ascii_case("identity") => Ok(None),
-        Ok(value) if value.len() <= CODING_BYTES => {
+        Ok(value) if value.len() <= MAX_CODING_BYTES => {
             let name = CONTENT_ENCODING.to_string();
             Ok(Some(StoredHeader { name, value }))
         }
         _ => {
             let text =
-                format!("Content-Encoding must have at most {CODING_BYTES} ASCII characters");
+                format!("Content-Encoding must have at most {MAX_CODING_BYTES} ASCII characters");
             Err(Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
         }
     }
 }
 
 /// Turns a failure of the cluster into a miss.
-fn miss(refusal: Rejection) -> Rejection {
-    match refusal.is_of_cluster() {
-        true => refusal.with_status(StatusCode::NOT_FOUND),
-        false => refusal,
+fn miss(rejection: Rejection) -> Rejection {
+    match rejection.is_cluster_fault() {
+        true => rejection.with_status(StatusCode::NOT_FOUND),
+        false => rejection,
     }
 }
 
@@ -242,7 +242,7 @@ fn no_value() -> Rejection {
 
 fn check_push(caller: &Caller) -> Result<(), Rejection> {
     let checked = caller.check(Permission::Push).map(drop);
-    checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))
+    checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))
 }
 
 /// Handles a request for a directory. Only WebDAV clients use directories: every directory exists,
@@ -251,7 +251,7 @@ fn respond_directory(caller: &Caller, head: &Parts) -> Result<Response<Body>, Re
     match head.method.as_str() {
         "PROPFIND" => {
             caller.check_pull()?;
-            Ok(webdav::describe(head.uri.path(), &Resource::Folder))
+            Ok(webdav::describe(head.uri.path(), &Resource::Directory))
         }
         "MKCOL" => make_directory(caller),
         "GET" | "HEAD" => Err(Rejection::new(

@@ -14,7 +14,7 @@ const XML: &AsciiSet = &CONTROLS.add(b'&').add(b'<').add(b'>').add(b'"').add(b'\
 
 /// Kind of the resource at a path.
 pub(super) enum Resource {
-    Folder,
+    Directory,
     File { size: u64, written_at: SystemTime },
 }
 
@@ -24,7 +24,7 @@ pub(super) fn describe(path: &str, resource: &Resource) -> Response<Body> {
     let path = utf8_percent_encode(path, XML);
     let (kind, length, written_at) = match resource {
         // Directories are implicit, so they have no real modification time.
-        Resource::Folder => ("<D:collection/>", String::new(), SystemTime::UNIX_EPOCH),
+        Resource::Directory => ("<D:collection/>", String::new(), SystemTime::UNIX_EPOCH),
         Resource::File { size, written_at } => {
             let length = format!("<D:getcontentlength>{size}</D:getcontentlength>");
             ("", length, *written_at)

@@ -41,10 +41,10 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         Some(files::preview(instance, &tree).await)
     };
     let excerpt = async { Some(log::excerpt(instance, artifact.log?).await) };
-    let (files, excerpt, keepers, earlier, warning, history) = tokio::join!(
+    let (files, excerpt, retention_reasons, earlier, warning, history) = tokio::join!(
         files,
         excerpt,
-        keepers(visit, instance, &refs),
+        retention_reasons(visit, instance, &refs),
         instance.earlier_artifacts(name),
         rebuild_warning(instance, &element),
         history::section(visit, instance, &own.key),
@@ -68,7 +68,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         dl {
             dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(value.pusher())) }
-            dt { "Kept by" } dd { (keepers) }
+            dt { "Kept by" } dd { (retention_reasons) }
             dt { "Strong key" } dd { code { (text(&artifact.strong_key)) } }
             dt { "Weak key" } dd { code { (text(&artifact.weak_key)) } }
             @if artifact.is_workspaced { dt { "Sources" } dd { "from an open workspace" } }
@@ -113,16 +113,16 @@ fn refs_of(
     Ok(refs)
 }
 
-async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
+async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
     let (now, state) = (visit.browser().now(), visit.browser().state());
     let (mut rules, mut is_known) = (BTreeSet::new(), true);
     for it in refs {
-        match timeout(RULES_TIMEOUT, instance.rules_keeping(it)).await {
+        match timeout(RULES_TIMEOUT, instance.retaining_rules(it)).await {
             Ok(Ok(names)) => rules.extend(names),
             _ => is_known = false,
         }
     }
-    let pins = Vec::from_iter(refs.iter().map(|it| instance.pins_keeping(it)));
+    let pins = Vec::from_iter(refs.iter().map(|it| instance.active_pins(it)));
     is_known &= pins.iter().all(Result::is_ok);
     let pins = BTreeSet::from_iter(pins.into_iter().flatten().flatten());
     html! {

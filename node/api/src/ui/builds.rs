@@ -55,7 +55,7 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
                 placeholder="Invocation id, identity, address, instance, project or tool";
             button { "Filter" }
         }
-        (widgets::silent_nodes(&builds.silent))
+        (widgets::unresponsive_nodes(&builds.unresponsive))
         (table)
         (pager)
     };
@@ -72,7 +72,7 @@ pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
     let table = table(visit, &builds.found).await;
     html! {
         .heading { h2 { "Recent builds" } a href="builds" { "All builds" } }
-        (widgets::silent_nodes(&builds.silent))
+        (widgets::unresponsive_nodes(&builds.unresponsive))
         (table)
     }
 }
@@ -170,7 +170,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     let content = html! {
         p.trail { a href="builds" { "Builds" } }
         h1 { "Build by " (text(&query.identity)) }
-        (widgets::silent_nodes(&gathered.silent))
+        (widgets::unresponsive_nodes(&gathered.unresponsive))
         dl {
             dt { "Started" } dd { (time(build.first_ms / 1_000)) ", took " (duration(&build)) }
             dt { "From" } dd { (text(&build.address)) @if !tool.is_empty() { ", with " (text(&tool)) } }

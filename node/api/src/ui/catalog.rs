@@ -15,7 +15,7 @@ use super::{
 };
 use crate::browse::{
     Instance,
-    catalog::{Artifacts, Listed, MAX_ELEMENT_REFS, Selector},
+    catalog::{Artifacts, ListedArtifact, MAX_ELEMENT_REFS, Selector},
 };
 
 /// Maximum number of refs that are read for one row of the list of elements.
@@ -183,7 +183,7 @@ pub(super) async fn artifacts(visit: &Visit<'_>, instance: &Instance) -> Result<
 
 fn artifact_row(
     instance: &Instance,
-    listed: &Listed,
+    listed: &ListedArtifact,
     artifact: Option<&Artifact>,
     index: usize,
 ) -> Markup {

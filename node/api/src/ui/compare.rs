@@ -202,7 +202,7 @@ pub(super) async fn rebuilds(visit: &Visit<'_>, instance: &Instance) -> Result<P
         (widgets::trail(instance, &prefix))
         h1 { "Not reproducible" }
         p { "These artifacts were built twice under one strong key, with different files." }
-        (widgets::silent_nodes(&rebuilds.silent))
+        (widgets::unresponsive_nodes(&rebuilds.unresponsive))
         table {
             tr { th { "Artifact" } th.wide { "First push" } th { "Second push" } th {} }
             @for rebuild in shown { (rebuild_row(instance, rebuild).unwrap_or_default()) }

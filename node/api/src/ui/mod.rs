@@ -58,7 +58,7 @@ use crate::{
 const MAX_CONCURRENT_PAGES: usize = 4;
 
 /// Timeout until a response begins, including the wait for a rendering permit.
-const DEADLINE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Dependencies of the pages.
 #[derive(Clone)]
@@ -75,7 +75,7 @@ pub struct UiParts {
 struct Ui {
     parts: UiParts,
     limits: Arc<Limits>,
-    turns: Semaphore,
+    render_permits: Semaphore,
 }
 
 /// The parameters of all pages.
@@ -121,7 +121,7 @@ pub fn routes(parts: UiParts, limits: &Arc<Limits>) -> Router {
     let ui = Arc::new(Ui {
         parts,
         limits: Arc::clone(limits),
-        turns: Semaphore::new(MAX_CONCURRENT_PAGES),
+        render_permits: Semaphore::new(MAX_CONCURRENT_PAGES),
     });
     let respond = any(move |request: Request| async move { ui.respond(request).await });
     Router::new()
@@ -149,7 +149,7 @@ impl Ui {
         };
         let slow = || Failure::unavailable("this took too long; try again");
         // Boxed because this future contains the state of every page's handler.
-        let served = timeout(DEADLINE, Box::pin(visit.serve(body))).await;
+        let served = timeout(RESPONSE_TIMEOUT, Box::pin(visit.serve(body))).await;
         let response = served.unwrap_or_else(|_| Err(slow()));
         let response = response.unwrap_or_else(|failure| failure.render(&visit));
         call.respond(response.map(tonic::body::Body::new))
@@ -176,7 +176,7 @@ impl Visit<'_> {
                 ));
             }
         }
-        let _turn = self.ui.turns.acquire().await;
+        let _permit = self.ui.render_permits.acquire().await;
         let page = match self.page() {
             "login" => session::login_page(self),
             "connect" => connect::page(self)?,

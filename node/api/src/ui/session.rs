@@ -110,13 +110,13 @@ pub(super) async fn log_in(visit: &Visit<'_>, body: Body) -> Result<Response, Fa
     let token = token.trim().trim_start_matches("Bearer ");
     let access = visit.viewer.access.as_ref();
     let access = access.ok_or_else(|| Failure::unavailable("this node is starting; try again"))?;
-    let rejected = |why: &str| Err(Failure::new(StatusCode::FORBIDDEN, why));
+    let rejected = |reason: &str| Err(Failure::new(StatusCode::FORBIDDEN, reason));
     match access
         .rules
         .identify_token(&Identity::Anonymous, Some(token))
     {
         Identity::Token(_) => {}
-        Identity::Rejected(why) => return rejected(why),
+        Identity::Rejected(reason) => return rejected(reason),
         Identity::Expired => return rejected("the token has expired"),
         _ => {
             return Err(Failure::invalid(

@@ -148,7 +148,7 @@ pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, downloa
     }
 }
 
-pub(super) fn silent_nodes(names: &[String]) -> Markup {
+pub(super) fn unresponsive_nodes(names: &[String]) -> Markup {
     html! {
         @if !names.is_empty() {
             p.problem { "This may be incomplete: no response from " (names_text(names.to_vec())) "." }

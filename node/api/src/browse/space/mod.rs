@@ -30,7 +30,7 @@ use super::{
 const PAGE_REFS: usize = 500;
 
 /// Maximum total size of the chunked blobs whose chunk lists are loaded in one batch.
-const LISTED_BYTES: u64 = 16 << 30;
+const CHUNK_LIST_BATCH_BYTES: u64 = 16 << 30;
 
 pub(crate) struct Space {
     /// Usage of each group of refs, largest first.
@@ -89,13 +89,13 @@ impl Count {
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             page.retain(|(_, found)| !found.value.index_only);
-            let kept = self.kept_by_rules(&page).await?;
+            let retained = self.retained_by_rules(&page).await?;
             let mut done = 0;
             while done < page.len() {
                 let batch = done..done + closure_batch_len(page[done..].iter().map(|it| &it.1));
                 (done, refs) = (batch.end, refs + batch.len() as u64);
-                self.add(&page[batch.clone()], &kept[batch]).await?;
-                pace.rest(refs).await;
+                self.add(&page[batch.clone()], &retained[batch]).await?;
+                pace.pause(refs).await;
             }
         }
         Ok(Space {
@@ -105,29 +105,35 @@ impl Count {
         })
     }
 
-    async fn kept_by_rules(&self, page: &[(RefKey, Ref)]) -> Result<Vec<bool>, Error> {
+    async fn retained_by_rules(&self, page: &[(RefKey, Ref)]) -> Result<Vec<bool>, Error> {
         if self.browser.state().retention.rules.text.trim().is_empty() {
             return Ok(vec![false; page.len()]);
         }
         let parts = &self.browser.parts;
         let rules = RulesSource::new(parts.consensus.state()).rules();
-        let kept = (parts.retention).evaluate(&*parts.consensus, &rules, page, self.now);
+        let retained = (parts.retention).evaluate(&*parts.consensus, &rules, page, self.now);
         Ok(Vec::from_iter(
-            kept.await?.iter().map(|it| it.by.has_rule()),
+            retained.await?.iter().map(|it| it.by.has_rule()),
         ))
     }
 
-    async fn add(&mut self, refs: &[(RefKey, Ref)], kept_by_rule: &[bool]) -> Result<(), Error> {
+    async fn add(
+        &mut self,
+        refs: &[(RefKey, Ref)],
+        retained_by_rule: &[bool],
+    ) -> Result<(), Error> {
         let browser = Arc::clone(&self.browser);
         let closures = browser.parts.retention.closures(refs).await;
-        for (((key, found), is_kept), closure) in refs.iter().zip(kept_by_rule).zip(closures) {
+        for (((key, found), is_retained), closure) in
+            refs.iter().zip(retained_by_rule).zip(closures)
+        {
             let Some(closure) = closure else {
                 self.unread_refs += 1;
                 continue;
             };
             let mut found = found.clone();
             self.pins.expand(key, &mut found)?;
-            let groups = self.groups(key, &found, *is_kept);
+            let groups = self.groups(key, &found, *is_retained);
             tokio::task::yield_now().await;
             let mut part_groups = [None; u8::BITS as usize];
             for (blob, parts) in self.as_stored(closure).await? {
@@ -154,7 +160,7 @@ impl Count {
     ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {
         let large = closure.iter().map(|(blob, _)| *blob);
         let large = Vec::from_iter(large.filter(|blob| blob.size > SMALL_BLOB_BYTES));
-        for batch in batches_by_size(&large, LISTED_BYTES) {
+        for batch in batches_by_size(&large, CHUNK_LIST_BATCH_BYTES) {
             let lists = self.browser.parts.blobs.stored_as(batch).await?;
             let mut chunks = Vec::new();
             closure.retain(|(blob, parts)| {
@@ -170,7 +176,7 @@ impl Count {
 
     /// Returns the groups that a ref belongs to as a whole. A ref that is not an artifact gets the
     /// empty project and element.
-    fn groups(&mut self, key: &RefKey, found: &Ref, is_kept_by_rule: bool) -> Vec<GroupId> {
+    fn groups(&mut self, key: &RefKey, found: &Ref, is_retained_by_rule: bool) -> Vec<GroupId> {
         let name = ArtifactName::of(key);
         let element = name.map(|it| format!("{}/{}", it.project, it.element));
         let mut groups = vec![
@@ -184,7 +190,7 @@ impl Count {
         let groups =
             groups.map(|(dimension, name)| self.tally.group(dimension, &key.instance, name));
         groups
-            .chain(is_kept_by_rule.then_some(Tally::RULES))
+            .chain(is_retained_by_rule.then_some(Tally::RULES))
             .collect()
     }
 }

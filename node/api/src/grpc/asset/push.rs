@@ -16,12 +16,12 @@ use weir_service::{
 };
 use weir_state::RefKind;
 
-use super::{answer, ref_names, seconds};
+use super::{push_response, ref_names, seconds};
 use crate::grpc::arguments::{connection, digest_function};
 
 /// Maximum number of referenced blobs and directories in one push. More would not fit into the
 /// largest allowed request, and a tree needs only its root to be listed.
-const REFERENCES: usize = 100_000;
+const MAX_REFERENCES: usize = 100_000;
 
 /// The Push service.
 pub(crate) struct Push {
@@ -72,7 +72,7 @@ impl push_server::Push for Push {
             .publisher
             .publish(&caller, &names, target, roots, expire_at.transpose()?)
             .await?;
-        Ok(answer(published, PushBlobResponse {}))
+        Ok(push_response(published, PushBlobResponse {}))
     }
 
     async fn push_directory(
@@ -97,14 +97,14 @@ impl push_server::Push for Push {
             .publisher
             .publish(&caller, &names, target, roots, expire_at.transpose()?)
             .await?;
-        Ok(answer(published, PushDirectoryResponse {}))
+        Ok(push_response(published, PushDirectoryResponse {}))
     }
 }
 
 fn roots(blobs: &[reapi::Digest], directories: &[reapi::Digest]) -> Result<Roots, Status> {
-    if blobs.len() + directories.len() > REFERENCES {
+    if blobs.len() + directories.len() > MAX_REFERENCES {
         return Err(Status::invalid_argument(format!(
-            "more than {REFERENCES} references"
+            "more than {MAX_REFERENCES} references"
         )));
     }
     Ok(Roots {

@@ -33,7 +33,7 @@ mod write;
 
 /// Maximum size of a message. Clients usually send 1 or 2 MiB of data per message. Some fill gRPC's
 /// default limit of 4 MiB with data alone, so this limit adds space for the other fields.
-pub(crate) const MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
+pub(crate) const MAX_MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
 
 /// The ByteStream service. It is cloned for each call.
 #[derive(Clone)]
@@ -96,7 +96,7 @@ impl Service<Request<Body>> for ByteStreamService {
             "Write" => write::serve(service, request),
             "QueryWriteStatus" => {
                 let codec = FieldLimitCodec::new(8);
-                method::unary(codec, MESSAGE_BYTES, request, |connection, query| {
+                method::unary(codec, MAX_MESSAGE_BYTES, request, |connection, query| {
                     service.query(connection, query)
                 })
             }

@@ -28,13 +28,13 @@ use weir_service::grpc_status::from_error;
 
 use crate::grpc::{
     arguments::connection,
-    bytestream::{ByteStream, MESSAGE_BYTES},
+    bytestream::{ByteStream, MAX_MESSAGE_BYTES},
     method::ResponseFuture,
     resource_name,
 };
 
 /// Maximum size of data that is copied into the same frame as its message head.
-const COPIED_BYTES: usize = 9 << 10;
+const MAX_COPIED_BYTES: usize = 9 << 10;
 
 /// Handles a Read call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
@@ -51,7 +51,7 @@ async fn open(service: &ByteStream, request: Request<Body>) -> Result<Download, 
     let connection = connection(request.extensions())?;
     let body = request.into_body();
     let decoder = ReservingCodec::<ReadResponse, ReadRequest>::default().decoder();
-    let mut messages = Streaming::new_request(decoder, body, None, Some(MESSAGE_BYTES));
+    let mut messages = Streaming::new_request(decoder, body, None, Some(MAX_MESSAGE_BYTES));
     let Some(request) = messages.message().await? else {
         return Err(Status::invalid_argument("read has no request message"));
     };
@@ -131,7 +131,9 @@ impl http_body::Body for Messages {
             return Poll::Ready(None);
         };
         let frame = match ready!(stream.as_mut().poll_next(context)) {
-            Some(Ok(data)) if data.len() <= COPIED_BYTES => Frame::data(head(data.len(), &data)),
+            Some(Ok(data)) if data.len() <= MAX_COPIED_BYTES => {
+                Frame::data(head(data.len(), &data))
+            }
             Some(Ok(data)) => Frame::data(head(self.data.insert(data).len(), &[])),
             end => {
                 self.stream = None;

@@ -27,7 +27,7 @@ use crate::grpc::{
 
 /// Maximum size of a single-message blob that is sent to its owners without first checking whether
 /// they have it. This saves a round trip between nodes, which costs more than sending the bytes.
-const AT_ONCE_BYTES: u64 = 256 << 10;
+const MAX_DIRECT_UPLOAD_BYTES: u64 = 256 << 10;
 
 /// Handles a Write call.
 pub(super) fn serve(service: Arc<ByteStream>, request: Request<Body>) -> ResponseFuture {
@@ -91,7 +91,11 @@ impl ByteStream {
         let mut cursor = Cursor::begin(digest, is_compressed, &first)?;
         let start = cursor.offset();
         cursor.accept(&first)?;
-        if first.finish_write && start == 0 && !is_compressed && digest.size <= AT_ONCE_BYTES {
+        if first.finish_write
+            && start == 0
+            && !is_compressed
+            && digest.size <= MAX_DIRECT_UPLOAD_BYTES
+        {
             let (data, _memory) = messages.data().await?;
             self.blobs.store_small(&caller, digest, data).await?;
             return Ok(Some(digest.size));

@@ -18,17 +18,17 @@ use crate::grpc::{admission::with_permit, arguments::digest_function};
 
 /// Maximum number of fields in a SpliceBlob request, nearly all of which are chunks. This is enough
 /// for 64 GiB at the announced average chunk size.
-pub(super) const SPLICE_FIELDS: usize = 300_000;
+pub(super) const MAX_SPLICE_FIELDS: usize = 300_000;
 
 /// Maximum number of fields in a SplitBlob request. The message defines four.
-pub(super) const SPLIT_FIELDS: usize = 64;
+pub(super) const MAX_SPLIT_FIELDS: usize = 64;
 
 /// Encoded size of the largest chunk's entry in a response.
 const ENTRY_BYTES: usize = 72;
 
 /// Maximum number of chunks in a response, which covers a blob of about 16 GiB. gRPC clients reject
 /// messages over 4 MiB by default.
-const SPLIT_CHUNKS: usize = ((4 << 20) - 1_024) / ENTRY_BYTES;
+const MAX_SPLIT_CHUNKS: usize = ((4 << 20) - 1_024) / ENTRY_BYTES;
 
 /// Number of copies of a response that are in memory: the digests, the message and its encoding.
 const RESPONSE_COPIES: usize = 3;
@@ -42,7 +42,7 @@ impl Cas {
         let caller = connection.caller(request.instance_name)?;
         let caller = caller.hashing_by(digest_function(request.digest_function)?);
         let blob = digest::required(request.blob_digest.as_ref(), "blob_digest")?;
-        let Some(chunks) = self.splitter.split(&caller, blob, SPLIT_CHUNKS).await? else {
+        let Some(chunks) = self.splitter.split(&caller, blob, MAX_SPLIT_CHUNKS).await? else {
             return Err(Status::not_found(format!(
                 "no chunk list is available for blob {blob}; read it whole"
             )));
@@ -93,7 +93,7 @@ mod tests {
             size: MAX_CHUNK_BYTES,
             ..Digest::of(b"a")
         };
-        let bytes = split_response(vec![largest; SPLIT_CHUNKS]).encoded_len();
+        let bytes = split_response(vec![largest; MAX_SPLIT_CHUNKS]).encoded_len();
         assert!(((4 << 20) - 2_048..4 << 20).contains(&bytes), "{bytes}");
     }
 }

@@ -15,7 +15,7 @@ use weir_service::compression::Content;
 use super::Cas;
 use crate::grpc::{
     arguments::digest_function,
-    status::{of_blob, short},
+    status::{of_blob, short_status},
 };
 
 impl Cas {
@@ -52,7 +52,7 @@ impl Cas {
         let stored = self.blobs.store_batch(&caller, blobs).await?;
         let mut explained = 0;
         for (index, outcome) in indices.into_iter().zip(stored) {
-            outcomes[index] = outcome.map_err(|error| short(&error, &mut explained));
+            outcomes[index] = outcome.map_err(|error| short_status(&error, &mut explained));
         }
         let responses = batch.requests.into_iter().zip(&outcomes);
         let responses = responses.map(|(blob, outcome)| batch_update_blobs_response::Response {
