@@ -18,18 +18,19 @@ use super::{
 };
 
 /// Interval at which a node with an archive checks whether it has work.
-const TICK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum pause between two scans of the refs.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 /// Duty cycle of scans and backups, whose duration grows with the number of refs.
-const SCANS: DutyCycle = DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(MIN_PAUSE);
+const SCAN_DUTY_CYCLE: DutyCycle =
+    DutyCycle::new(19.0, Duration::from_secs(3_600)).at_least(MIN_PAUSE);
 /// Maximum time between two scans, and between two attempts to archive an incomplete ref.
-const RESCAN: Duration = Duration::from_secs(60);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum pause before a failed round is retried.
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum pause between two attempts to finish a purge that the bucket is blocking.
-const LONGEST_PURGE_RETRY: Duration = Duration::from_secs(3_600);
-const COLLECTION_SECONDS: u64 = 86_400;
+const MAX_PURGE_RETRY_PAUSE: Duration = Duration::from_secs(3_600);
+const COLLECTION_INTERVAL_SECONDS: u64 = 86_400;
 
 /// In-memory state of the archiving loop. A new leader does not need the state of the previous one.
 pub(super) struct Archiver {
@@ -37,10 +38,10 @@ pub(super) struct Archiver {
     /// Closures that could not be archived, and the time at which this set was last cleared.
     incomplete: (HashSet<(Digest, u8)>, Instant),
     /// `true` if a full round, which includes garbage collection, has begun and not yet succeeded.
-    owes_full_round: bool,
+    needs_full_round: bool,
     /// A purge that garbage collection could not finish: its number, the time of the next attempt,
     /// and the pause before that attempt.
-    held_up: Option<(u64, Instant, Duration)>,
+    blocked_purge: Option<(u64, Instant, Duration)>,
 }
 
 /// Runs the archiving loop until the node stops.
@@ -50,9 +51,9 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut state, mut retry) = (consensus.state(), MIN_PAUSE);
     // State of the last step: its log index, its end time, the pause after it, and the request that
     // it saw.
-    let (mut applied, mut ended, mut rest, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
+    let (mut applied, mut ended, mut pause, mut seen) = (0, Instant::now(), Duration::ZERO, 0);
     loop {
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
         let requested = state.wait_for(|state| state.archive.is_some()).await;
         let Ok(Some(requested)) = requested.map(|it| it.archive.as_ref().map(|it| it.requested))
         else {
@@ -60,16 +61,16 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         };
         let (roles, idle) = (consensus.roles(), ended.elapsed());
         let has_news = roles.last_applied != applied
-            || idle >= RESCAN
-            || archive.recollection.lock().has_news();
+            || idle >= RESCAN_INTERVAL
+            || archive.backup_cache.lock().has_news();
         if roles.leader != Some(archive.parts.me)
-            || (requested == seen && (idle < rest || !has_news))
+            || (requested == seen && (idle < pause || !has_news))
         {
             continue;
         }
         (applied, seen) = (roles.last_applied, requested);
         match task.run(archiver.step()).await {
-            Ok(overhead) => (rest, retry) = (SCANS.pause(overhead), MIN_PAUSE),
+            Ok(overhead) => (pause, retry) = (SCAN_DUTY_CYCLE.pause(overhead), MIN_PAUSE),
             Err(error) => {
                 if retry == MIN_PAUSE {
                     tracing::warn!(
@@ -77,7 +78,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
                         "archiving has failed; will retry"
                     );
                 }
-                (applied, rest, retry) = (0, retry, LONGEST_RETRY.min(retry * 2));
+                (applied, pause, retry) = (0, retry, MAX_RETRY_PAUSE.min(retry * 2));
             }
         }
         ended = Instant::now();
@@ -89,8 +90,8 @@ impl Archiver {
         Self {
             archive,
             incomplete: (HashSet::new(), Instant::now()),
-            owes_full_round: false,
-            held_up: None,
+            needs_full_round: false,
+            blocked_purge: None,
         }
     }
 
@@ -102,15 +103,17 @@ impl Archiver {
         let (state, now) = (archive.state(), archive.now());
         let agreed = state.archive.as_ref().context(NO_ARCHIVE)?;
         let mut progress = agreed.progress.clone();
-        archive.recollection.lock().note_backup(&mut progress);
+        archive.backup_cache.lock().note_backup(&mut progress);
         let is_requested = agreed.requested != progress.covered;
         let purge = state.blob_purges.latest();
-        self.held_up.take_if(|(number, ..)| *number != purge);
-        let is_purge_due = self.held_up.is_none_or(|(_, at, _)| Instant::now() >= at);
-        self.owes_full_round |= is_requested
+        self.blocked_purge.take_if(|(number, ..)| *number != purge);
+        let is_purge_due = self
+            .blocked_purge
+            .is_none_or(|(_, at, _)| Instant::now() >= at);
+        self.needs_full_round |= is_requested
             || (progress.erased_purge != purge && is_purge_due)
-            || now.abs_diff(progress.collected_at) >= COLLECTION_SECONDS;
-        if is_requested || self.incomplete.1.elapsed() >= RESCAN {
+            || now.abs_diff(progress.collected_at) >= COLLECTION_INTERVAL_SECONDS;
+        if is_requested || self.incomplete.1.elapsed() >= RESCAN_INTERVAL {
             self.incomplete = (HashSet::new(), Instant::now());
         }
         let backlog = Selector::new(&archive, now)
@@ -123,9 +126,9 @@ impl Archiver {
         let is_old = now.abs_diff(progress.backup_at) >= agreed.config.backup_seconds.into();
         // If changes could not be backed up, run a round, which reports the reason.
         let needs_backup =
-            is_old || is_requested || archive.recollection.lock().has_unsaved_changes;
+            is_old || is_requested || archive.backup_cache.lock().has_unsaved_changes;
         let has_work = !backlog.next.is_empty()
-            || self.owes_full_round
+            || self.needs_full_round
             || needs_backup
             || progress.pinned != state.retention.pinned;
         if !has_work && progress.error.is_none() {
@@ -162,7 +165,7 @@ impl Archiver {
         let has_more = backlog.has_more || written.has_more;
         let purge = round.state.blob_purges.latest();
         // A long backlog must not delay a purge.
-        let is_full = self.owes_full_round && (!has_more || progress.erased_purge != purge);
+        let is_full = self.needs_full_round && (!has_more || progress.erased_purge != purge);
         let has_refs = !written.refs.is_empty();
         let has_pins = progress.pinned != round.state.retention.pinned;
         let mut has_damage = round.retire_damaged().await?;
@@ -179,15 +182,15 @@ impl Archiver {
             round.collect(progress, needs_backup && !has_refs).await?;
             has_damage = round.retire_damaged().await?;
             if !has_more && !has_damage {
-                (self.owes_full_round, progress.covered) = (false, agreed.requested);
+                (self.needs_full_round, progress.covered) = (false, agreed.requested);
             }
-            let rest = self
-                .held_up
-                .map_or(MIN_PAUSE, |(.., rest)| LONGEST_PURGE_RETRY.min(rest * 2));
-            let held_up = (purge, Instant::now() + rest, rest);
-            self.held_up = (progress.erased_purge != purge).then_some(held_up);
+            let pause = self.blocked_purge.map_or(MIN_PAUSE, |(.., pause)| {
+                MAX_PURGE_RETRY_PAUSE.min(pause * 2)
+            });
+            let blocked_purge = (purge, Instant::now() + pause, pause);
+            self.blocked_purge = (progress.erased_purge != purge).then_some(blocked_purge);
         }
-        self.owes_full_round |= has_damage;
+        self.needs_full_round |= has_damage;
         round.finish(progress)?;
         Ok((!has_more && !has_damage).then_some(backup))
     }

@@ -93,7 +93,7 @@ impl Archive {
         let state = self.state();
         let config = &state.archive.as_ref().context(NO_ARCHIVE)?.config;
         let bucket = self.reader.bucket(&config.bucket).await?;
-        let written = self.recollection.lock().written.clone();
+        let written = self.backup_cache.lock().written.clone();
         let mut listed = backups::objects(&bucket).await?;
         // The barrier follows the listing, so that the state has the key of every listed backup.
         self.parts.consensus.barrier().await?;
@@ -106,7 +106,10 @@ impl Archive {
         let listed: Vec<_> = listed.into_iter().map(|(backup, _)| backup).collect();
         let mut attempts = 1;
         let mut problems = loop {
-            match self.judge(&listed, &readings, vouching.as_ref()).await {
+            match self
+                .update_rejected(&listed, &readings, vouching.as_ref())
+                .await
+            {
                 Err(_) if attempts < SIGNING_ATTEMPTS => attempts += 1,
                 problems => break problems?,
             }
@@ -116,7 +119,7 @@ impl Archive {
         if written.is_some_and(|(backup, _)| listed.first() < Some(&backup))
             || newest.is_some_and(|name| problems.contains_key(name))
         {
-            self.recollection.lock().is_newest_lost = true;
+            self.backup_cache.lock().is_newest_lost = true;
         }
         let rejected = self.public_signing().map(|it| it.rejected);
         let rejected = rejected.unwrap_or_default();
@@ -135,7 +138,7 @@ impl Archive {
         newest_first: &[(Backup, Object)],
         depth: Depth,
     ) -> anyhow::Result<(Readings, Option<(Backup, Trust)>)> {
-        let known = self.recollection.lock().readings.clone();
+        let known = self.backup_cache.lock().readings.clone();
         let (mut readings, mut vouching, mut bytes) = (Readings::new(), None, 0);
         for (backup, object) in newest_first {
             match known.get(backup) {
@@ -164,13 +167,13 @@ impl Archive {
             };
             readings.insert(backup.clone(), (object.tag, seal));
         }
-        self.recollection.lock().readings.clone_from(&readings);
+        self.backup_cache.lock().readings.clone_from(&readings);
         Ok((readings, vouching))
     }
 
     /// Returns the problem of each rejected backup, and updates the list of rejected backups in the
     /// agreed state.
-    async fn judge(
+    async fn update_rejected(
         &self,
         listed: &[Backup],
         readings: &Readings,

@@ -30,13 +30,13 @@ use super::{
 };
 
 /// Maximum number of concurrent requests of one operation.
-const REQUESTS: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// Maximum number of concurrent requests of a verification, which reads longer runs of entries.
-const VERIFYING_REQUESTS: usize = 3;
+const MAX_CONCURRENT_VERIFY_REQUESTS: usize = 3;
 
 /// Delay per unreadable pack table before all such tables are requested again.
-const RETRY_EACH: Duration = Duration::from_millis(100);
+const RETRY_DELAY_PER_TABLE: Duration = Duration::from_millis(100);
 
 /// Bytes of a large blob that are requested together. Two such windows are in flight.
 const WINDOW_BYTES: u64 = 2 << 20;
@@ -64,7 +64,7 @@ pub(super) struct Catalog {
 }
 
 /// Location of a small blob, or of a piece of a large one: a pack and an entry in it.
-pub(super) type Place = (PackFile, Entry);
+pub(super) type EntryLocation = (PackFile, Entry);
 
 /// Result of reading one run of adjacent entries: the pack, the number of entries requested, and
 /// the intact entries.
@@ -141,7 +141,7 @@ impl Catalog {
         let mut unreadable = Vec::new();
         let mut tables = stream::iter(new)
             .map(|file| async move { (file, self.table(file).await) })
-            .buffered(REQUESTS)
+            .buffered(MAX_CONCURRENT_REQUESTS)
             .boxed();
         while let Some((file, table)) = tables.next().await {
             match table {
@@ -160,7 +160,7 @@ impl Catalog {
         Ok(Self {
             index: Arc::new(blocking(move || builder.finish()).await?),
             retry_at: match is_retried {
-                true => Instant::now() + RETRY_EACH * unreachable.len() as u32,
+                true => Instant::now() + RETRY_DELAY_PER_TABLE * unreachable.len() as u32,
                 false => self.retry_at,
             },
             unreadable: unreadable.into(),
@@ -232,19 +232,19 @@ impl Catalog {
                 wanted.push(*blob);
             }
         }
-        let (mut found, mut refused) = (HashSet::new(), Vec::new());
+        let (mut found, mut rejected) = (HashSet::new(), Vec::new());
         for (file, wanted) in by_pack.into_values() {
             match self.table(file).await {
                 Ok(Some(table)) => {
                     found.extend(wanted.into_iter().filter(|blob| look(file, &table, *blob)));
                 }
                 Ok(None) => {}
-                Err(error) if error.is_rejection() => refused.push((wanted, error)),
+                Err(error) if error.is_rejection() => rejected.push((wanted, error)),
                 Err(error) => return Err(error),
             }
         }
-        refused.retain(|(wanted, _)| !wanted.iter().all(|blob| found.contains(blob)));
-        refused.pop().map_or(Ok(()), |(_, error)| Err(error))
+        rejected.retain(|(wanted, _)| !wanted.iter().all(|blob| found.contains(blob)));
+        rejected.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// Returns one location for each of these small blobs that is in the archive.
@@ -252,7 +252,7 @@ impl Catalog {
         &self,
         blobs: &[Digest],
         usable: Usable<'_>,
-    ) -> Result<HashMap<Digest, Place>, BucketError> {
+    ) -> Result<HashMap<Digest, EntryLocation>, BucketError> {
         let mut places = HashMap::new();
         let look = |file, table: &Table, blob| {
             places.extend(table.entry(blob).map(|entry| (blob, (file, entry))));
@@ -291,7 +291,7 @@ impl Catalog {
         &self,
         blobs: &[Digest],
         usable: Usable<'_>,
-    ) -> Result<(Vec<Digest>, Vec<Place>), BucketError> {
+    ) -> Result<(Vec<Digest>, Vec<EntryLocation>), BucketError> {
         let (small, large): (Vec<Digest>, Vec<_>) =
             blobs.iter().partition(|blob| blob.size <= SMALL_BLOB_BYTES);
         let mut places = self.locate(&small, usable).await?;
@@ -311,7 +311,11 @@ impl Catalog {
     }
 
     /// Reads entries, with one request for each run of adjacent entries.
-    fn read_places(&self, mut places: Vec<Place>, requests: usize) -> BoxStream<'_, ReadRun> {
+    fn read_places(
+        &self,
+        mut places: Vec<EntryLocation>,
+        requests: usize,
+    ) -> BoxStream<'_, ReadRun> {
         places.sort_unstable_by_key(|(file, entry)| (file.id, entry.offset));
         let mut runs = Vec::new();
         for of_pack in places.chunk_by(|one, other| one.0 == other.0) {
@@ -334,13 +338,16 @@ impl Catalog {
     }
 
     /// Reads and hashes the given copies, except those that were verified recently.
-    pub(super) async fn verify(&self, mut places: Vec<Place>) -> Result<Verification, BucketError> {
+    pub(super) async fn verify(
+        &self,
+        mut places: Vec<EntryLocation>,
+    ) -> Result<Verification, BucketError> {
         places.retain(|(file, entry)| !self.checks.is_verified(file.id, entry));
         let mut result = Verification {
             bytes: places.iter().map(|(_, entry)| u64::from(entry.len)).sum(),
             ..Verification::default()
         };
-        let mut runs = self.read_places(places, VERIFYING_REQUESTS);
+        let mut runs = self.read_places(places, MAX_CONCURRENT_VERIFY_REQUESTS);
         while let Some((pack, count, read)) = runs.next().await {
             match read {
                 Ok(read) => result.damaged.extend((read.len() < count).then_some(pack)),
@@ -365,7 +372,8 @@ impl Catalog {
                 return Ok(read);
             }
             tried.extend(places.iter().map(|(blob, (file, _))| (file.id, *blob)));
-            let mut runs = self.read_places(places.into_values().collect(), REQUESTS);
+            let mut runs =
+                self.read_places(places.into_values().collect(), MAX_CONCURRENT_REQUESTS);
             while let Some((pack, count, intact)) = runs.next().await {
                 match intact {
                     Ok(intact) => {

@@ -18,15 +18,15 @@ use weir_state::archive::PackId;
 use super::{bucket::Tag, pack::Entry};
 
 /// Time for which a verification stays valid.
-const RECENT: Duration = Duration::from_secs(30 * 86_400);
+const VERIFICATION_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 /// This node's verification records for all packs. The blocking mutexes are never held across an
 /// await.
 #[derive(Default)]
 pub(super) struct Checks {
     packs: Mutex<HashMap<PackId, PackCheck>>,
-    doubts: Mutex<SuspectedDamage>,
-    has_doubts: Notify,
+    suspected_damage: Mutex<SuspectedDamage>,
+    damage_found: Notify,
 }
 
 /// Damage that this node has found and that may not have been reported to the cluster yet.
@@ -75,7 +75,9 @@ impl Checks {
 
     pub(super) fn is_verified(&self, pack: PackId, entry: &Entry) -> bool {
         let packs = self.packs.lock();
-        let check = packs.get(&pack).filter(|it| it.since.elapsed() < RECENT);
+        let check = packs
+            .get(&pack)
+            .filter(|it| it.since.elapsed() < VERIFICATION_LIFETIME);
         let word = check.and_then(|it| it.verified.get(entry.number as usize / 64));
         word.is_some_and(|word| word & (1 << (entry.number % 64)) != 0)
     }
@@ -85,7 +87,7 @@ impl Checks {
         let Some(check) = packs.get_mut(&pack) else {
             return;
         };
-        if check.verified.is_empty() || check.since.elapsed() >= RECENT {
+        if check.verified.is_empty() || check.since.elapsed() >= VERIFICATION_LIFETIME {
             *check = PackCheck::new(check.tag);
         }
         for entry in entries {
@@ -103,18 +105,18 @@ impl Checks {
     }
 
     pub(super) fn note_damaged(&self, pack: PackId) {
-        self.doubts.lock().packs.insert(pack);
-        self.has_doubts.notify_one();
+        self.suspected_damage.lock().packs.insert(pack);
+        self.damage_found.notify_one();
     }
 
     pub(super) fn note_gap(&self, blob: Digest) {
-        self.doubts.lock().gap = Some(blob);
-        self.has_doubts.notify_one();
+        self.suspected_damage.lock().gap = Some(blob);
+        self.damage_found.notify_one();
     }
 
     /// Waits until damage is suspected, then returns and clears it. Supports only one waiting task.
-    pub(super) async fn doubts(&self) -> SuspectedDamage {
-        self.has_doubts.notified().await;
-        mem::take(&mut self.doubts.lock())
+    pub(super) async fn suspected_damage(&self) -> SuspectedDamage {
+        self.damage_found.notified().await;
+        mem::take(&mut self.suspected_damage.lock())
     }
 }

@@ -19,7 +19,7 @@ use weir_state::{
     refs::{closure, manifest::ArtifactParts},
 };
 
-use super::{Archive, catalog::Catalog, writer::worse};
+use super::{Archive, catalog::Catalog, writer::combine_errors};
 
 impl Archive {
     /// Returns the blobs that an archived ref needs, or `None` if its manifest is lost.
@@ -55,7 +55,7 @@ pub(super) async fn closure_of(
                         .try_collect::<BytesMut>()
                         .await
                 };
-                let bytes = read.await.map_err(|absent| worse(error, absent))?;
+                let bytes = read.await.map_err(|absent| combine_errors(error, absent))?;
                 let verified = Verified::check(manifest, bytes.freeze())?;
                 if let Err(error) = put_blob(blobs, verified.clone()).await {
                     tracing::debug!(%error, "a manifest stays in the archive alone");

@@ -27,13 +27,13 @@ use super::{
 };
 
 /// Packs below an eighth of the full size are merged once there are this many.
-const SMALL_PACKS: usize = 32;
+const MIN_PACKS_TO_MERGE: usize = 32;
 
 /// Number of slots in the list of retired packs that are reserved for purges and repairs.
 const RESERVED_PACKS: usize = MAX_RETIRED_PACKS / 10;
 
 /// Number of packs deleted between two checks that this cluster may still change the bucket.
-const DELETIONS: usize = 100;
+const DELETION_BATCH_SIZE: usize = 100;
 
 /// The packs that a garbage collection removes.
 #[derive(Default)]
@@ -98,8 +98,8 @@ impl Round<'_> {
                 .then(|| format!("{shared} chunks stay, because other archived blobs share them"));
             progress.purge_remains = obstacle.or(shared).map(|text| (purge, short_text(text)));
         }
-        match marks.doubt {
-            Some(doubt) => anyhow::bail!("no pack is deleted, because {doubt}"),
+        match marks.uncertainty {
+            Some(uncertainty) => anyhow::bail!("no pack is deleted, because {uncertainty}"),
             None => Ok(()),
         }
     }
@@ -110,10 +110,10 @@ impl Round<'_> {
     async fn plan(&self, marks: &Marks, erased: Option<u64>, oldest: u64) -> anyhow::Result<Sweep> {
         let (catalog, liveness) = (&self.writer.catalog, &marks.liveness);
         let mut sweep = Sweep {
-            obstacle: marks.doubt.clone(),
+            obstacle: marks.uncertainty.clone(),
             ..Sweep::default()
         };
-        if marks.doubt.is_some() {
+        if marks.uncertainty.is_some() {
             return Ok(sweep);
         }
         let retired = &self.state.archive.as_ref().context(NO_ARCHIVE)?.retired;
@@ -160,16 +160,16 @@ impl Round<'_> {
                 () => {}
             }
         }
-        if small.len() >= SMALL_PACKS {
+        if small.len() >= MIN_PACKS_TO_MERGE {
             sweep.sparse.extend(small);
         }
-        let room = MAX_RETIRED_PACKS.saturating_sub(retired.len());
-        if sweep.purged.len() > room {
-            sweep.purged.truncate(room);
+        let free_slots = MAX_RETIRED_PACKS.saturating_sub(retired.len());
+        if sweep.purged.len() > free_slots {
+            sweep.purged.truncate(free_slots);
             sweep.obstacle = Some("more packs have to be rewritten".into());
         }
         let used = RESERVED_PACKS + sweep.purged.len();
-        sweep.sparse.truncate(room.saturating_sub(used));
+        sweep.sparse.truncate(free_slots.saturating_sub(used));
         Ok(sweep)
     }
 
@@ -178,15 +178,15 @@ impl Round<'_> {
     async fn evacuate_all(&mut self, sweep: &mut Sweep, liveness: &Liveness) -> anyhow::Result<()> {
         let leaving = sweep.sparse.iter().chain(&sweep.purged).chain(&sweep.due);
         self.writer.excluded.extend(leaving.map(|file| file.id));
-        for (files, least) in [
+        for (files, min_need) in [
             (&mut sweep.purged, Need::Grace),
             (&mut sweep.due, Need::Live),
             (&mut sweep.sparse, Need::Live),
         ] {
             for file in std::mem::take(files) {
-                match self.evacuate(file, liveness, least).await? {
+                match self.evacuate(file, liveness, min_need).await? {
                     None => files.push(file),
-                    Some(cause) if least == Need::Grace => sweep.obstacle = Some(cause),
+                    Some(cause) if min_need == Need::Grace => sweep.obstacle = Some(cause),
                     Some(cause) => {
                         tracing::warn!(pack = file.name(), cause, "a pack cannot be rewritten")
                     }
@@ -202,7 +202,7 @@ impl Round<'_> {
         &mut self,
         file: PackFile,
         liveness: &Liveness,
-        least: Need,
+        min_need: Need,
     ) -> anyhow::Result<Option<String>> {
         self.check_current()?;
         if self.writer.catalog.unreadable.contains(&file) {
@@ -210,7 +210,9 @@ impl Round<'_> {
         }
         let table = self.table(file).await?;
         let blobs = table.entries.iter().map(|entry| entry.blob);
-        let needed: Vec<_> = blobs.filter(|blob| liveness.need(*blob) >= least).collect();
+        let needed: Vec<_> = blobs
+            .filter(|blob| liveness.need(*blob) >= min_need)
+            .collect();
         let gaps = self.writer.add(&needed).await?;
         if let Some(blob) = gaps.lost {
             tracing::error!(pack = file.name(), %blob, "a pack has a damaged blob that no node has");
@@ -218,7 +220,7 @@ impl Round<'_> {
         for list in table
             .lists
             .iter()
-            .filter(|it| liveness.need(it.blob) >= least)
+            .filter(|it| liveness.need(it.blob) >= min_need)
         {
             self.writer.add_list(list).await?;
         }
@@ -241,7 +243,7 @@ impl Round<'_> {
     /// Deletes packs. Returns the first deletion that the bucket rejected, if any.
     async fn delete(&self, files: &[PackFile]) -> anyhow::Result<Option<BucketError>> {
         let mut rejection = None;
-        for files in files.chunks(DELETIONS) {
+        for files in files.chunks(DELETION_BATCH_SIZE) {
             self.check_bucket().await?;
             // This proposal is rejected if a restore has brought refs back since this round began.
             self.retire(ids(files), 0).await?;

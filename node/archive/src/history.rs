@@ -31,7 +31,7 @@ use super::{
 
 /// This node's cached knowledge of the backups in the bucket, which avoids downloading them again.
 #[derive(Default)]
-pub(super) struct Recollection {
+pub(super) struct BackupCache {
     /// The last backup that this node wrote, and its contents.
     pub(super) written: Option<(Backup, Arc<Contents>)>,
     /// Time of the last written backup, until the archiver includes it in a progress report.
@@ -44,7 +44,7 @@ pub(super) struct Recollection {
     unmerged: Option<Arc<Unmerged>>,
 }
 
-impl Recollection {
+impl BackupCache {
     /// Returns the last backup that this node wrote, unless it is known to be lost.
     pub(super) fn newest(&self) -> Option<(Backup, Arc<Contents>)> {
         self.written.clone().filter(|_| !self.is_newest_lost)
@@ -83,7 +83,7 @@ impl Archive {
         // backup reaches the bucket.
         self.parts.consensus.barrier().await?;
         let state = self.state();
-        let written = self.recollection.lock().written.clone();
+        let written = self.backup_cache.lock().written.clone();
         let written = written.map(|(backup, _)| backup);
         let is_foreign =
             |it: &&Backup| Some(*it) != written.as_ref() && !is_own(&state, config.id, it);
@@ -122,7 +122,7 @@ impl Archive {
                 printable(&key.uri).chars().take(200).collect::<String>(),
             );
         }
-        self.recollection.lock().unmerged = None;
+        self.backup_cache.lock().unmerged = None;
         Ok((listed, Some(sequence)))
     }
 
@@ -138,7 +138,7 @@ impl Archive {
                 .iter()
                 .find(|it| it.0 == **backup)
                 .map(|it| it.1.tag);
-            let known = self.recollection.lock().unmerged.clone();
+            let known = self.backup_cache.lock().unmerged.clone();
             if let Some(known) = known.filter(|it| it.backup == **backup && it.tag == tag) {
                 return Ok(Some(known));
             }
@@ -158,7 +158,7 @@ impl Archive {
                         summary,
                         refs,
                     }));
-                    self.recollection.lock().unmerged.clone_from(&unmerged);
+                    self.backup_cache.lock().unmerged.clone_from(&unmerged);
                     return Ok(unmerged);
                 }
                 Err(damage) => tracing::warn!(backup.name, %damage, "a backup is damaged"),

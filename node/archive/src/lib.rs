@@ -98,7 +98,7 @@ pub struct Archive {
     parts: ArchiveParts,
     pub reader: Arc<ArchiveReader>,
     /// Cached knowledge of the backups. This blocking mutex is never held across an await.
-    recollection: parking_lot::Mutex<history::Recollection>,
+    backup_cache: parking_lot::Mutex<history::BackupCache>,
     /// Lock that is held while a backup is written.
     saving: tokio::sync::Mutex<()>,
 }
@@ -109,7 +109,7 @@ impl Archive {
         Arc::new(Self {
             parts,
             reader,
-            recollection: Default::default(),
+            backup_cache: Default::default(),
             saving: Default::default(),
         })
     }

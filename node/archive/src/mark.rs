@@ -18,10 +18,10 @@ use super::{
 };
 
 /// Maximum number of incomplete refs that one garbage collection heals.
-const HEALED_REFS: usize = 100_000;
+const MAX_HEALED_REFS: usize = 100_000;
 
 /// Maximum number of closures that are remembered as already marked. This takes 7 MB.
-const REMEMBERED_CLOSURES: usize = 100_000;
+const MAX_CACHED_CLOSURES: usize = 100_000;
 
 /// The result of marking.
 pub(super) struct Marks {
@@ -31,7 +31,7 @@ pub(super) struct Marks {
     /// Number of further incomplete refs that did not fit into `incomplete`.
     pub(super) more_incomplete: u64,
     /// Reason why an unmarked blob may still be needed, if the marks are not reliable.
-    pub(super) doubt: Option<String>,
+    pub(super) uncertainty: Option<String>,
 }
 
 impl Round<'_> {
@@ -59,7 +59,7 @@ impl Round<'_> {
             liveness: self.each_table(liveness, Liveness::inspect).await?,
             incomplete: Vec::new(),
             more_incomplete: 0,
-            doubt: None,
+            uncertainty: None,
         };
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut complete = HashSet::new();
@@ -74,12 +74,12 @@ impl Round<'_> {
                 let closure;
                 (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
                 if closure == Closure::Complete {
-                    if complete.len() >= memory::scaled(REMEMBERED_CLOSURES) {
+                    if complete.len() >= memory::scaled(MAX_CACHED_CLOSURES) {
                         complete.clear();
                     }
                     complete.insert(closure_id(found));
                 } else if self.state.is_archived(found) {
-                    match marks.incomplete.len() < HEALED_REFS {
+                    match marks.incomplete.len() < MAX_HEALED_REFS {
                         true => marks.incomplete.push((key.clone(), found.clone())),
                         false => marks.more_incomplete += 1,
                     }
@@ -111,7 +111,7 @@ impl Round<'_> {
             // The manifest is lost, so the ref's other blobs can no longer be determined.
             Err(SourceError::NotFound(manifest)) => vec![manifest, found.value.digest],
             Err(SourceError::Failed(cause)) => {
-                marks.doubt = Some(format!("a manifest cannot be read: {cause}"));
+                marks.uncertainty = Some(format!("a manifest cannot be read: {cause}"));
                 Vec::from_iter(found.value.anchors())
             }
         };
@@ -120,7 +120,7 @@ impl Round<'_> {
         if closure == Closure::Unlisted
             && let Err(error) = catalog.check_whole()
         {
-            marks.doubt = Some(error.to_string());
+            marks.uncertainty = Some(error.to_string());
         }
         Ok((closure, marks))
     }

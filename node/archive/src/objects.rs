@@ -12,7 +12,7 @@ use super::{
 };
 
 /// Maximum gap between two entries that is read and discarded to avoid a separate request.
-const GAP_BYTES: u64 = 256 << 10;
+const MAX_GAP_BYTES: u64 = 256 << 10;
 
 /// Total decompressed size after which a run of entries ends.
 const RUN_BYTES: u64 = 4 << 20;
@@ -94,7 +94,7 @@ pub(super) fn runs(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     let mut bytes = 0;
     entries.chunk_by(move |last, next| {
         bytes += last.blob.size;
-        let goes_on = next.offset - last.range().end <= GAP_BYTES && bytes < RUN_BYTES;
+        let goes_on = next.offset - last.range().end <= MAX_GAP_BYTES && bytes < RUN_BYTES;
         if !goes_on {
             bytes = 0;
         }

@@ -54,19 +54,19 @@ impl Snapshot<'_> {
         let retired_at = |pack: PackId| state.archive.as_ref()?.retired.get(&pack).copied();
         let is_purged = |blob: &Digest| state.blob_purges.contains(&blob.hash);
         let is_used = |pack, blob| retired_at(pack).is_none() && !is_purged(&blob);
-        let (mut doubtful, places) = catalog.find(blobs, &is_used).await?;
+        let (mut unconfirmed, places) = catalog.find(blobs, &is_used).await?;
         if is_thorough {
             let verified = catalog.verify(places).await?;
             let bad: BTreeSet<_> = verified.damaged.union(&verified.rejected).collect();
             let is_good = |pack, blob| is_used(pack, blob) && !bad.contains(&pack);
-            doubtful = catalog.missing(blobs, &is_good).await?;
+            unconfirmed = catalog.missing(blobs, &is_good).await?;
         }
         // Read copies in retired packs, as those may be damaged. A pack with the retirement time 0
         // is being deleted.
         let stays = |pack, blob| retired_at(pack) != Some(0) && !is_purged(&blob);
-        let mut absent = catalog.missing(&doubtful, &stays).await?;
+        let mut absent = catalog.missing(&unconfirmed, &stays).await?;
         let gone: BTreeSet<_> = absent.iter().copied().collect();
-        for blob in doubtful.into_iter().filter(|blob| !gone.contains(blob)) {
+        for blob in unconfirmed.into_iter().filter(|blob| !gone.contains(blob)) {
             let read = async {
                 catalog
                     .open(blob)

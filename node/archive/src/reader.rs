@@ -37,9 +37,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Interval at which a node checks that it can read the bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the new listing that the fetch of an archived ref may have to wait for.
-const REFRESH_WAIT: Duration = Duration::from_secs(20);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a blob read that waits for the first catalog after the node has started.
-const FIRST_WAIT: Duration = Duration::from_secs(3);
+const FIRST_CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after a failure during which reads fail immediately. The listing is then retried.
 const DOWN_PAUSE: Duration = Duration::from_secs(3);
 
@@ -167,7 +167,7 @@ impl ArchiveReader {
 
     /// Lists the bucket, and returns the resulting catalog. The listing begins after this call.
     pub(super) async fn refresh(&self) -> Result<Catalog, BucketError> {
-        let _turn = self.refreshing.lock().await;
+        let _guard = self.refreshing.lock().await;
         let Some((config, ..)) = version(&self.state.borrow()) else {
             self.loaded.send_replace(Loaded::default());
             return Err(BucketError::Failed(NO_ARCHIVE.into()));
@@ -196,7 +196,7 @@ impl ArchiveReader {
 
     /// Removes a pack from the catalog until the next listing.
     pub(super) async fn forget(&self, pack: PackFile) {
-        let _turn = self.refreshing.lock().await;
+        let _guard = self.refreshing.lock().await;
         self.loaded.send_modify(|loaded| {
             if let Some(catalog) = &mut loaded.catalog {
                 catalog.index = Arc::new(catalog.index.retaining(|it| *it != pack).finish());
@@ -231,17 +231,24 @@ impl ArchiveReader {
     async fn catalog(&self) -> Option<Catalog> {
         let mut loaded = self.loaded.subscribe();
         let first = loaded.wait_for(|it| it.catalog.is_some() || it.attempt.is_some());
-        let loaded = timeout(FIRST_WAIT, first).await.ok()?.ok()?;
+        let loaded = timeout(FIRST_CATALOG_TIMEOUT, first).await.ok()?.ok()?;
         loaded.catalog.clone()
     }
 
     /// Requests a new listing, and returns its catalog. Concurrent callers share one listing.
     async fn newer_catalog(&self) -> Result<Catalog, SourceError> {
         self.check_up()?;
-        let (asked, mut loaded) = (Instant::now(), self.loaded.subscribe());
+        let (requested_at, mut loaded) = (Instant::now(), self.loaded.subscribe());
         self.wanted.notify_one();
-        let newer = loaded.wait_for(|it| it.attempt.as_ref().is_some_and(|(at, _)| *at >= asked));
-        let newer = timeout(REFRESH_WAIT, newer).await.ok().and_then(Result::ok);
+        let newer = loaded.wait_for(|it| {
+            it.attempt
+                .as_ref()
+                .is_some_and(|(at, _)| *at >= requested_at)
+        });
+        let newer = timeout(REFRESH_TIMEOUT, newer)
+            .await
+            .ok()
+            .and_then(Result::ok);
         match newer.map(|loaded| loaded.clone()) {
             Some(Loaded {
                 attempt: Some((_, Some(error))),

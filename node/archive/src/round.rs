@@ -28,7 +28,7 @@ use super::{
 };
 
 /// Time after which a round starts no further refs, so that its progress gets recorded.
-const WRITE_TIME: Duration = Duration::from_secs(300);
+const MAX_WRITE_TIME: Duration = Duration::from_secs(300);
 
 /// Number of refs in one Raft proposal. With the longest keys, a proposal takes 2 MiB.
 pub(super) const REF_BATCH_SIZE: usize = 128;
@@ -151,7 +151,7 @@ impl<'a> Round<'a> {
             let id = closure_id(&found);
             let is_complete = match known.get(&id) {
                 Some(is_complete) => *is_complete,
-                None if started.elapsed() >= WRITE_TIME => {
+                None if started.elapsed() >= MAX_WRITE_TIME => {
                     written.has_more = true;
                     continue;
                 }
@@ -210,7 +210,7 @@ impl<'a> Round<'a> {
             is_forced,
         };
         self.archive.save(self.config, Some(backup)).await?;
-        self.archive.recollection.lock().note_backup(progress);
+        self.archive.backup_cache.lock().note_backup(progress);
         progress.pinned = pinned;
         Ok(())
     }

@@ -23,7 +23,7 @@ use crate::{
 
 /// Duty cycle of the checks for changes. A change is guaranteed to be backed up within a minute,
 /// and the longest pause leaves 40 s of that for the backup itself.
-const PAUSES: DutyCycle =
+const DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(20)).at_least(Duration::from_secs(10));
 
 /// Parameters of a backup that a round requests.
@@ -39,10 +39,10 @@ pub(super) struct RoundBackup<'a> {
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut worked, mut checked) = (Duration::ZERO, None);
     loop {
-        sleep(PAUSES.pause(std::mem::take(&mut worked))).await;
+        sleep(DUTY_CYCLE.pause(std::mem::take(&mut worked))).await;
         let (state, started) = (archive.state(), Instant::now());
         let applied = Some(archive.parts.consensus.roles().last_applied);
-        let has_news = applied != checked || archive.recollection.lock().is_newest_lost;
+        let has_news = applied != checked || archive.backup_cache.lock().is_newest_lost;
         // Earlier cluster versions recognize their backups by a time that only rounds record.
         if has_news && archive.is_leader() && state.archive.is_some() && state.has_deletion_proofs()
         {
@@ -50,7 +50,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
             if let Err(error) = &saved {
                 tracing::debug!(%error, "cannot back up the latest changes; will retry");
             }
-            archive.recollection.lock().has_unsaved_changes = saved.is_err();
+            archive.backup_cache.lock().has_unsaved_changes = saved.is_err();
             (worked, checked) = (started.elapsed(), applied.filter(|_| saved.is_ok()));
         }
     }
@@ -68,7 +68,7 @@ impl Archive {
     }
 
     async fn is_saved(&self, state: &ClusterState) -> anyhow::Result<bool> {
-        let Some((_, saved)) = self.recollection.lock().newest() else {
+        let Some((_, saved)) = self.backup_cache.lock().newest() else {
             return Ok(false);
         };
         let has_decisions = saved.decisions == decisions_hash(&*self.parts.consensus)?;
@@ -113,7 +113,7 @@ impl Archive {
             sequence: sequence.context("a backup in the bucket has the last sequence number")?,
             token: rand::random(),
         };
-        let newest = self.recollection.lock().newest();
+        let newest = self.backup_cache.lock().newest();
         let newest = newest.filter(|(backup, _)| listed.first() == Some(backup));
         let newest = newest.map(|(_, contents)| contents);
 
@@ -140,11 +140,11 @@ impl Archive {
             }
             ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
             draft.upload(&bucket, &backup.name).await?;
-            let mut recollection = self.recollection.lock();
-            recollection.written = Some((backup, Arc::new(contents)));
-            (recollection.unreported, recollection.is_newest_lost) = (Some(now), false);
+            let mut backup_cache = self.backup_cache.lock();
+            backup_cache.written = Some((backup, Arc::new(contents)));
+            (backup_cache.unreported, backup_cache.is_newest_lost) = (Some(now), false);
         }
-        self.recollection.lock().has_unsaved_changes = false;
+        self.backup_cache.lock().has_unsaved_changes = false;
         let refs = of_round.map(|it| Vec::from_iter(it.refs.clone()));
         for refs in refs.unwrap_or_default().chunks(REF_BATCH_SIZE) {
             let (refs, archive) = (refs.to_vec(), config.id);

@@ -16,10 +16,10 @@ use super::{Archive, objects, round::propose};
 
 /// Interval at which the leader checks whether a pack is due for scrubbing. It is also the minimum
 /// time between two damage reports.
-const TICK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause when nothing is left to verify or the bucket is failing. It is also the time before the
 /// same missing blob is reported again.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_PAUSE: Duration = Duration::from_secs(600);
 const DAY_SECONDS: u64 = 86_400;
 
 /// Scrubs the archive while this node is the leader. Runs until the node stops.
@@ -30,7 +30,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         .await
         .is_ok()
     {
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
         let state = archive.state();
         let Some(agreed) = state.archive.as_ref() else {
             continue;
@@ -41,10 +41,10 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
                 archive.now().abs_diff(last.at) >= last.bytes.saturating_mul(DAY_SECONDS) / rate
             });
         // A new configuration or `weir archive sync` ends the pause early.
-        let rests = idle.is_some_and(|(request, at): (u64, Instant)| {
-            request == agreed.requested && at.elapsed() < IDLE
+        let is_pausing = idle.is_some_and(|(request, at): (u64, Instant)| {
+            request == agreed.requested && at.elapsed() < IDLE_PAUSE
         });
-        if archive.is_leader() && is_due && !rests && state.has_deletion_proofs() {
+        if archive.is_leader() && is_due && !is_pausing && state.has_deletion_proofs() {
             let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");
@@ -58,13 +58,13 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
 pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
     let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
-        let doubts = archive.reader.checks.doubts().await;
-        if since.elapsed() >= IDLE {
+        let suspected_damage = archive.reader.checks.suspected_damage().await;
+        if since.elapsed() >= IDLE_PAUSE {
             (reported, since) = (HashSet::new(), Instant::now());
         }
         let run = task.begin();
-        let mut outcome = archive.retire_damaged(doubts.packs).await;
-        if let Some(blob) = doubts.gap.filter(|blob| !reported.contains(blob)) {
+        let mut outcome = archive.retire_damaged(suspected_damage.packs).await;
+        if let Some(blob) = suspected_damage.gap.filter(|blob| !reported.contains(blob)) {
             let step = ArchiveStep::Request;
             outcome = propose(&archive, Command::ChangeArchive { step })
                 .await
@@ -75,7 +75,7 @@ pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
         if let Err(error) = outcome {
             tracing::debug!(%error, "damage in the archive waits for the next read");
         }
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

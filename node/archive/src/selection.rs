@@ -16,7 +16,7 @@ use weir_state::{ClusterState, Ref, RefKey};
 use super::Archive;
 
 /// Maximum number of refs that one round archives.
-const ROUND_REFS: usize = 10_000;
+const MAX_ROUND_REFS: usize = 10_000;
 
 /// The result of a scan of all refs.
 #[derive(Default)]
@@ -67,7 +67,7 @@ impl<'a> Selector<'a> {
                 backlog.waiting += 1;
                 match incomplete.contains(&closure_id(found)) {
                     true => {}
-                    false if backlog.next.len() == ROUND_REFS => backlog.has_more = true,
+                    false if backlog.next.len() == MAX_ROUND_REFS => backlog.has_more = true,
                     false => backlog.next.push((key.clone(), found.clone())),
                 }
             }
@@ -86,8 +86,9 @@ impl<'a> Selector<'a> {
                 found.is_pinned_at(self.now) || (!is_expired && self.rules.may_archive(key));
             is_wanted && !found.value.index_only && !self.state.is_archived(found)
         };
-        let enters =
-            |found: &Ref, kept: Kept| found.is_pinned_at(self.now) || self.rules.archives(kept.by);
+        let enters = |found: &Ref, verdict: Kept| {
+            found.is_pinned_at(self.now) || self.rules.archives(verdict.by)
+        };
         self.select(page, is_candidate, enters).await
     }
 
@@ -99,7 +100,7 @@ impl<'a> Selector<'a> {
         let is_candidate = |(_, found): &(RefKey, Ref)| {
             self.state.is_archived(found) && !found.is_pinned_at(self.now)
         };
-        self.select(page, is_candidate, |_, kept| kept.by.is_empty())
+        self.select(page, is_candidate, |_, verdict| verdict.by.is_empty())
             .await
     }
 
@@ -118,7 +119,7 @@ impl<'a> Selector<'a> {
         let retention = RetentionAdmin::new(Arc::clone(&parts.blobs), parts.consensus.state());
         let verdicts = retention.evaluate(&*parts.consensus, &self.rules, page, self.now);
         let rows = page.iter().zip(verdicts.await?);
-        let rows = rows.filter(|(row, kept)| is_candidate(row) && is_selected(&row.1, *kept));
+        let rows = rows.filter(|(row, verdict)| is_candidate(row) && is_selected(&row.1, *verdict));
         Ok(rows.map(|(row, _)| row).collect())
     }
 }

@@ -16,7 +16,7 @@ use super::{
 
 /// Maximum number of damaged entries that are tracked individually. Beyond this, whole packs count
 /// as damaged.
-const DAMAGED_ENTRIES: usize = 100_000;
+const MAX_DAMAGED_ENTRIES: usize = 100_000;
 
 /// A progress update or a problem that a verification reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,7 +68,7 @@ impl Archive {
             let problem = match objects::check(&catalog.bucket, file, is_thorough).await {
                 Ok(PackState::Read { damaged }) if damaged.is_empty() => None,
                 Ok(PackState::Read { damaged }) => {
-                    if damage.entries.len() < DAMAGED_ENTRIES {
+                    if damage.entries.len() < MAX_DAMAGED_ENTRIES {
                         damage
                             .entries
                             .extend(damaged.iter().map(|blob| (file.id, *blob)));

@@ -69,7 +69,7 @@ impl Gaps {
 
 /// Combines the errors for a blob that could be read neither from the nodes nor from the bucket.
 /// The blob counts as lost only if both report it as not found.
-pub(super) fn worse(on_nodes: Error, in_bucket: SourceError) -> SourceError {
+pub(super) fn combine_errors(on_nodes: Error, in_bucket: SourceError) -> SourceError {
     match on_nodes {
         Error::NotFound(_) => in_bucket,
         error => error.into(),
@@ -206,7 +206,7 @@ impl PackWriter {
                     .blobs
                     .peek_whole(*blob)
                     .await
-                    .map_err(|it| worse(it, absent)),
+                    .map_err(|it| combine_errors(it, absent)),
                 bytes => bytes,
             };
             match bytes {
@@ -317,7 +317,7 @@ impl LargeBlob {
             unopened => unopened.insert(match blobs.peek(blob).await {
                 Ok(stream) => stream.map_err(failed).boxed(),
                 Err(error) => {
-                    let on_nodes = move |absent| worse(error.clone(), absent);
+                    let on_nodes = move |absent| combine_errors(error.clone(), absent);
                     let stream = catalog.open(blob).await.map_err(&on_nodes)?;
                     stream.map_err(on_nodes).boxed()
                 }

@@ -19,7 +19,7 @@ use super::{
 
 /// Maximum length of a line. The longest is the first, which takes a few MiB with both sets of
 /// rules and 1,024 nodes.
-const LINE_BYTES: u64 = 16 << 20;
+const MAX_LINE_BYTES: u64 = 16 << 20;
 
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
@@ -194,10 +194,10 @@ fn lines<'a>(
     let mut reader = BufReader::new(text);
     let mut next = move || {
         let mut line = String::new();
-        let read = reader.by_ref().take(LINE_BYTES).read_line(&mut line)? as u64;
+        let read = reader.by_ref().take(MAX_LINE_BYTES).read_line(&mut line)? as u64;
         ensure!(
-            read < LINE_BYTES,
-            "a line is longer than {LINE_BYTES} bytes"
+            read < MAX_LINE_BYTES,
+            "a line is longer than {MAX_LINE_BYTES} bytes"
         );
         line.truncate(line.trim_end_matches(['\r', '\n']).len());
         Ok((read > 0).then_some(line))

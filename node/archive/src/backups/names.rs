@@ -19,7 +19,7 @@ const TIME: &[BorrowedFormatItem] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
 /// Number of the newest backups that are retained however close together they were taken.
-const NEWEST: usize = 3;
+const NEWEST_RETAINED: usize = 3;
 
 const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
@@ -123,7 +123,7 @@ pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterato
 ///
 /// The newest backup is always retained, and so are the [`last_of_refs`] and their successors,
 /// whose names mark them as such. Of the other backups since `oldest`, these are retained: the
-/// [`NEWEST`], the last of each hour during the day before the newest, and the last of each earlier
+/// [`NEWEST_RETAINED`], the last of each hour during the day before the newest, and the last of each earlier
 /// day.
 pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
     let needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
@@ -133,7 +133,8 @@ pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
         let age = newest_first[0].taken_at.saturating_sub(at);
         let period = if age < DAY { HOUR } else { DAY };
         let is_last_of_period = periods.insert((period, at / period));
-        let is_wanted = at >= oldest && (index < NEWEST || is_last_of_period || backup.drops);
+        let is_wanted =
+            at >= oldest && (index < NEWEST_RETAINED || is_last_of_period || backup.drops);
         if index > 0 && !is_wanted && !needed.contains(backup) {
             surplus.push(backup);
         }
@@ -150,38 +151,38 @@ mod tests {
         Backup::new(BackupId { sequence, token: 7 }, taken_at, drops).unwrap()
     }
 
-    fn prune(kept: &mut Vec<Backup>, oldest: u64) {
-        let surplus: Vec<_> = surplus(kept, oldest).into_iter().cloned().collect();
-        kept.retain(|it| !surplus.contains(it));
+    fn prune(retained: &mut Vec<Backup>, oldest: u64) {
+        let surplus: Vec<_> = surplus(retained, oldest).into_iter().cloned().collect();
+        retained.retain(|it| !surplus.contains(it));
     }
 
     #[test]
     fn a_week_of_frequent_backups_thins_out_to_hours_and_days() {
-        let (end, mut kept) = (10 * DAY + 12 * HOUR + 1_800, Vec::new());
+        let (end, mut retained) = (10 * DAY + 12 * HOUR + 1_800, Vec::new());
         for now in (0..=end).step_by(600) {
-            kept.insert(0, backup(now + 1, now, false));
-            prune(&mut kept, now.saturating_sub(7 * DAY));
+            retained.insert(0, backup(now + 1, now, false));
+            prune(&mut retained, now.saturating_sub(7 * DAY));
         }
-        let ages: Vec<_> = kept.iter().map(|it| end - it.taken_at).collect();
+        let ages: Vec<_> = retained.iter().map(|it| end - it.taken_at).collect();
         assert_eq!(ages[..5], [0, 600, 1_200, 2_400, 2_400 + HOUR]);
         assert_eq!(ages.iter().filter(|age| **age < DAY).count(), 3 + 24);
         assert_eq!(ages.iter().filter(|age| **age >= DAY).count(), 7);
-        prune(&mut kept, u64::MAX);
-        assert_eq!(kept, [backup(end + 1, end, false)]);
+        prune(&mut retained, u64::MAX);
+        assert_eq!(retained, [backup(end + 1, end, false)]);
     }
 
     #[test]
     fn the_last_backup_of_a_ref_stays_for_the_grace_period_after_the_ref_has_left() {
         let (last, left_at) = (backup(1, 0, false), 30 * DAY);
-        let mut kept = vec![backup(2, left_at, true), last.clone()];
+        let mut retained = vec![backup(2, left_at, true), last.clone()];
         for minute in 1..=7 * 24 * 60 {
             let now = left_at + 60 * minute;
-            kept.insert(0, backup(2 + minute, now, false));
-            prune(&mut kept, now - 7 * DAY);
-            assert!(kept.contains(&last), "after {minute} minutes");
+            retained.insert(0, backup(2 + minute, now, false));
+            prune(&mut retained, now - 7 * DAY);
+            assert!(retained.contains(&last), "after {minute} minutes");
         }
-        prune(&mut kept, left_at + 1);
-        assert!(!kept.contains(&last));
+        prune(&mut retained, left_at + 1);
+        assert!(!retained.contains(&last));
     }
 
     #[test]

@@ -51,13 +51,13 @@ const MAX_REJECTION_BYTES: usize = 64 << 10;
 const MAX_LISTING_BYTES: usize = 16 << 20;
 
 /// Maximum pause between the attempts of a throttled request.
-const LONGEST_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
+const MAX_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a throttled request is retried, as a multiple of the stall timeout.
 const THROTTLE_FACTOR: u32 = 4;
 
 /// A failed connection attempt is retried only if it failed within this time.
-const QUICK_FAILURE: Duration = Duration::from_secs(2);
+const CONNECT_RETRY_THRESHOLD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
@@ -102,7 +102,7 @@ impl Transport {
     /// `true` while a throttled request may be waiting for its next attempt.
     pub(super) fn is_throttled(&self) -> bool {
         let last = *self.throttled.lock();
-        last.is_some_and(|at| at.elapsed() < 2 * LONGEST_THROTTLE_PAUSE)
+        last.is_some_and(|at| at.elapsed() < 2 * MAX_THROTTLE_PAUSE)
     }
 
     /// Sends a request, and waits for the head of the response.
@@ -124,7 +124,7 @@ impl Transport {
         };
         response.map_err(|error| match error.is_connect {
             true => problem(
-                match start.elapsed() < QUICK_FAILURE {
+                match start.elapsed() < CONNECT_RETRY_THRESHOLD {
                     true => HttpErrorKind::Connect,
                     false => HttpErrorKind::Unknown,
                 },
@@ -159,7 +159,7 @@ impl HttpService for Transport {
     /// Sends a request. Error responses are converted to errors here, because the library would
     /// quote their bodies.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (started, mut backoff) = (Instant::now(), Backoff::up_to(LONGEST_THROTTLE_PAUSE));
+        let (started, mut backoff) = (Instant::now(), Backoff::up_to(MAX_THROTTLE_PAUSE));
         loop {
             let (mut head, body) = self.send(request.clone()).await?.into_parts();
             let body = self.watch(body);
