@@ -44,10 +44,10 @@ use crate::{
 };
 
 /// Maximum size of a response with inlined contents. Clients accept messages up to 4 MiB.
-const RESPONSE_BYTES: usize = 3 << 20;
+const MAX_RESPONSE_BYTES: usize = 3 << 20;
 
 /// Maximum length of the client tool name that is stored with a result.
-const TOOL_BYTES: usize = 256;
+const MAX_TOOL_BYTES: usize = 256;
 
 /// The action cache service: reads and stores action results, subject to the caller's permissions.
 #[derive(Clone)]
@@ -79,7 +79,7 @@ impl Inline {
     fn reserved_bytes(&self) -> u64 {
         match self.is_empty() {
             true => 0,
-            false => RESPONSE_BYTES as u64,
+            false => MAX_RESPONSE_BYTES as u64,
         }
     }
 }
@@ -138,7 +138,7 @@ impl ActionResults {
             }
         };
         let is_removed = matches!(found, Ok((Finding::Removed { .. }, _)));
-        let ask_upstreams = |incomplete| {
+        let query_upstreams = |incomplete| {
             Box::pin(self.find_upstream(caller, action, action_size, inline, incomplete))
         };
         let (miss, hit) = match found {
@@ -146,12 +146,12 @@ impl ActionResults {
             Ok((Finding::Removed { .. }, _)) => (Lookup::Absent, Err(Miss::Absent)),
             Ok((Finding::Absent, permit)) => {
                 drop(permit);
-                (Lookup::Absent, ask_upstreams(None).await)
+                (Lookup::Absent, query_upstreams(None).await)
             }
             Ok((Finding::Incomplete { record, blob }, permit)) => {
                 tracing::debug!(%blob, "a result has a missing blob");
                 drop(permit);
-                (Lookup::Incomplete, ask_upstreams(Some(record)).await)
+                (Lookup::Incomplete, query_upstreams(Some(record)).await)
             }
             Err(error) => {
                 tracing::debug!(%error, "a result counts as a miss");
@@ -169,7 +169,7 @@ impl ActionResults {
             Ok(hit) => hit,
             Err(miss) => return Ok(Err(miss)),
         };
-        let filled = self.fill(caller, result, inline).await;
+        let filled = self.inline_outputs(caller, result, inline).await;
         let filled = filled.map_err(malformed)?;
         permit.shrink_to(filled.len() as u64);
         Ok(Ok((filled, permit)))
@@ -256,21 +256,21 @@ impl ActionResults {
 
     /// Inlines the outputs that the client requested, as long as the response stays small enough.
     /// Outputs that cannot be read now are left for the client to read itself.
-    async fn fill(
+    async fn inline_outputs(
         &self,
         caller: &Caller,
         result: Bytes,
         inline: &Inline,
     ) -> Result<Bytes, prost::DecodeError> {
-        if inline.is_empty() || result.len() >= RESPONSE_BYTES {
+        if inline.is_empty() || result.len() >= MAX_RESPONSE_BYTES {
             return result_bytes::with_metadata(result);
         }
         let message = ActionResult::decode(result.clone())?;
         let space = caller.keyspace();
-        let mut room = RESPONSE_BYTES.saturating_sub(result.len());
+        let mut remaining_bytes = MAX_RESPONSE_BYTES.saturating_sub(result.len());
         let mut small = |digest: &Option<reapi::Digest>| {
             let digest = digest::parse(digest.as_ref()?).ok()?.within(space);
-            room = room.checked_sub(usize::try_from(digest.size).ok()?)?;
+            remaining_bytes = remaining_bytes.checked_sub(usize::try_from(digest.size).ok()?)?;
             Some(digest).filter(|digest| !digest.is_empty_blob())
         };
         let mut streams = Vec::new();
@@ -320,7 +320,7 @@ impl ActionResults {
 /// characters.
 pub fn tool_name(name: &str) -> String {
     let printable = name.chars().filter(|character| !character.is_control());
-    let name: String = printable.take(TOOL_BYTES / 4).collect();
+    let name: String = printable.take(MAX_TOOL_BYTES / 4).collect();
     name.trim().to_owned()
 }
 

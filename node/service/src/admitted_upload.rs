@@ -155,7 +155,7 @@ impl Upload for AdmittedUpload {
         // A small blob is written to disk only on commit, so it has to acquire its working memory
         // now.
         let size = self.target.digest.size;
-        let _turn = match permit.is_kept() && size <= SMALL_BLOB_BYTES {
+        let _working_memory = match permit.is_kept() && size <= SMALL_BLOB_BYTES {
             true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),
             false => None,
         };

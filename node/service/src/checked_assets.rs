@@ -16,11 +16,11 @@ use weir_core::{
 use crate::origin::{Checksums, Verifier};
 
 /// Maximum number of cached outcomes. Each takes about 250 bytes.
-const OUTCOMES: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
+const MAX_CACHED_OUTCOMES: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
 
 /// Maximum number of files that are read concurrently on a large node. Each read takes up to 1 MiB
 /// of buffers.
-const READS: usize = 32;
+const MAX_CONCURRENT_READS: usize = 32;
 
 pub(crate) struct CheckedAssets {
     /// Cached outcomes, keyed by the file's digest and a fingerprint of the checksums. This
@@ -32,8 +32,10 @@ pub(crate) struct CheckedAssets {
 impl CheckedAssets {
     pub(crate) fn new() -> Self {
         Self {
-            outcomes: Mutex::new(LruCache::sparse(memory::scaled_entries(OUTCOMES))),
-            reads: Semaphore::new(memory::scaled(READS).max(4)),
+            outcomes: Mutex::new(LruCache::sparse(memory::scaled_entries(
+                MAX_CACHED_OUTCOMES,
+            ))),
+            reads: Semaphore::new(memory::scaled(MAX_CONCURRENT_READS).max(4)),
         }
     }
 
@@ -49,12 +51,12 @@ impl CheckedAssets {
             return Ok(outcome);
         }
         let key = (file, checksums.fingerprint());
-        let known = || self.outcomes.lock().get(&key).copied();
-        if let Some(outcome) = known() {
+        let cached = || self.outcomes.lock().get(&key).copied();
+        if let Some(outcome) = cached() {
             return Ok(outcome);
         }
-        let _turn = self.reads.acquire().await;
-        if let Some(outcome) = known() {
+        let _permit = self.reads.acquire().await;
+        if let Some(outcome) = cached() {
             return Ok(outcome);
         }
         let mut verifier = Verifier::new(checksums, file.space.function);

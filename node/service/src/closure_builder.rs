@@ -28,7 +28,7 @@ const LOOKUP_BATCH_SIZE: usize = 100_000;
 
 /// Maximum number of times that the closure of one push is walked. The push holds its permit for
 /// all of them.
-const WALKS: usize = 3;
+const MAX_WALKS: usize = 3;
 
 /// The blobs and directories that a push references in addition to its target.
 #[derive(Clone, Default, Debug)]
@@ -93,8 +93,8 @@ impl Target {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Absent {
     /// The blob is treated as a leaf, and the walk continues.
-    Left,
-    Refused,
+    Skipped,
+    Rejected,
 }
 
 /// The directories that a walk could not read because too few nodes responded, each with its error.
@@ -113,7 +113,7 @@ pub(crate) struct ClosureBuilder {
     message: Option<Bytes>,
     /// Limits the number of concurrent walks. A walk waits for its permit without a deadline,
     /// because RESOURCE_EXHAUSTED would make BuildStream skip the artifact.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Memory budget in KiB for messages that are larger than a batch. All walks together get as
     /// much as a single walk may read.
     large_kib: Arc<Semaphore>,
@@ -135,9 +135,9 @@ impl ClosureBuilder {
                 directory_bytes: config.closure_directory_bytes,
                 depth: config.closure_depth,
             },
-            absent: Absent::Left,
+            absent: Absent::Skipped,
             message: None,
-            turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
+            permits: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
             large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
         }
     }
@@ -145,7 +145,7 @@ impl ClosureBuilder {
     /// Returns a builder for which any absent blob is an error.
     pub(super) fn strict(&self) -> Self {
         Self {
-            absent: Absent::Refused,
+            absent: Absent::Rejected,
             ..self.clone()
         }
     }
@@ -170,7 +170,7 @@ impl ClosureBuilder {
             ..self.clone()
         };
         let nothing = Target::Blob(Digest::EMPTY);
-        let (closure, _) = builder.walk(nothing, roots, Absent::Refused).await?;
+        let (closure, _) = builder.walk(nothing, roots, Absent::Rejected).await?;
         Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
@@ -195,9 +195,9 @@ impl ClosureBuilder {
                 _ => Ok(None),
             };
         }
-        let turn = self.turns.acquire().await;
+        let permit = self.permits.acquire().await;
         let present = self.walk_present(target, roots, lease).await?;
-        drop(turn);
+        drop(permit);
         let target = target.digest();
         let is_target = |(digest, _): &(Digest, ArtifactParts)| *digest == target;
         if !target.is_empty_blob() && !present.iter().any(is_target) {
@@ -223,13 +223,13 @@ impl ClosureBuilder {
         space: Keyspace,
         directories: Vec<Digest>,
     ) -> Result<Digest, ClosureError> {
-        let _turn = self.turns.acquire().await;
+        let _permit = self.permits.acquire().await;
         let roots = Roots {
             blobs: Vec::new(),
             directories,
         };
         let nothing = Target::Blob(Digest::EMPTY.within(space));
-        let (closure, _) = self.walk(nothing, &roots, Absent::Refused).await?;
+        let (closure, _) = self.walk(nothing, &roots, Absent::Rejected).await?;
         let manifest = manifest::encode(space, closure).into();
         Ok(put_blob(&*self.store, Verified::of_within(manifest, space)).await?)
     }
@@ -282,7 +282,7 @@ impl ClosureBuilder {
             let present = self.present(target.digest(), closure, lease).await?;
             match present.iter().find_map(|(digest, _)| unread.get(digest)) {
                 None => return Ok(present),
-                Some(error) if walks == WALKS => return Err(error.clone().into()),
+                Some(error) if walks == MAX_WALKS => return Err(error.clone().into()),
                 Some(_) => walks += 1,
             }
         }
@@ -329,7 +329,7 @@ impl ClosureBuilder {
                 for (digest, read) in batch.iter().zip(found) {
                     let bytes = match read {
                         Ok(Some(bytes)) => bytes,
-                        Ok(None) if absent == Absent::Refused => {
+                        Ok(None) if absent == Absent::Rejected => {
                             self.check_not_purged(&[*digest])?;
                             return Err(ClosureError::TargetAbsent(*digest));
                         }
@@ -339,7 +339,7 @@ impl ClosureBuilder {
                         // stop their pushes.
                         Err(error)
                             if is_indeterminate(&error)
-                                && absent == Absent::Left
+                                && absent == Absent::Skipped
                                 && *digest != target.digest() =>
                         {
                             unread.insert(*digest, error);
@@ -350,7 +350,7 @@ impl ClosureBuilder {
                     let taken;
                     (walk, taken) = take(walk, *digest, bytes).await?;
                     let must_be_read =
-                        target == Target::Directory(*digest) || absent == Absent::Refused;
+                        target == Target::Directory(*digest) || absent == Absent::Rejected;
                     if taken == Taken::Opaque && must_be_read {
                         return Err(ClosureError::NotADirectory(*digest));
                     }
@@ -380,7 +380,7 @@ impl ClosureBuilder {
                 return Err(ClosureError::Purged(chunk));
             }
         }
-        if let (Absent::Refused, Some(blob)) = (self.absent, absent.iter().next()) {
+        if let (Absent::Rejected, Some(blob)) = (self.absent, absent.iter().next()) {
             return Err(ClosureError::TargetAbsent(*blob));
         }
         closure.retain(|(digest, _)| !absent.contains(digest));

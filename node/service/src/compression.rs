@@ -138,10 +138,10 @@ impl Decoder {
         let mut target = OutBuffer::around_pos(&mut self.piece, start);
         let outcome = self.context.run(&mut source, &mut target);
         let read = source.pos();
-        let expected = outcome.map_err(|error| self.refuse(&error.to_string()))?;
+        let expected = outcome.map_err(|error| self.invalid(&error.to_string()))?;
         input.advance(read);
         let left = self.input_left.checked_sub(read as u64);
-        self.input_left = left.ok_or_else(|| self.refuse("too many bytes for this blob"))?;
+        self.input_left = left.ok_or_else(|| self.invalid("too many bytes for this blob"))?;
         self.is_between_frames = expected == 0;
         self.written += (self.piece.len() - start) as u64;
         if self.written > self.digest.size {
@@ -153,7 +153,7 @@ impl Decoder {
     /// Ends the input, and returns the last piece, which may be empty.
     pub fn finish(self) -> Result<Bytes, Error> {
         if !self.is_between_frames {
-            return Err(self.refuse("the last frame is truncated"));
+            return Err(self.invalid("the last frame is truncated"));
         }
         if self.written < self.digest.size {
             return Err(self.mismatch(Mismatch::TooShort { got: self.written }));
@@ -161,8 +161,8 @@ impl Decoder {
         Ok(self.piece.into())
     }
 
-    fn refuse(&self, why: &str) -> Error {
-        Error::Invalid(format!("blob {} is not valid zstd: {why}", self.digest))
+    fn invalid(&self, reason: &str) -> Error {
+        Error::Invalid(format!("blob {} is not valid zstd: {reason}", self.digest))
     }
 
     fn mismatch(&self, mismatch: Mismatch) -> Error {

@@ -31,8 +31,8 @@ pub(crate) async fn read_batch(
     let mut found = vec![Ok(None); batch.len()];
     let digests: Vec<_> = small.iter().map(|(_, digest)| **digest).collect();
     if !digests.is_empty() {
-        for ((index, _), answer) in small.into_iter().zip(store.get_batch(&digests).await) {
-            found[index] = present(answer);
+        for ((index, _), result) in small.into_iter().zip(store.get_batch(&digests).await) {
+            found[index] = present(result);
         }
     }
     for (index, digest) in large {
@@ -61,8 +61,8 @@ pub(crate) async fn read_whole(
     }
 }
 
-fn present(answer: Result<Bytes, Error>) -> Result<Option<Bytes>, Error> {
-    match answer {
+fn present(result: Result<Bytes, Error>) -> Result<Option<Bytes>, Error> {
+    match result {
         Ok(bytes) => Ok(Some(bytes)),
         Err(Error::NotFound(_)) => Ok(None),
         Err(error) => Err(error),

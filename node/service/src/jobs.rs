@@ -14,7 +14,7 @@ use weir_server::config::ApiConfig;
 use super::{copy_error::CopyError, single_flight::SingleFlight};
 
 /// Maximum number of jobs of one queue that run concurrently.
-const RUNNING_JOBS: usize = 4;
+const MAX_RUNNING_JOBS: usize = 4;
 
 /// Number of queues that share the memory budget for jobs: one each for mirrored refs, mirrored
 /// results and archived refs.
@@ -65,7 +65,7 @@ where
             flights: SingleFlight::default(),
             capacity_bytes,
             free_bytes: Arc::new(Semaphore::new(capacity_bytes)),
-            running: Arc::new(Semaphore::new(RUNNING_JOBS)),
+            running: Arc::new(Semaphore::new(MAX_RUNNING_JOBS)),
             cancel: CancellationToken::new(),
         }
     }
@@ -105,9 +105,9 @@ where
             delay.await;
             let mut backoff = BACKOFF.into_iter();
             loop {
-                let turn = running.acquire().await;
+                let permit = running.acquire().await;
                 let Err(error) = attempt().await else { return };
-                drop(turn);
+                drop(permit);
                 match (&error, backoff.next()) {
                     (CopyError::Transient(_), Some(pause)) => {
                         leader.send_modify(|(_, is_pausing)| *is_pausing = true);

@@ -108,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    const PROMISED: Duration = Duration::from_secs(2);
+    const GUARANTEED: Duration = Duration::from_secs(2);
 
     #[tokio::test(start_paused = true)]
     async fn only_the_first_lookups_wait_for_an_election() {
@@ -118,12 +118,12 @@ mod tests {
             let call = leaderless.limit_raft_call(pending());
             timeout(limit, call).await.is_ok()
         };
-        assert!(!gives_up_within(10 * PROMISED).await, "it has a leader");
+        assert!(!gives_up_within(10 * GUARANTEED).await, "it has a leader");
         consensus.set_quorum(false);
-        assert!(gives_up_within(PROMISED).await);
+        assert!(gives_up_within(GUARANTEED).await);
         assert!(gives_up_within(2 * POLL_INTERVAL).await);
         sleep(OUTAGE_GAP).await;
-        assert!(!gives_up_within(PROMISED / 2).await, "another election");
+        assert!(!gives_up_within(GUARANTEED / 2).await, "another election");
     }
 
     #[tokio::test(start_paused = true)]
@@ -131,8 +131,8 @@ mod tests {
         let consensus = Arc::new(MemoryConsensus::empty(NodeId(1)));
         let leaderless = Leaderless::new(consensus.clone());
         let lookup = || leaderless.limit_lookup(pending::<Result<(), Error>>());
-        assert!(timeout(10 * PROMISED, lookup()).await.is_err());
+        assert!(timeout(10 * GUARANTEED, lookup()).await.is_err());
         consensus.set_quorum(false);
-        assert!(timeout(PROMISED, lookup()).await.unwrap().is_err());
+        assert!(timeout(GUARANTEED, lookup()).await.unwrap().is_err());
     }
 }

@@ -77,7 +77,7 @@ pub struct Publisher {
     consensus: Arc<dyn Consensus>,
     store: Arc<dyn BlobStore>,
     settings: ClusterSettings,
-    refusals: RejectionSource,
+    rejections: RejectionSource,
     guard: Arc<PushGuard>,
     unkept: Arc<AtomicU64>,
     dropped: DroppedPushes,
@@ -89,14 +89,14 @@ impl Publisher {
         consensus: Arc<dyn Consensus>,
         store: Arc<dyn BlobStore>,
         guard: PushGuard,
-        refusals: RejectionSource,
+        rejections: RejectionSource,
     ) -> Self {
         Self {
             closures,
             settings: ClusterSettings::new(&*consensus),
             consensus,
             store,
-            refusals,
+            rejections,
             guard: Arc::new(guard),
             unkept: Arc::default(),
             dropped: DroppedPushes::default(),
@@ -190,7 +190,7 @@ impl Publisher {
                 tracing::warn!(%digest, "the store is full: a push was acknowledged but dropped");
                 return Ok(Published::NotKept("the store is full"));
             }
-            Err(error) => return Err(refuse(error, caller)),
+            Err(error) => return Err(to_service_error(error, caller)),
         };
         let Push { names, value, .. } = &prepared.push;
         let is_recorded = caller.connection().notes.is_some();
@@ -201,7 +201,7 @@ impl Publisher {
         }
         match self.commit(prepared).await {
             Err(ClosureError::Purged(blob)) => Ok(discard(blob, caller)),
-            published => published.map_err(|error| refuse(error, caller)),
+            published => published.map_err(|error| to_service_error(error, caller)),
         }
     }
 
@@ -365,8 +365,12 @@ impl Publisher {
             Ok(_) => {}
             Err(ClosureError::Purged(blob)) => {
                 let refs = names.into_iter().map(|name| (name.key, revision)).collect();
-                let why = format!("it contains the purged blob {blob}");
-                let removal = self.consensus.state().borrow().removal(refs, &why, Some(0));
+                let reason = format!("it contains the purged blob {blob}");
+                let removal = self
+                    .consensus
+                    .state()
+                    .borrow()
+                    .removal(refs, &reason, Some(0));
                 self.consensus.propose(removal).await?;
                 return Err(ClosureError::Purged(blob));
             }
@@ -383,7 +387,7 @@ impl Publisher {
     /// rejection may have happened on another node.
     async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         self.closures.is_out_of_space(error).await
-            || (matches!(error, ClosureError::TargetAbsent(_)) && (self.refusals)().await)
+            || (matches!(error, ClosureError::TargetAbsent(_)) && (self.rejections)().await)
     }
 }
 
@@ -403,7 +407,7 @@ pub fn index_setting(instance: &str) -> &str {
 }
 
 /// Converts the error of a push whose closure was not stored.
-pub(super) fn refuse(error: ClosureError, caller: &Caller) -> Error {
+pub(super) fn to_service_error(error: ClosureError, caller: &Caller) -> Error {
     match error {
         ClosureError::TargetAbsent(digest) => Error::TargetAbsent {
             digest,

@@ -84,17 +84,17 @@ async fn store_again<B>(
 
 /// Reads small blobs and stores them again, with one result for each.
 async fn store_again_small(store: &dyn BlobStore, digests: &[Digest]) -> Vec<Result<(), Error>> {
-    let mut answers = Vec::with_capacity(digests.len());
+    let mut results = Vec::with_capacity(digests.len());
     let mut found = Vec::new();
     for (digest, read) in digests.iter().zip(store.get_batch(digests).await) {
         let checked = read.and_then(|bytes| Verified::check(*digest, bytes));
-        answers.push(checked.map(|blob| found.push(blob)));
+        results.push(checked.map(|blob| found.push(blob)));
     }
     let mut stored = store.put_batch(found).await.into_iter();
-    for answer in answers.iter_mut().filter(|answer| answer.is_ok()) {
-        *answer = stored.next().unwrap_or(Ok(()));
+    for result in results.iter_mut().filter(|result| result.is_ok()) {
+        *result = stored.next().unwrap_or(Ok(()));
     }
-    answers
+    results
 }
 
 /// Streams a large blob from any node that has it to its owners.
@@ -193,8 +193,8 @@ mod tests {
                 untold: vec![untold],
                 stored: Mutex::default(),
             };
-            let asked = vec![small, never, large, never_large, untold];
-            let absent = super::super::find_absent(&store, |digest| digest == small, asked)
+            let requested = vec![small, never, large, never_large, untold];
+            let absent = super::super::find_absent(&store, |digest| digest == small, requested)
                 .await
                 .unwrap();
             assert_eq!(absent, HashSet::from([never, never_large, untold]));

@@ -91,7 +91,7 @@ pub fn without_secrets(uri: &str) -> String {
 
 /// The keys that a client's fetch looks up, and the conditions that a ref has to meet.
 #[derive(Clone, Copy)]
-struct Asked<'a> {
+struct RefQuery<'a> {
     keys: &'a [RefKey],
     space: Keyspace,
     /// Unix time in seconds of the oldest push that the client accepts.
@@ -208,7 +208,7 @@ impl RefFinder {
             caller.connection().note(|noted| noted.precedes_push = true);
         }
         let keys = names.keys(caller);
-        let asked = Asked {
+        let query = RefQuery {
             keys: &keys,
             space: caller.keyspace(),
             oldest,
@@ -217,12 +217,12 @@ impl RefFinder {
             hidden: Vec::new(),
             step: Unconfirmed::NoState,
         };
-        let mut found = self.find_stored(asked, available, &mut progress).await;
+        let mut found = self.find_stored(query, available, &mut progress).await;
         if let (Ok(Some(hit)), Some(mirror)) = (&found, mirror)
             && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
         {
             refresh.await;
-            found = self.find_stored(asked, available, &mut progress).await;
+            found = self.find_stored(query, available, &mut progress).await;
         }
         let found = match (found, mirror) {
             // Boxed, so that a hit does not pay for the size of this future.
@@ -251,43 +251,43 @@ impl RefFinder {
     /// otherwise linearizably.
     async fn find_stored(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         available: bool,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         if available {
-            let lookup = self.find_available(asked, progress);
+            let lookup = self.find_available(query, progress);
             return self.leaderless.limit_lookup(lookup).await;
         }
         self.consensus.barrier().await?;
-        self.find_applied(asked, progress).await
+        self.find_applied(query, progress).await
     }
 
     /// Searches the refs that this node has applied. On a miss, searches again after a read
     /// barrier.
     async fn find_available(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         let raft = &self.leaderless;
         raft.limit_raft_call(self.consensus.opened()).await?;
-        if let Some(hit) = self.find_applied(asked, progress).await? {
+        if let Some(hit) = self.find_applied(query, progress).await? {
             return Ok(Some(hit));
         }
         progress.step = Unconfirmed::NoQuorum;
         raft.limit_raft_call(self.consensus.barrier()).await?;
-        self.find_applied(asked, progress).await
+        self.find_applied(query, progress).await
     }
 
     /// Searches the refs that this node has applied.
     async fn find_applied(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         let Progress { hidden, step } = progress;
-        for (index, key) in asked.keys.iter().enumerate() {
+        for (index, key) in query.keys.iter().enumerate() {
             *step = Unconfirmed::NoState;
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
@@ -295,7 +295,7 @@ impl RefFinder {
             let now = cluster_now(&*self.consensus);
             let is_index = self.settings.is_index_only(&key.instance);
             if hidden.contains(&found.closure_id())
-                || !asked.may_be_shown(key, &found, now, is_index)
+                || !query.may_be_shown(key, &found, now, is_index)
             {
                 continue;
             }
@@ -340,7 +340,7 @@ impl RefFinder {
     }
 }
 
-impl Asked<'_> {
+impl RefQuery<'_> {
     /// `true` if a ref is visible to the client, and not older than it accepts.
     fn may_be_shown(&self, key: &RefKey, found: &Ref, now: u64, is_index: bool) -> bool {
         let viewpoint = Viewpoint {
@@ -393,16 +393,16 @@ mod tests {
             (Some(99), 50, Some(10), false),
         ] {
             let found = found(expire_at, pushed_at);
-            let mut asked = Asked {
+            let mut query = RefQuery {
                 keys: &[],
                 space: Keyspace::SHARED,
                 oldest,
             };
             let key = RefKey::new(RefKind::Blob, "", "urn:a", Vec::new());
-            let shown = asked.may_be_shown(&key, &found, 100, false);
+            let shown = query.may_be_shown(&key, &found, 100, false);
             assert_eq!(shown, expected, "{found:?} {oldest:?}");
-            asked.space = Keyspace::of_namespace(1);
-            assert!(!asked.may_be_shown(&key, &found, 100, false));
+            query.space = Keyspace::of_namespace(1);
+            assert!(!query.may_be_shown(&key, &found, 100, false));
         }
     }
 }

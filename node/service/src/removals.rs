@@ -28,10 +28,10 @@ const NEW: &str = "new.jsonl";
 const OLD: &str = "old.jsonl";
 
 /// Size at which `new.jsonl` is rotated to `old.jsonl`.
-const FILE_BYTES: u64 = 32 << 20;
+const MAX_FILE_BYTES: u64 = 32 << 20;
 
 /// Maximum number of removals that wait to be written. Further removals are not logged.
-const WAITING: usize = 1_024;
+const MAX_QUEUED_REMOVALS: usize = 1_024;
 
 /// A ref that was removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ impl RemovalLog {
     #[must_use]
     pub fn open(dir: PathBuf) -> (Self, RemovedRefsSink) {
         let log = Self { dir: dir.into() };
-        let (sender, removals) = mpsc::channel(WAITING);
+        let (sender, removals) = mpsc::channel(MAX_QUEUED_REMOVALS);
         spawn(log.clone().write(removals));
         let sink = Arc::new(move |removal| drop(sender.try_send(removal)));
         (log, sink)
@@ -64,9 +64,9 @@ impl RemovalLog {
 
     async fn write(self, mut removals: mpsc::Receiver<RemovedRefs>) {
         let mut batch = Vec::new();
-        while removals.recv_many(&mut batch, WAITING).await > 0 {
+        while removals.recv_many(&mut batch, MAX_QUEUED_REMOVALS).await > 0 {
             let (log, batch) = (self.clone(), std::mem::take(&mut batch));
-            let written = spawn_blocking(move || log.append(batch, FILE_BYTES));
+            let written = spawn_blocking(move || log.append(batch, MAX_FILE_BYTES));
             if let Ok(Err(error)) = written.await {
                 tracing::warn!(%error, "cannot record which refs were removed");
             }
@@ -169,7 +169,7 @@ mod tests {
             why: "evicted".into(),
             index: 1,
         };
-        log.append(vec![removal], FILE_BYTES).unwrap();
+        log.append(vec![removal], MAX_FILE_BYTES).unwrap();
         assert_eq!(log.find(|_| true).unwrap().len(), 1);
     }
 

@@ -130,8 +130,8 @@ impl ResultFinder {
         };
         let record = ActionRecord::decode(record)
             .map_err(|error| Error::Internal(format!("a record is malformed: {error}")))?;
-        let is_asked = record.action == action.pack()[..] && record.instance == instance;
-        Ok(is_asked.then_some(record))
+        let is_requested = record.action == action.pack()[..] && record.instance == instance;
+        Ok(is_requested.then_some(record))
     }
 
     /// Creates a record for an action with the caller's metadata, but without a result or value.

@@ -14,7 +14,7 @@ use weir_server::config::ApiConfig;
 
 /// The table of interrupted uploads, by full resource name.
 pub(crate) struct ResumableUploads {
-    keep_for: Duration,
+    ttl: Duration,
     max_uploads: usize,
     max_bytes: u64,
     // A blocking mutex: held for map operations only; uploads are dropped outside.
@@ -48,7 +48,7 @@ impl Drop for Expiry {
 impl ResumableUploads {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
         Arc::new(Self {
-            keep_for: config.resume(),
+            ttl: config.resume(),
             max_uploads: config.resume_uploads,
             max_bytes: config.resume_bytes,
             table: Mutex::default(),
@@ -61,20 +61,20 @@ impl ResumableUploads {
         if offset > self.max_bytes || self.max_uploads == 0 {
             return;
         }
-        let mut given_up = Vec::new();
+        let mut dropped = Vec::new();
         let mut table = self.table.lock();
-        given_up.extend(table.remove(&name));
+        dropped.extend(table.remove(&name));
         while table.uploads.len() >= self.max_uploads || table.bytes + offset > self.max_bytes {
             let oldest = table.uploads.iter().min_by_key(|(_, entry)| entry.number);
             let Some(oldest) = oldest.map(|(name, _)| name.clone()) else {
                 break;
             };
-            given_up.extend(table.remove(&oldest));
+            dropped.extend(table.remove(&oldest));
         }
         let number = table.next;
         table.next += 1;
         table.bytes += offset;
-        let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.keep_for);
+        let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.ttl);
         let expiry = tokio::spawn(async move {
             sleep(keep).await;
             if let Some(resumable) = resumable.upgrade() {
@@ -89,7 +89,7 @@ impl ResumableUploads {
         };
         table.uploads.insert(name, entry);
         drop(table);
-        drop(given_up);
+        drop(dropped);
     }
 
     /// Takes an upload out to resume it, if exactly `offset` bytes were accepted.

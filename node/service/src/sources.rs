@@ -75,9 +75,9 @@ pub trait BlobSource: Send + Sync + 'static {
     async fn sort(&self, _blobs: &mut [Digest]) {}
 
     /// Waits for a permit, and returns a low-priority source for one transfer of a background copy.
-    /// That transfer yields to all others until `unwanted` is cancelled. Returns `None` if the
+    /// That transfer yields to all others until `yield_token` is cancelled. Returns `None` if the
     /// source has no priorities.
-    async fn in_background(&self, _unwanted: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
+    async fn in_background(&self, _yield_token: &CancellationToken) -> Option<Arc<dyn BlobSource>> {
         None
     }
 }

@@ -154,10 +154,10 @@ impl TreeWalk {
     fn reserve(&self, directory: Digest) -> Result<MemoryPermit, Error> {
         let limit = self.max_directory_bytes;
         if directory.size > limit {
-            let why = format!(
+            let reason = format!(
                 "it is over the limit of {limit} bytes (api.max_result_bytes); read it by ByteStream"
             );
-            return Err(unsendable(directory, &why));
+            return Err(unsendable(directory, &reason));
         }
         Ok(self.share.keep_or_fail(2 * directory.size)?)
     }
@@ -177,8 +177,8 @@ impl TreeWalk {
     }
 }
 
-fn unsendable(digest: Digest, why: &str) -> Error {
+fn unsendable(digest: Digest, reason: &str) -> Error {
     Error::invalid(format!(
-        "blob {digest} cannot be sent as a Directory: {why}"
+        "blob {digest} cannot be sent as a Directory: {reason}"
     ))
 }

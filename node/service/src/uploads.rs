@@ -308,9 +308,9 @@ impl Prefix {
     }
 
     fn extend(&mut self, bytes: &[u8]) {
-        let room = self.limit - self.bytes.len();
+        let free_bytes = self.limit - self.bytes.len();
         self.bytes
-            .extend_from_slice(&bytes[..bytes.len().min(room)]);
+            .extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
     }
 }
 
@@ -334,7 +334,7 @@ impl ActiveUpload {
     }
 
     /// Aborts the upload, so that it cannot be resumed.
-    pub fn give_up(mut self) {
+    pub fn abort(mut self) {
         (self.upload, self.prefix) = (None, None);
     }
 

@@ -13,12 +13,12 @@ use weir_proto::{
 use weir_server::listen::{admission::memory_budget::MemoryPermit, caller::Caller};
 use weir_state::action_records::ResultEvent;
 
-use super::{ActionResults, RESPONSE_BYTES, malformed};
+use super::{ActionResults, MAX_RESPONSE_BYTES, malformed};
 use crate::{
     Error,
     closure_builder::ClosureError,
     compression::Content,
-    publish::refuse,
+    publish::to_service_error,
     record_reads::RECORD_BYTES,
     result_bytes,
     result_outputs::{Output, outputs},
@@ -52,7 +52,7 @@ impl ActionResults {
         let permit = permit.inspect_err(|_| self.note_rejection(caller, action))?;
         // Reserve the record's memory in the same step, because no call may wait for memory while
         // it holds some.
-        let memory = match response.len() > RESPONSE_BYTES {
+        let memory = match response.len() > MAX_RESPONSE_BYTES {
             true => {
                 let bytes = RECORD_BYTES + response.len() as u64;
                 Some(self.reads.reserve(caller, bytes).await?)
@@ -80,7 +80,7 @@ impl ActionResults {
                     return Ok((response, memory));
                 }
                 Err(ClosureError::TargetAbsent(blob)) => return Err(Error::OutputAbsent(blob)),
-                listed => Some(listed.map_err(|error| refuse(error, caller))?),
+                listed => Some(listed.map_err(|error| to_service_error(error, caller))?),
             },
         };
         self.store_inline(caller, outputs).await?;

@@ -9,29 +9,29 @@ use crate::single_flight::{SingleFlight, wait_for};
 
 /// Maximum number of concurrent downloads. Each has a connection, a temporary file and about 1 MiB
 /// of buffers.
-const RUNNING: usize = 32;
+const MAX_RUNNING: usize = 32;
 
 /// Maximum number of downloads that wait for a permit.
-const WAITING: usize = 256;
+const MAX_WAITING: usize = 256;
 
 /// Maximum time that a download waits for a permit. This is half of Bazel's default deadline.
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this node runs {RUNNING} downloads, its limit; try again, or on another node")]
+#[error("this node runs {MAX_RUNNING} downloads, its limit; try again, or on another node")]
 pub struct Busy;
 
 /// The running and waiting downloads, by key.
 pub(super) struct Queue<K, T> {
     flights: SingleFlight<Arc<K>, Option<T>>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl<K, T> Default for Queue<K, T> {
     fn default() -> Self {
         Self {
             flights: SingleFlight::default(),
-            turns: Arc::new(Semaphore::new(RUNNING)),
+            permits: Arc::new(Semaphore::new(MAX_RUNNING)),
         }
     }
 }
@@ -50,12 +50,12 @@ where
         let key = Arc::new(key);
         let (mut flight, leader) = self.flights.join_or_lead(Arc::clone(&key), None);
         if let Some(leader) = leader {
-            if self.flights.len() > RUNNING + WAITING {
+            if self.flights.len() > MAX_RUNNING + MAX_WAITING {
                 return Err(Busy);
             }
-            let (work, turns) = (work(key), Arc::clone(&self.turns));
+            let (work, permits) = (work(key), Arc::clone(&self.permits));
             spawn(async move {
-                if let Ok(_turn) = timeout(LONGEST_WAIT, turns.acquire()).await {
+                if let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await {
                     leader.finish(Some(work.await));
                 }
             });
@@ -84,14 +84,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_queue_and_the_wait_are_bounded() {
         let (queue, start) = (Queue::<usize, ()>::default(), Instant::now());
-        for key in 0..RUNNING + WAITING {
+        for key in 0..MAX_RUNNING + MAX_WAITING {
             assert_eq!(queue.join(key, |_| pending()).now_or_never(), None);
         }
         let one_more = queue.join(usize::MAX, |_| pending());
         assert_eq!(one_more.now_or_never(), Some(Err(Busy)));
-        assert_eq!(queue.join(RUNNING, |_| pending()).await, Err(Busy));
-        assert_eq!(start.elapsed().as_secs(), LONGEST_WAIT.as_secs());
-        tokio::time::sleep(LONGEST_WAIT).await;
-        assert_eq!(queue.flights.len(), RUNNING);
+        assert_eq!(queue.join(MAX_RUNNING, |_| pending()).await, Err(Busy));
+        assert_eq!(start.elapsed().as_secs(), QUEUE_TIMEOUT.as_secs());
+        tokio::time::sleep(QUEUE_TIMEOUT).await;
+        assert_eq!(queue.flights.len(), MAX_RUNNING);
     }
 }

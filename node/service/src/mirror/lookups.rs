@@ -24,7 +24,7 @@ use crate::{
 const MISS_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Maximum number of keys in a [`Recent`]. Each takes about 60 bytes.
-const RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
+const MAX_RECENT_KEYS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
 /// A lookup at one upstream. The future enforces its own timeout.
 pub(super) type Lookup<V> = BoxFuture<'static, Result<Reply<V>, CopyError>>;
@@ -58,7 +58,7 @@ where
         &self,
         request: K,
         remotes: Vec<Remote>,
-        ask: impl Fn(Remote) -> Lookup<V>,
+        query_upstream: impl Fn(Remote) -> Lookup<V>,
     ) -> Reply<V> {
         let sources = remotes.iter().map(|it| Arc::clone(&it.source.id));
         let key = (request, sources.collect());
@@ -67,7 +67,7 @@ where
         }
         let (mut flight, leader) = self.running.join_or_lead(key.clone(), None);
         if let Some(leader) = leader {
-            let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(ask).collect();
+            let mut lookups: FuturesOrdered<_> = remotes.into_iter().map(query_upstream).collect();
             let misses = Arc::clone(&self.misses);
             // Spawn a task, so that the lookup outlives the request that started it.
             spawn(async move {
@@ -106,7 +106,7 @@ impl Recent {
     pub(super) fn new() -> Self {
         Self {
             hasher: RandomState::new(),
-            times: Mutex::new(LruCache::sparse(memory::scaled_entries(RECENT_KEYS))),
+            times: Mutex::new(LruCache::sparse(memory::scaled_entries(MAX_RECENT_KEYS))),
         }
     }
 

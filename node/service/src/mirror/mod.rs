@@ -27,7 +27,9 @@ use super::{
 /// Timeout for checking that the blobs of an upstream's hit are available.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-async fn in_time(checks: impl Future<Output = Result<(), CopyError>>) -> Result<(), CopyError> {
+async fn with_check_timeout(
+    checks: impl Future<Output = Result<(), CopyError>>,
+) -> Result<(), CopyError> {
     let checked = timeout(CHECK_TIMEOUT, checks).await;
     checked.map_err(|elapsed| CopyError::Transient(elapsed.to_string()))?
 }

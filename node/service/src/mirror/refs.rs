@@ -23,7 +23,7 @@ use crate::{
     directories::{READ_BATCH_BYTES, read_whole},
     downloads::CHECKSUM,
     jobs::{Job, Jobs},
-    mirror::{Remote, in_time, lookups::Lookups, refresh::Refresher},
+    mirror::{Remote, lookups::Lookups, refresh::Refresher, with_check_timeout},
     origin::Checksums,
     publish::Publisher,
     read_through::Sources,
@@ -36,9 +36,9 @@ pub(crate) struct RefMirror {
     sources: Sources,
     consensus: Arc<dyn Consensus>,
     copier: Arc<Copier>,
-    lookups: Lookups<Request, Found>,
+    lookups: Lookups<Request, UpstreamHit>,
     /// Background copies of hits that are already served but not yet published.
-    copies: Jobs<(RefKey, Keyspace), Found>,
+    copies: Jobs<(RefKey, Keyspace), UpstreamHit>,
     refresher: Refresher<RefKey>,
     rules: RulesSource,
 }
@@ -53,7 +53,7 @@ struct Request {
 
 /// A ref that was found at an upstream and passed validation.
 #[derive(Clone)]
-struct Found {
+struct UpstreamHit {
     remote: Remote,
     key: RefKey,
     digest: Digest,
@@ -117,8 +117,12 @@ impl RefMirror {
             space,
             oldest,
         };
-        let ask = |remote| look_up(Arc::clone(consensus), remote, request.clone()).boxed();
-        let found = self.lookups.find(request.clone(), remotes, ask).await?;
+        let query_upstream =
+            |remote| look_up(Arc::clone(consensus), remote, request.clone()).boxed();
+        let found = self
+            .lookups
+            .find(request.clone(), remotes, query_upstream)
+            .await?;
         let (copier, copied) = (Arc::clone(&self.copier), found.clone());
         let job = Job {
             subject: found.key.uri.clone(),
@@ -134,7 +138,7 @@ impl RefMirror {
     /// Returns `true` if serving a hit would hide a different, successful build that this cluster
     /// retains under a strong key. `incomplete` lists the closures that the cluster cannot serve
     /// now.
-    fn shadows_retained(&self, found: &Found, incomplete: &[ClosureId]) -> bool {
+    fn shadows_retained(&self, found: &UpstreamHit, incomplete: &[ClosureId]) -> bool {
         let Ok(Some(held)) = self.consensus.applied_ref(&found.key) else {
             return false;
         };
@@ -154,7 +158,7 @@ impl RefMirror {
             && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
     }
 
-    fn hit(&self, keys: &[RefKey], found: &Found, incomplete: &[ClosureId]) -> Reply<Hit> {
+    fn hit(&self, keys: &[RefKey], found: &UpstreamHit, incomplete: &[ClosureId]) -> Reply<Hit> {
         if self.shadows_retained(found, incomplete) {
             return Err(Miss::Unconfirmed);
         }
@@ -178,14 +182,14 @@ impl RefMirror {
 }
 
 /// Queries one upstream for a ref. If the ref's key has a checksum, verifies the file against it.
-async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError> {
+async fn query_upstream(remote: Remote, request: Request) -> Result<Reply<UpstreamHit>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
     let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
     let upstream = &remote.upstream;
     let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
     let found = found.await?.and_then(|found| {
-        Ok(Found {
+        Ok(UpstreamHit {
             key: keys.get(found.index).ok_or(Miss::Unconfirmed)?.clone(),
             digest: found.digest.within(request.space),
             remote: remote.clone(),
@@ -197,20 +201,20 @@ async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError
     Ok(found)
 }
 
-/// Queries an upstream like [`ask`], and also checks that the target and its direct references
+/// Queries an upstream like [`query_upstream`], and also checks that the target and its direct references
 /// exist, since refs may outlive their blobs. A value that is blocked in this cluster is reported
 /// as absent, even to clusters that mirror this one.
 async fn look_up(
     consensus: Arc<dyn Consensus>,
     remote: Remote,
     request: Request,
-) -> Result<Reply<Found>, CopyError> {
-    let found = match ask(remote, request).await? {
+) -> Result<Reply<UpstreamHit>, CopyError> {
+    let found = match query_upstream(remote, request).await? {
         Ok(found) if found.is_blocked(&*consensus)? => return Ok(Err(Miss::Absent)),
         Ok(found) => found,
         miss => return Ok(miss),
     };
-    in_time(async {
+    with_check_timeout(async {
         let references = found.references().await?;
         let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
         Ok(found.remote.check_present(&required).await?)
@@ -219,7 +223,7 @@ async fn look_up(
     Ok(Ok(found))
 }
 
-impl Found {
+impl UpstreamHit {
     /// `true` if `weir revert` has blocked this value.
     fn is_blocked(&self, consensus: &dyn Consensus) -> Result<bool, CopyError> {
         let block = RecordKey::Block(self.key.clone(), self.digest);
@@ -237,7 +241,7 @@ impl Found {
         let Some((_, text)) = checksum.filter(|_| self.key.kind == RefKind::Blob) else {
             return Ok(());
         };
-        let rejected = |why: &str| CopyError::Permanent(format!("{CHECKSUM} {why}"));
+        let rejected = |reason: &str| CopyError::Permanent(format!("{CHECKSUM} {reason}"));
         let checksums = Checksums::parse(text).ok_or_else(|| rejected("cannot be verified"))?;
         let (remote, store) = (&self.remote, self.remote.store());
         match remote
@@ -282,7 +286,7 @@ impl Found {
 }
 
 impl Copier {
-    async fn copy(self: Arc<Self>, found: Found) -> Result<(), CopyError> {
+    async fn copy(self: Arc<Self>, found: UpstreamHit) -> Result<(), CopyError> {
         let remote = &found.remote;
         let references = found.references().await?;
         let mut roots = Roots {

@@ -16,7 +16,7 @@ use weir_proto::cluster::ActionRecord;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::upstreams::identity;
 
-use super::{Remote, in_time, lookups::Lookups, refresh::Refresher};
+use super::{Remote, lookups::Lookups, refresh::Refresher, with_check_timeout};
 use crate::{
     action_results::check_entries,
     closure_builder::{ClosureBuilder, Roots},
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Timeout for the copy of a result that can be served only after it has been stored.
-const COPY_WAIT: Duration = Duration::from_secs(30);
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Key of a result: the instance name and the action's hash.
 type Key = (String, BlobHash);
@@ -44,14 +44,14 @@ pub(crate) struct ResultMirror {
     finder: ResultFinder,
     closures: ClosureBuilder,
     max_bytes: u64,
-    lookups: Lookups<Key, Arc<Found>>,
+    lookups: Lookups<Key, Arc<UpstreamResult>>,
     /// Background copies of hits that are already served but not yet stored.
-    copies: Jobs<Key, Arc<Found>>,
+    copies: Jobs<Key, Arc<UpstreamResult>>,
     refresher: Refresher<Key>,
 }
 
 /// A result that was found at an upstream and passed validation.
-struct Found {
+struct UpstreamResult {
     remote: Remote,
     action: BlobHash,
     /// The record to store. It is created at the time of the lookup, so that any later removal of
@@ -99,11 +99,13 @@ impl ResultMirror {
             Some(found) => found,
             None => {
                 let record = self.finder.new_record(caller, action, String::new());
-                let ask = |remote| {
+                let query_upstream = |remote| {
                     let (record, max_bytes) = (record.clone(), self.max_bytes);
                     look_up(remote, action, action_size, record, max_bytes).boxed()
                 };
-                self.lookups.find(key.clone(), remotes, ask).await?
+                self.lookups
+                    .find(key.clone(), remotes, query_upstream)
+                    .await?
             }
         };
         if self.finder.is_removed(&found.record) || !found.remote.is_configured() {
@@ -130,7 +132,7 @@ impl ResultMirror {
         if action_size.is_some() {
             return Ok(found.record.result.clone());
         }
-        timeout(COPY_WAIT, self.copies.attempted(&key))
+        timeout(COPY_TIMEOUT, self.copies.attempted(&key))
             .await
             .map_err(|_| Miss::Unconfirmed)?;
         let stored = self.finder.find(caller.instance(), action).await;
@@ -148,7 +150,7 @@ async fn look_up(
     action_size: Option<u64>,
     record: ActionRecord,
     max_bytes: u64,
-) -> Result<Reply<Arc<Found>>, CopyError> {
+) -> Result<Reply<Arc<UpstreamResult>>, CopyError> {
     let result = match remote.upstream.find_result(action, action_size).await? {
         Ok(result) => result.encode_to_vec().into(),
         Err(miss) => return Ok(Err(miss)),
@@ -165,7 +167,7 @@ async fn validate(
     result: Bytes,
     mut record: ActionRecord,
     max_bytes: u64,
-) -> Result<Arc<Found>, CopyError> {
+) -> Result<Arc<UpstreamResult>, CopyError> {
     if result.len() as u64 > max_bytes {
         let problem = format!("the result exceeds {max_bytes} bytes (api.max_result_bytes)");
         return Err(CopyError::Permanent(problem));
@@ -173,10 +175,10 @@ async fn validate(
     check_entries(&result).map_err(|error| CopyError::Permanent(error.to_string()))?;
     let (roots, _) = split_outputs(&result, action)?;
     let named = [roots.blobs, roots.directories].concat();
-    in_time(async { Ok(remote.check_present(&named).await?) }).await?;
+    with_check_timeout(async { Ok(remote.check_present(&named).await?) }).await?;
     record.written_by = identity(remote.upstream.name());
     record.result = result;
-    Ok(Arc::new(Found {
+    Ok(Arc::new(UpstreamResult {
         remote,
         action,
         record,
@@ -207,14 +209,14 @@ fn version(record: &ActionRecord) -> Version {
 struct ResultCopy {
     finder: ResultFinder,
     closures: ClosureBuilder,
-    found: Arc<Found>,
+    found: Arc<UpstreamResult>,
     replaced: Option<Version>,
     is_awaited: bool,
 }
 
 impl ResultCopy {
     async fn run(self: Arc<Self>) -> Result<(), CopyError> {
-        let Found {
+        let UpstreamResult {
             remote,
             action,
             record,

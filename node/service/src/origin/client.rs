@@ -20,7 +20,7 @@ use weir_net::{
 };
 
 use super::{
-    Failure, Location, STALL,
+    Failure, Location, STALL_TIMEOUT,
     guard::{Guard, Hop, is_tls, origin_text},
     gzip,
 };
@@ -34,7 +34,7 @@ pub(super) struct Reply {
     /// `true` if the body has to be decompressed.
     pub(super) is_gzip: bool,
     /// `true` if, after a redirect, headers were withheld that the client itself would have sent.
-    pub(super) lacks_headers: bool,
+    pub(super) has_withheld_headers: bool,
 }
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl Client {
             let request = request(&hop, location).map_err(|error| unreachable(url, error))?;
             let is_range = request.headers().contains_key(RANGE);
             let connector = self.connector(&hop, guard).await?;
-            let sent = timeout(STALL, connector.send_once(request)).await;
+            let sent = timeout(STALL_TIMEOUT, connector.send_once(request)).await;
             let sent = sent.map_err(|_| Failure::Stalled)?;
             let response = sent.map_err(|error| unreachable(url, error))?;
             match response.status() {
@@ -61,7 +61,8 @@ impl Client {
                     return Ok(Reply {
                         is_tls: is_tls(url),
                         is_gzip: gzip::is_coding_of(response.headers(), [&location.url, url]),
-                        lacks_headers: !hop.carries_credentials() && location.withholds_headers(),
+                        has_withheld_headers: !hop.carries_credentials()
+                            && location.withholds_headers(),
                         response,
                     });
                 }

@@ -5,10 +5,10 @@ use std::{fmt, io, time::Duration};
 use http::StatusCode;
 use weir_core::types::units::exact_bytes;
 
-use super::{Location, STALL, guard::MAX_REDIRECTS};
+use super::{Location, STALL_TIMEOUT, guard::MAX_REDIRECTS};
 
 /// Maximum number of failures that one error message lists.
-const LISTED: usize = 8;
+const MAX_LISTED_FAILURES: usize = 8;
 
 /// The reason why a download from one location failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum Failure {
     Unreachable { origin: String, cause: String },
     #[error("the response is {0}")]
     Status(StatusCode),
-    #[error("the origin sent nothing for {} seconds", STALL.as_secs())]
+    #[error("the origin sent nothing for {} seconds", STALL_TIMEOUT.as_secs())]
     Stalled,
     #[error("the download took longer than its timeout of {0:?}")]
     TimedOut(Duration),
@@ -112,11 +112,11 @@ impl Failures {
 impl fmt::Display for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
-        for Attempt { url, failure, .. } in self.0.iter().take(LISTED) {
+        for Attempt { url, failure, .. } in self.0.iter().take(MAX_LISTED_FAILURES) {
             write!(f, "{separator}{url}: {failure}")?;
             separator = "; ";
         }
-        match self.0.len().saturating_sub(LISTED) {
+        match self.0.len().saturating_sub(MAX_LISTED_FAILURES) {
             0 => Ok(()),
             more => write!(f, "; and {more} more"),
         }

@@ -42,7 +42,7 @@ pub use error::Failures;
 pub(crate) use location::{Header, Location};
 
 /// Time without data from an origin after which a download fails.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time since the start of a download after which failures are no longer retried. By then the
 /// client should use its own fallback.
@@ -126,7 +126,7 @@ impl Downloader {
         check_length(&reply.response, max_bytes)?;
         // With a checksum, neither withheld headers nor truncation can go unnoticed.
         if download.checksums.is_none() {
-            if reply.lacks_headers {
+            if reply.has_withheld_headers {
                 return Err(Failure::CredentialsWithheld);
             }
             if ends_by_closing(&reply.response) && !reply.is_tls {
@@ -157,7 +157,7 @@ pub(crate) fn is_allowed(uri: &str, settings: &Downloads) -> bool {
 }
 
 async fn receive(mut body: Incoming, file: &mut NewFile) -> Result<(), Failure> {
-    while let Some(frame) = timeout(STALL, body.frame())
+    while let Some(frame) = timeout(STALL_TIMEOUT, body.frame())
         .await
         .map_err(|_| Failure::Stalled)?
     {

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 /// Time without a read after which clients count as finished.
-const QUIET: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 /// Maximum time that background work yields to clients, since a busy node is never idle.
 const MAX_DELAY: Duration = Duration::from_secs(15);
@@ -22,12 +22,12 @@ const MAX_DELAY: Duration = Duration::from_secs(15);
 pub(crate) struct Activity(Arc<watch::Sender<usize>>);
 
 /// Guard that counts one client read as in progress until it is dropped.
-pub(super) struct Reading(Arc<watch::Sender<usize>>);
+pub(super) struct ActiveRead(Arc<watch::Sender<usize>>);
 
 impl Activity {
-    pub(super) fn begin(&self) -> Reading {
+    pub(super) fn begin(&self) -> ActiveRead {
         self.0.send_modify(|reads| *reads += 1);
-        Reading(Arc::clone(&self.0))
+        ActiveRead(Arc::clone(&self.0))
     }
 
     /// Returns a future that completes when no client has read for a moment, or [`MAX_DELAY`] after
@@ -39,7 +39,7 @@ impl Activity {
             // up for each read.
             loop {
                 let was_idle = *reads.borrow_and_update() == 0;
-                sleep(QUIET).await;
+                sleep(QUIET_PERIOD).await;
                 if was_idle && !reads.has_changed().unwrap_or(false) {
                     return;
                 }
@@ -50,7 +50,7 @@ impl Activity {
     }
 }
 
-impl Drop for Reading {
+impl Drop for ActiveRead {
     fn drop(&mut self) {
         self.0.send_modify(|reads| *reads -= 1);
     }

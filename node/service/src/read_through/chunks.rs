@@ -21,7 +21,7 @@ const BATCHES_AHEAD: usize = 3;
 
 /// A blob is read in chunks only if the cluster already has at least its size divided by this
 /// number.
-const LEAST_SHARE_DIVISOR: u64 = 8;
+const MIN_SHARE_DIVISOR: u64 = 8;
 
 impl Transfers {
     /// Opens a blob of a source, without verifying it.
@@ -50,7 +50,7 @@ impl Transfers {
         let absent = HashSet::from_iter(self.absent(&chunks).await.ok()?);
         let present = chunks.iter().filter(|chunk| !absent.contains(chunk));
         let present: u64 = present.map(|chunk| chunk.size).sum();
-        (present >= blob.size / LEAST_SHARE_DIVISOR).then_some((chunks, absent))
+        (present >= blob.size / MIN_SHARE_DIVISOR).then_some((chunks, absent))
     }
 
     fn read_chunks(

@@ -29,7 +29,7 @@ const BUFFER_BYTES: u64 = STREAM_BUFFER_BYTES as u64;
 const UPLOAD_BYTES: u64 = 8 << 20;
 
 /// Maximum number of spool files for transfers. Each holds a file descriptor.
-const SPOOL_FILES: usize = 256;
+const MAX_SPOOL_FILES: usize = 256;
 
 /// The state of the transfer of one blob.
 pub(super) struct Progress {
@@ -40,20 +40,20 @@ pub(super) struct Progress {
     outcome: Option<Result<(), SourceError>>,
     /// Priority token of the transfer's [`Source`]. Cancelling it stops the transfer from yielding
     /// to clients.
-    unwanted: Option<CancellationToken>,
+    yield_token: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
 
 /// Returns the maximum number of concurrent downloads. Each needs a flow control window in addition
 /// to its buffer.
-pub(super) fn downloads_at_once(budget_bytes: u64) -> usize {
+pub(super) fn max_concurrent_downloads(budget_bytes: u64) -> usize {
     (budget_bytes / (2 * BUFFER_BYTES)).clamp(8, 64) as usize
 }
 
 /// Returns the maximum number of concurrent uploads. It leaves half of the budget to the transfers
 /// that clients are waiting for.
-pub(super) fn uploads_at_once(budget_bytes: u64) -> usize {
+pub(super) fn max_concurrent_uploads(budget_bytes: u64) -> usize {
     (budget_bytes / 2 / UPLOAD_BYTES).max(1) as usize
 }
 
@@ -71,7 +71,7 @@ impl Transfers {
             let first = buffers.try_next().await?;
             return Ok(stream::iter(first.map(Ok)).chain(buffers).boxed());
         };
-        source.hurry(transfer.borrow().unwanted.as_ref());
+        source.expedite(transfer.borrow().yield_token.as_ref());
         readable(&mut transfer, blob, &range).await?;
         Ok(self.follow(transfer, blob, range))
     }
@@ -84,7 +84,7 @@ impl Transfers {
         let Some(mut transfer) = self.join_large(source, blob, false).await? else {
             return self.upload(blob, self.read_verified(source, blob)).await;
         };
-        source.hurry(transfer.borrow().unwanted.as_ref());
+        source.expedite(transfer.borrow().yield_token.as_ref());
         let outcome = wait_for(&mut transfer, |it| it.outcome.clone()).await;
         outcome.ok_or_else(aborted)?
     }
@@ -112,9 +112,9 @@ impl Transfers {
         if let Some(transfer) = self.large.join(&key) {
             return Ok(Some(transfer));
         }
-        let turn = Arc::clone(&self.downloads).acquire_owned().await;
-        let turn = turn.map_err(SourceError::failed)?;
-        let file = match self.large.len() < SPOOL_FILES {
+        let permit = Arc::clone(&self.downloads).acquire_owned().await;
+        let permit = permit.map_err(SourceError::failed)?;
+        let file = match self.large.len() < MAX_SPOOL_FILES {
             true => self.spool.create_reserved(blob.size).await.ok(),
             false => None,
         };
@@ -125,13 +125,13 @@ impl Transfers {
             file,
             len: 0,
             outcome: None,
-            unwanted: source.unwanted.clone(),
+            yield_token: source.yield_token.clone(),
         };
         let (transfer, leader) = self.large.join_or_lead(key, progress);
         if let Some(leader) = leader {
             let (this, source) = (self.clone(), source.clone());
             spawn(async move {
-                let outcome = this.transfer_large(&source, blob, &leader, turn, for_client);
+                let outcome = this.transfer_large(&source, blob, &leader, permit, for_client);
                 let outcome = outcome.await;
                 if let Err(error) = &outcome {
                     tracing::debug!(%blob, ?error, "a blob from a source was not stored");
@@ -147,7 +147,7 @@ impl Transfers {
         source: &Source,
         blob: Digest,
         progress: &watch::Sender<Progress>,
-        turn: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         for_client: bool,
     ) -> Result<(), SourceError> {
         let file = Arc::clone(&progress.borrow().file);
@@ -163,7 +163,7 @@ impl Transfers {
             file.append(buffer).await.map_err(SourceError::failed)?;
             progress.send_modify(|it| it.len += len);
         }
-        drop(turn);
+        drop(permit);
         if for_client {
             self.activity.quiet().await;
         }
@@ -177,7 +177,7 @@ impl Transfers {
         blob: Digest,
         open: impl Future<Output = Result<SourceStream, SourceError>>,
     ) -> Result<(), SourceError> {
-        let _turn = self.uploads.acquire().await;
+        let _permit = self.uploads.acquire().await;
         let memory = self.reserve(UPLOAD_BYTES.min(self.budget_bytes / 2));
         let _memory = memory.await?;
         let Put::Upload(mut upload) = self.store.put(blob).await? else {

@@ -66,7 +66,7 @@ pub(super) struct Source {
     pub(super) is_awaited: bool,
     /// Set for a background transfer that yields to clients. A client that joins the transfer
     /// cancels the token, which ends the yielding.
-    unwanted: Option<CancellationToken>,
+    yield_token: Option<CancellationToken>,
 }
 
 type TransferKey = (Arc<str>, Digest);
@@ -92,7 +92,7 @@ impl Source {
             id: id.into(),
             blobs,
             is_awaited: false,
-            unwanted: None,
+            yield_token: None,
         }
     }
 
@@ -102,20 +102,20 @@ impl Source {
         if self.is_awaited {
             return self.clone();
         }
-        let unwanted = CancellationToken::new();
-        let blobs = self.blobs.in_background(&unwanted).await;
+        let yield_token = CancellationToken::new();
+        let blobs = self.blobs.in_background(&yield_token).await;
         Self {
             blobs: blobs.unwrap_or_else(|| Arc::clone(&self.blobs)),
-            unwanted: Some(unwanted),
+            yield_token: Some(yield_token),
             ..self.clone()
         }
     }
 
     /// Stops a joined background transfer from yielding, unless this source is a background
     /// transfer too.
-    fn hurry(&self, joined: Option<&CancellationToken>) {
-        if let (None, Some(unwanted)) = (&self.unwanted, joined) {
-            unwanted.cancel();
+    fn expedite(&self, joined: Option<&CancellationToken>) {
+        if let (None, Some(yield_token)) = (&self.yield_token, joined) {
+            yield_token.cancel();
         }
     }
 
@@ -205,8 +205,10 @@ impl Transfers {
             spool,
             small: SingleFlight::default(),
             large: SingleFlight::default(),
-            downloads: Arc::new(Semaphore::new(large::downloads_at_once(budget_bytes))),
-            uploads: Semaphore::new(large::uploads_at_once(budget_bytes)),
+            downloads: Arc::new(Semaphore::new(large::max_concurrent_downloads(
+                budget_bytes,
+            ))),
+            uploads: Semaphore::new(large::max_concurrent_uploads(budget_bytes)),
             budget_bytes,
             max_blob_bytes: config.max_blob_bytes,
             chunk_above_bytes: config.chunking.then_some(config.chunk_above_bytes),
@@ -237,14 +239,14 @@ impl Transfers {
         let (small, large): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_small);
         let mut copies = Vec::new();
         for blobs in self.batches(&small).into_iter().chain(large.chunks(1)) {
-            copies.push(self.copy_in_turn(source, blobs).boxed());
+            copies.push(self.copy_batch(source, blobs).boxed());
         }
         let copies = stream::iter(copies).buffer_unordered(COPY_CONCURRENCY);
         copies.boxed().try_collect().await
     }
 
     /// Copies a batch of small blobs, or one large blob.
-    async fn copy_in_turn(&self, source: &Source, blobs: &[Digest]) -> Result<(), SourceError> {
+    async fn copy_batch(&self, source: &Source, blobs: &[Digest]) -> Result<(), SourceError> {
         let source = &source.for_copy().await;
         // Check again, because client reads may have stored some of the blobs in the meantime.
         let missing = missing(&*self.store, blobs, self.settings.lease()).await?;

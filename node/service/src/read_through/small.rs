@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Maximum number of blobs in a batch.
-const BATCH_BLOBS: usize = 2_000;
+const MAX_BATCH_BLOBS: usize = 2_000;
 
 /// Number of copies of a batch that are in memory: one as received, and one in the calls to the
 /// owners.
@@ -25,7 +25,7 @@ pub(super) struct Progress {
     stored: Option<Result<(), SourceError>>,
     /// Priority token of the transfer's [`Source`]. Cancelling it stops the transfer from yielding
     /// to clients.
-    unwanted: Option<CancellationToken>,
+    yield_token: Option<CancellationToken>,
 }
 
 type Transfer = watch::Receiver<Progress>;
@@ -73,7 +73,7 @@ impl Transfers {
 
     pub(super) fn batches<'a>(&self, blobs: &'a [Digest]) -> Vec<&'a [Digest]> {
         let batches = batches_by_size(blobs, self.batch_bytes()).into_iter();
-        batches.flat_map(|it| it.chunks(BATCH_BLOBS)).collect()
+        batches.flat_map(|it| it.chunks(MAX_BATCH_BLOBS)).collect()
     }
 
     /// Joins the running transfer of each blob, and starts one transfer for all the others. The
@@ -95,14 +95,14 @@ impl Transfers {
         let transfers = batch.iter().zip(running).map(|(blob, running)| {
             let transfer = running.unwrap_or_else(|| {
                 let progress = Progress {
-                    unwanted: source.unwanted.clone(),
+                    yield_token: source.yield_token.clone(),
                     ..Progress::default()
                 };
                 let (transfer, leader) = self.small.join_or_lead(source.key(*blob), progress);
                 leaders.extend(leader.map(|leader| (*blob, leader)));
                 transfer
             });
-            source.hurry(transfer.borrow().unwanted.as_ref());
+            source.expedite(transfer.borrow().yield_token.as_ref());
             transfer
         });
         let transfers = transfers.collect();

@@ -18,7 +18,7 @@ use weir_core::{
     },
 };
 
-use super::{Source, Transfers, activity::Reading, is_small};
+use super::{Source, Transfers, activity::ActiveRead, is_small};
 use crate::{closure_builder::is_indeterminate, sources::SourceError};
 
 /// Interval at which a batch that is waiting for a source checks whether other requests need its
@@ -66,7 +66,7 @@ impl ReadThrough {
         }
     }
 
-    fn begin(&self) -> Option<Reading> {
+    fn begin(&self) -> Option<ActiveRead> {
         self.is_client.then(|| self.transfers.activity.begin())
     }
 

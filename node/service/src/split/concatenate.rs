@@ -13,7 +13,7 @@ use weir_core::{
 pub(super) const BATCH_BYTES: u64 = 4 << 20;
 
 /// Maximum number of chunks in one batch.
-const BATCH_CHUNKS: usize = 1_024;
+const MAX_BATCH_CHUNKS: usize = 1_024;
 
 /// Writes the bytes of `chunks` in order. It spawns nothing, so dropping it ends the reads.
 pub(super) async fn write(
@@ -64,7 +64,7 @@ async fn read(
 /// Returns the leading small chunks that fit into one batch.
 fn next_batch(chunks: &[Digest]) -> &[Digest] {
     let mut bytes = 0;
-    let fitting = chunks.iter().take(BATCH_CHUNKS).take_while(|chunk| {
+    let fitting = chunks.iter().take(MAX_BATCH_CHUNKS).take_while(|chunk| {
         bytes += chunk.size;
         chunk.size <= SMALL_BLOB_BYTES && bytes <= BATCH_BYTES
     });
@@ -85,7 +85,7 @@ mod tests {
             next_batch(&Vec::from_iter(sizes.iter().map(chunk))).len()
         };
         assert_eq!(batch(&[SMALL_BLOB_BYTES; 9]), 4);
-        assert_eq!(batch(&[1; 2_000]), BATCH_CHUNKS);
+        assert_eq!(batch(&[1; 2_000]), MAX_BATCH_CHUNKS);
         assert_eq!(batch(&[0, 7, SMALL_BLOB_BYTES + 1, 7]), 2);
     }
 }

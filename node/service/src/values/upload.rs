@@ -17,11 +17,11 @@ use super::{Error, PIECE_BYTES, Values};
 
 /// Maximum size of a value that is stored inside its record. A lookup receives the record from all
 /// its owners, whereas a piece is read from only one.
-const INLINE_BYTES: usize = 64 << 10;
+const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// Initial lease of a piece, until its value is first read. Once it ends, the piece is evicted in
 /// order of last use like any other blob.
-const UNREAD: Lease = Lease::of(5);
+const INITIAL_LEASE: Lease = Lease::of(5);
 
 /// A value that is being received. It is not visible to readers before [`Self::commit`].
 pub struct ValueUpload {
@@ -58,8 +58,8 @@ impl ValueUpload {
         self.size += data.len() as u64;
         self.values.check_size(self.size)?;
         while !data.is_empty() {
-            let room = PIECE_BYTES - self.rest.len() as usize;
-            let part = data.split_to(room.min(data.len()));
+            let free_bytes = PIECE_BYTES - self.rest.len() as usize;
+            let part = data.split_to(free_bytes.min(data.len()));
             self.rest.push(part, PIECE_BYTES as u64 * COPIES).await?;
             if self.rest.len() == PIECE_BYTES as u64 {
                 let (piece, _memory) = self.take_rest().await?;
@@ -73,7 +73,7 @@ impl ValueUpload {
     /// caller must limit `headers` to a few KiB.
     pub async fn commit(mut self, headers: Vec<StoredHeader>) -> Result<(), Error> {
         let (mut content, _memory) = self.take_rest().await?;
-        let is_small = self.pieces.is_empty() && content.len() <= INLINE_BYTES;
+        let is_small = self.pieces.is_empty() && content.len() <= MAX_INLINE_BYTES;
         if !is_small && !content.is_empty() {
             self.store_piece(mem::take(&mut content)).await?;
         }
@@ -104,7 +104,7 @@ impl ValueUpload {
             .values
             .finder
             .store
-            .put_leased(vec![piece], UNREAD)
+            .put_leased(vec![piece], INITIAL_LEASE)
             .await;
         Ok(stored.into_iter().collect::<Result<(), _>>()?)
     }
@@ -124,7 +124,7 @@ impl ValueUpload {
             .copied()
             .filter(|it| !is_purged(it))
             .collect();
-        let lease = UNREAD.min(finder.settings.lease());
+        let lease = INITIAL_LEASE.min(finder.settings.lease());
         match self
             .values
             .reads
@@ -135,8 +135,9 @@ impl ValueUpload {
         {
             None => Ok(()),
             Some(_) => {
-                let why = "no space for the value: its first pieces were evicted during its upload";
-                Err(weir_core::Error::Exhausted(why.into()).into())
+                let reason =
+                    "no space for the value: its first pieces were evicted during its upload";
+                Err(weir_core::Error::Exhausted(reason.into()).into())
             }
         }
     }

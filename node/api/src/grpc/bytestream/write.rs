@@ -130,7 +130,7 @@ impl ByteStream {
                 }
             };
             if let Err(rejected) = cursor.accept(&message) {
-                upload.give_up();
+                upload.abort();
                 return Err(rejected);
             }
         }

@@ -11,7 +11,7 @@ use weir_state::{
     consensus::{Consensus, cluster_now},
 };
 
-use super::{Copier, Found, RefMirror, Request, ask};
+use super::{Copier, RefMirror, Request, UpstreamHit, query_upstream};
 use crate::{
     copy_error::CopyError,
     mirror::{Remote, refresh::Copied},
@@ -70,7 +70,7 @@ impl RefMirror {
 
 #[async_trait]
 impl Copied for CopiedRef {
-    type Entry = Found;
+    type Entry = UpstreamHit;
 
     fn remote(&self) -> &Remote {
         &self.remote
@@ -88,13 +88,13 @@ impl Copied for CopiedRef {
         self.is_failure
     }
 
-    async fn compare(&self) -> Result<Reply<Option<Found>>, CopyError> {
+    async fn compare(&self) -> Result<Reply<Option<UpstreamHit>>, CopyError> {
         let request = Request {
             keys: [self.key.clone()].into(),
             space: self.target.space,
             oldest: None,
         };
-        Ok(match ask(self.remote.clone(), request).await? {
+        Ok(match query_upstream(self.remote.clone(), request).await? {
             Ok(found) if found.digest == self.target || found.is_blocked(&*self.consensus)? => {
                 Ok(None)
             }
@@ -102,7 +102,7 @@ impl Copied for CopiedRef {
         })
     }
 
-    async fn replace(&self, found: Found) -> Result<(), CopyError> {
+    async fn replace(&self, found: UpstreamHit) -> Result<(), CopyError> {
         Arc::clone(&self.copier).copy(found).await
     }
 
@@ -113,12 +113,12 @@ impl Copied for CopiedRef {
         let state = consensus.state().borrow().clone();
         let held = consensus.applied_ref(&self.key)?;
         if self.remote.drops_absent(&state) && held.is_some_and(|it| !state.is_archived(&it)) {
-            let why = format!(
+            let reason = format!(
                 "the upstream {} no longer has it",
                 self.remote.upstream.name()
             );
             let refs = vec![(self.key.clone(), self.revision)];
-            let removal = state.removal(refs, &why, Some(cluster_now(consensus)));
+            let removal = state.removal(refs, &reason, Some(cluster_now(consensus)));
             consensus.propose(removal).await?;
         }
         Ok(())
