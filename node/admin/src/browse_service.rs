@@ -28,14 +28,14 @@ use crate::{Admit, service::reject_web_pages, to_status};
 const MAX_ARTIFACTS: usize = 1_000;
 
 /// Maximum number of concurrent searches on one port. Further searches wait.
-const SEARCHES: usize = 4;
+const MAX_CONCURRENT_SEARCHES: usize = 4;
 
 type Pieces = BoxStream<'static, Result<ReadBlobsResponse, Status>>;
 
 pub struct BrowseService {
     browser: Arc<Browser>,
     limits: Arc<Limits>,
-    turns: Semaphore,
+    search_permits: Semaphore,
 }
 
 impl BrowseService {
@@ -46,7 +46,7 @@ impl BrowseService {
         let service = Self {
             browser: Arc::clone(browser),
             limits: Arc::clone(limits),
-            turns: Semaphore::new(SEARCHES),
+            search_permits: Semaphore::new(MAX_CONCURRENT_SEARCHES),
         };
         BrowseServer::with_interceptor(service, |request| {
             reject_web_pages(&request).map(|()| request)
@@ -76,7 +76,7 @@ impl Browse for BrowseService {
             element,
             key,
         };
-        let _turn = self.turns.acquire().await;
+        let _permit = self.search_permits.acquire().await;
         let found = instance.select(&selector).await.map_err(to_status)?;
         if found.is_partial {
             let text = "too many artifacts match; give the start of a key";

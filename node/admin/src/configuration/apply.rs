@@ -225,7 +225,7 @@ impl<'a> Plan<'a> {
             let message = format!("{name}: {}{advice}", status.message());
             Status::new(status.code(), message)
         })?;
-        self.rehearse(name, change.command())?;
+        self.simulate(name, change.command())?;
         // Run this step first, because the bucket may still reject writes.
         self.steps
             .insert(0, (name.into(), Step::Archive(Box::new(change))));
@@ -238,7 +238,7 @@ impl<'a> Plan<'a> {
         self.warnings.extend(change.warnings);
         match change.command {
             Some(command) => {
-                self.rehearse(name, command.clone())?;
+                self.simulate(name, command.clone())?;
                 self.steps
                     .push((name.into(), Step::Propose(Box::new(command))));
             }
@@ -251,7 +251,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Applies a command to the copy of the state, and records its diff.
-    fn rehearse(&mut self, name: &str, command: Command) -> Result<(), Status> {
+    fn simulate(&mut self, name: &str, command: Command) -> Result<(), Status> {
         let rejected = |reason| Status::failed_precondition(format!("{name}: {reason}"));
         self.after.check_version(&command).map_err(rejected)?;
         let diff = describe(&self.after, &command).unwrap_or_default();

@@ -61,24 +61,24 @@ fn settings_change(state: &ClusterState, pairs: &[String]) -> Result<Change, Sta
             "nothing changes: the settings have these values already",
         ));
     }
-    let mut said = differences(&state.settings, &settings);
+    let mut message = differences(&state.settings, &settings);
     if settings.lease_seconds < state.settings.lease_seconds {
         // Stores grant leases a quarter longer than the setting, so that they renew them less
         // often.
         let longest = u64::from(state.settings.lease_seconds) * 5 / 4;
-        said += &format!(
+        message += &format!(
             "; leases already granted keep their length, so a full store may need up to {} \
                  to gain space",
             duration_text(longest)
         );
     }
     if settings.replicas != state.settings.replicas && !state.epochs.is_empty() {
-        said += "; a new epoch begins and blobs move, see `weir status`";
+        message += "; a new epoch begins and blobs move, see `weir status`";
     }
     let replaces = state.precondition(Box::new(state.settings.clone()));
     Ok(Change::new(
         Command::ChangeSettings { settings, replaces },
-        said,
+        message,
     ))
 }
 

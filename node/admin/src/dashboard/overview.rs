@@ -32,7 +32,7 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
         (space(status))
         (savings(&status.data))
         (retention(status, retention_rules))
-        (outside(status))
+        (external_sources(status))
         footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
     }
 }
@@ -204,7 +204,7 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
 }
 
 /// Renders the archive and the upstreams, if there are any.
-fn outside(status: &ClusterStatus) -> Markup {
+fn external_sources(status: &ClusterStatus) -> Markup {
     html! {
         @if let Some(archive) = &status.archive {
             article.degraded[!archive.troubles().is_empty()] {

@@ -64,14 +64,14 @@ impl Bootstrap {
         let others: BTreeSet<String> = others.into_iter().collect();
         let is_first = !others.is_empty();
         let (missing, watched) = watch::channel(others);
-        let doorkeeper = BootstrapService {
+        let service = BootstrapService {
             node,
             is_first,
             key: secret.key(),
             tls: Arc::clone(&tls),
             missing,
         };
-        let routes = doorkeeper.into_routes();
+        let routes = service.into_routes();
         let everybody = AccessSource::fixed(Access::default());
         Ok(Self {
             server: port.between_nodes(tls).serve(routes, everybody),
@@ -154,24 +154,24 @@ mod tests {
         let port = Listener::bind(settings).await.unwrap();
         let address = port.address().unwrap().to_string();
         let bootstrap = Bootstrap::start(port, NodeId(1), &secret, others).unwrap();
-        let ask = async |name: &str, secret: &JoinSecret| {
+        let request_join = async |name: &str, secret: &JoinSecret| {
             let request = JoinRequest {
                 peer_address: name.into(),
                 ..JoinRequest::default()
             };
             join(&address, secret, request).await.err().unwrap()
         };
-        let stranger = ask("b:1", &JoinSecret::mint()).await;
+        let stranger = request_join("b:1", &JoinSecret::mint()).await;
         assert!(matches!(stranger, JoinError::Refused(_)), "{stranger}");
         for name in ["b:1", "b:1", "d:1"] {
-            let wait = ask(name, &secret).await;
+            let wait = request_join(name, &secret).await;
             assert!(matches!(wait, JoinError::Unavailable(_)), "{wait}");
             assert!(wait.to_string().contains("once c:1 have started"), "{wait}");
         }
         let soon = Duration::from_millis(50);
         let early = tokio::time::timeout(soon, bootstrap.complete()).await;
         assert!(early.is_err());
-        ask("c:1", &secret).await;
+        request_join("c:1", &secret).await;
         bootstrap.complete().await.unwrap();
         bootstrap.stop().await;
     }
@@ -180,7 +180,7 @@ mod tests {
     async fn a_stranger_cannot_keep_a_call_open() {
         let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
         let (_, nobody) = watch::channel(Default::default());
-        let doorkeeper = BootstrapService {
+        let service = BootstrapService {
             node: ids.1,
             is_first: true,
             key: JoinSecret::mint().key(),
@@ -190,7 +190,7 @@ mod tests {
         let endless = futures::stream::pending::<std::io::Result<bytes::Bytes>>();
         let request = http::Request::post("/weir.cluster.v1.Joining/Join");
         let request = request.body(axum::body::Body::from_stream(endless));
-        let response = tower::ServiceExt::oneshot(doorkeeper.into_routes(), request.unwrap());
+        let response = tower::ServiceExt::oneshot(service.into_routes(), request.unwrap());
         let response = tokio::time::timeout(Duration::from_secs(60), response).await;
         assert_eq!(response.unwrap().unwrap().headers()["grpc-status"], "14");
     }

@@ -64,11 +64,12 @@ pub async fn join(
     request.oldest_version = ClusterVersion::OLDEST.0;
     request.newest_version = ClusterVersion::NEWEST.0;
     let response = JoiningClient::new(channel).join(request).await;
-    let response = response.map_err(refusal)?.into_inner();
+    let response = response.map_err(join_error)?.into_inner();
     let proof = mac(&key, Prover::Cluster, &certificate).verify_slice(&response.proof);
     proof.map_err(|_| {
-        let why = "it does not know the join token: another program is responding at its address";
-        JoinError::Refused(why.to_owned())
+        let reason =
+            "it does not know the join token: another program is responding at its address";
+        JoinError::Refused(reason.to_owned())
     })?;
     let cluster = response.cluster_id.parse();
     Ok(Joined {
@@ -77,7 +78,7 @@ pub async fn join(
     })
 }
 
-fn refusal(status: Status) -> JoinError {
+fn join_error(status: Status) -> JoinError {
     match status.code() {
         Code::Unavailable | Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => {
             JoinError::Unavailable(anyhow::anyhow!("{}", status.message()))

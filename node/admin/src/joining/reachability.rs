@@ -14,7 +14,7 @@ use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
 use super::client;
 
 /// Number of connection attempts. One lost packet must not cause a node to be rejected.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -27,17 +27,17 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the peer address that a new node advertises.
 pub(super) async fn check(address: &str) -> Result<(), Status> {
-    let (mut why, mut found) = (String::new(), Vec::new());
-    for _ in 0..TRIES {
+    let (mut reason, mut found) = (String::new(), Vec::new());
+    for _ in 0..MAX_ATTEMPTS {
         if found.is_empty() {
             let Ok(lookup) = timeout(LOOKUP_TIMEOUT, dial::resolve(address)).await else {
-                why = format!("no response from DNS in {} s", LOOKUP_TIMEOUT.as_secs());
+                reason = format!("no response from DNS in {} s", LOOKUP_TIMEOUT.as_secs());
                 break;
             };
             match lookup {
                 Ok(addresses) => found.extend(addresses),
                 Err(error) => {
-                    why = error.to_string();
+                    reason = error.to_string();
                     sleep(PAUSE).await;
                     continue;
                 }
@@ -45,13 +45,13 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
         }
         match timeout(ATTEMPT_TIMEOUT, dial::tcp(&found)).await {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) => why = error.to_string(),
-            Err(_) => why = format!("no response in {} s", ATTEMPT_TIMEOUT.as_secs()),
+            Ok(Err(error)) => reason = error.to_string(),
+            Err(_) => reason = format!("no response in {} s", ATTEMPT_TIMEOUT.as_secs()),
         }
         sleep(PAUSE).await;
     }
     Err(Status::failed_precondition(format!(
-        "cannot connect to the new node at its peer address {address:?}: {why}. Set \
+        "cannot connect to the new node at its peer address {address:?}: {reason}. Set \
          advertise.peer in its weir.toml to a name or an address that every node can connect to"
     )))
 }

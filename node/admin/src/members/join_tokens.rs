@@ -15,7 +15,7 @@ const MAX_USES: u32 = 1_000;
 const MAX_SECONDS: u64 = 30 * 86_400;
 
 /// Number of peer addresses that are printed with a token. A new node can use any of them.
-const ADDRESSES: usize = 3;
+const MAX_ADDRESSES: usize = 3;
 
 impl Members {
     /// Creates a join token; returns it with the addresses of this node and some others.
@@ -43,7 +43,9 @@ impl Members {
         let me = self.cluster.me;
         let own = state.members.get(&me).into_iter();
         let others = state.members.iter().filter(|(id, _)| **id != me);
-        let all = own.chain(others.map(|(_, member)| member)).take(ADDRESSES);
+        let all = own
+            .chain(others.map(|(_, member)| member))
+            .take(MAX_ADDRESSES);
         let addresses = all.map(|member| member.peer_address.clone()).collect();
         Ok(Invitation { secret, addresses }.to_string())
     }

@@ -35,7 +35,7 @@ const REPORT_ATTEMPTS: u32 = 3;
 const REPORT_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of member names in one message.
-const NAMES_LISTED: usize = 20;
+const MAX_LISTED_NAMES: usize = 20;
 
 /// Admin operations that change the membership, the cluster version and the cluster CA.
 pub(crate) struct Members {
@@ -76,7 +76,7 @@ impl Members {
             }
             Some((old, known)) => {
                 let (old, name) = (*old, &known.name);
-                if self.answer(old).await.is_ok() {
+                if self.fetch_report_with_retries(old).await.is_ok() {
                     return Err(Status::already_exists(format!(
                         "the name {name:?} is taken by a node that is running ({old} at {}); \
                          choose another node.name",
@@ -135,9 +135,9 @@ impl Members {
                 state.settings.replicas
             );
         }
-        if let Err(why) = fetch_report(&self.poller, id).await {
+        if let Err(reason) = fetch_report(&self.poller, id).await {
             message += &format!(
-                "; it does not respond now ({why}), so what only it holds cannot move yet"
+                "; it does not respond now ({reason}), so what only it holds cannot move yet"
             );
         }
         Ok(message)
@@ -148,9 +148,9 @@ impl Members {
         let state = self.cluster.fresh_state().await?;
         let id = find(&state, &request.node)?;
         let name = &state.members[&id].name;
-        let answer = self.answer(id).await;
+        let response = self.fetch_report_with_retries(id).await;
         if request.dead {
-            if answer.is_ok() {
+            if response.is_ok() {
                 return Err(Status::failed_precondition(format!(
                     "{name} is running; drain it, so that nothing is lost: weir node drain {name} \
                      --wait"
@@ -172,12 +172,12 @@ impl Members {
                 "{name} was removed; the other nodes restore its copies, see `weir status`"
             ));
         }
-        let report = match answer {
+        let report = match response {
             Ok(report) => Some(report),
             Err(_) if request.force_lose => None,
-            Err(why) => {
+            Err(reason) => {
                 return Err(Status::failed_precondition(format!(
-                    "{name} does not respond ({why}); if it is permanently lost: weir node remove \
+                    "{name} does not respond ({reason}); if it is permanently lost: weir node remove \
                      --dead {name}"
                 )));
             }
@@ -225,16 +225,16 @@ impl Members {
     }
 
     /// Fetches a member's report, with retries. On failure, returns the text of the last error.
-    async fn answer(&self, id: NodeId) -> Result<Report, String> {
-        let mut answer = fetch_report(&self.poller, id).await;
+    async fn fetch_report_with_retries(&self, id: NodeId) -> Result<Report, String> {
+        let mut response = fetch_report(&self.poller, id).await;
         for _ in 1..REPORT_ATTEMPTS {
-            if answer.is_ok() {
+            if response.is_ok() {
                 break;
             }
             tokio::time::sleep(REPORT_PAUSE).await;
-            answer = fetch_report(&self.poller, id).await;
+            response = fetch_report(&self.poller, id).await;
         }
-        answer
+        response
     }
 
     /// Returns the number of slots whose last copies may be on this unresponsive member.
@@ -264,10 +264,10 @@ pub(crate) fn find(state: &ClusterState, named: &str) -> Result<NodeId, Status> 
             Err(Status::not_found(format!("node {id} was removed already")))
         }
         _ => {
-            let rows = state.members.values().take(NAMES_LISTED);
+            let rows = state.members.values().take(MAX_LISTED_NAMES);
             let mut names: Vec<_> = rows.map(|row| row.name.as_str()).collect();
             names.sort_unstable();
-            if state.members.len() > NAMES_LISTED {
+            if state.members.len() > MAX_LISTED_NAMES {
                 names.push("...");
             }
             Err(Status::not_found(format!(
@@ -289,8 +289,8 @@ pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
         ));
     }
     for (name, label) in [("zone", zone), ("host", host)] {
-        if let Some(Err(why)) = label.as_deref().map(labels::check_label) {
-            return Err(Status::invalid_argument(format!("{name} {why}")));
+        if let Some(Err(reason)) = label.as_deref().map(labels::check_label) {
+            return Err(Status::invalid_argument(format!("{name} {reason}")));
         }
     }
     if let Some(weight) = weight {
@@ -306,7 +306,8 @@ pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
 
 /// Rejects a weight that would be invalid in `weir.toml`.
 pub(crate) fn check_weight(weight: u32) -> Result<(), Status> {
-    labels::check_weight(weight).map_err(|why| Status::invalid_argument(format!("weight {why}")))
+    labels::check_weight(weight)
+        .map_err(|reason| Status::invalid_argument(format!("weight {reason}")))
 }
 
 /// Returns the number of active members other than this one.

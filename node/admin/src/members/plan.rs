@@ -23,9 +23,9 @@ impl Members {
     /// Computes the placement after a change, and compares it with the current one.
     pub(crate) async fn plan(&self, request: &PlanRequest) -> Result<Plan, Status> {
         let state = self.cluster.fresh_state().await?;
-        let (change, words) = change(&state, request)?;
+        let (change, description) = change(&state, request)?;
         let reports = self.monitor.poll_members().await;
-        let bytes = reports.answers().map(|(id, report)| (id, report.bytes));
+        let bytes = reports.responding().map(|(id, report)| (id, report.bytes));
         let bytes = bytes.collect();
         let (looked_at, looking_at) = (change.clone(), state.clone());
         // This builds two slot tables, which takes tens of milliseconds in a large cluster.
@@ -46,7 +46,7 @@ impl Members {
                 notes.push(format!("{slots} of 16384 slots may lose their last copies"));
             }
         }
-        Ok(document(words, &seen, &reports, notes))
+        Ok(document(description, &seen, &reports, notes))
     }
 }
 
@@ -60,22 +60,22 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
         relabel,
         settings,
     } = request;
-    let asked = [
+    let requested = [
         !add_zone.is_empty(),
         !drain.is_empty(),
         !remove.is_empty(),
         relabel.is_some(),
         !settings.is_empty(),
     ];
-    if asked.iter().filter(|asked| **asked).count() > 1 {
+    if requested.iter().filter(|requested| **requested).count() > 1 {
         return Err(Status::invalid_argument("plan one change at a time"));
     }
     let name = |id| &state.members[&id].name;
     if !add_zone.is_empty() {
         let (zone, weight) = (add_zone.clone(), (*add_weight).max(1));
         members::check_weight(weight)?;
-        let words = format!("a node joins in zone {zone} with weight {weight}");
-        return Ok((Change::Join { zone, weight }, words));
+        let description = format!("a node joins in zone {zone} with weight {weight}");
+        return Ok((Change::Join { zone, weight }, description));
     }
     if !drain.is_empty() {
         let id = members::find(state, drain)?;
@@ -83,13 +83,13 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
     }
     if !remove.is_empty() {
         let id = members::find(state, remove)?;
-        let words = format!("{} is removed as dead", name(id));
-        return Ok((Change::Remove(id), words));
+        let description = format!("{} is removed as dead", name(id));
+        return Ok((Change::Remove(id), description));
     }
     if let Some(request) = relabel {
         let id = members::find(state, &request.node)?;
         let row = members::relabelled(&state.members[&id], request)?;
-        let words = format!(
+        let description = format!(
             "{} is in zone {}, on host {}, with weight {}",
             row.name, row.zone, row.host, row.weight
         );
@@ -99,12 +99,12 @@ fn change(state: &ClusterState, request: &PlanRequest) -> Result<(Change, String
             host: row.host,
             weight: row.weight,
         };
-        return Ok((change, words));
+        return Ok((change, description));
     }
     if !settings.is_empty() {
         let settings = change_settings::changed(state, settings)?;
-        let words = change_settings::differences(&state.settings, &settings);
-        return Ok((Change::Settle(settings), words));
+        let description = change_settings::differences(&state.settings, &settings);
+        return Ok((Change::Settle(settings), description));
     }
     Ok((Change::Nothing, "data that is moving now".into()))
 }
@@ -143,16 +143,16 @@ fn notes(seen: &Preview, reports: &MemberReports, version: ClusterVersion) -> Ve
             ));
         }
     }
-    let silent: Vec<_> = reports
+    let unresponsive: Vec<_> = reports
         .by_node
         .keys()
         .filter(|id| !reports.is_up(**id))
         .map(|id| reports.name(*id))
         .collect();
-    if !silent.is_empty() {
+    if !unresponsive.is_empty() {
         notes.push(format!(
             "{} do not respond; bytes are estimated without them",
-            silent.join(", ")
+            unresponsive.join(", ")
         ));
     }
     notes

@@ -12,16 +12,18 @@ impl Members {
         self.cluster.fresh_state().await?;
         let reports = MemberReports::collect(&self.poller).await;
         let version = reports.view.state().version;
-        let silent = reports.members().keys().filter(|id| !reports.is_up(**id));
-        let silent: Vec<_> = silent.map(|id| reports.name(*id)).collect();
-        if !silent.is_empty() {
+        let unresponsive = reports.members().keys().filter(|id| !reports.is_up(**id));
+        let unresponsive: Vec<_> = unresponsive.map(|id| reports.name(*id)).collect();
+        if !unresponsive.is_empty() {
             return Err(Status::failed_precondition(format!(
                 "cannot tell which versions {} would support: no response. Start or remove the \
                  nodes that are down, and try again",
-                silent.join(", ")
+                unresponsive.join(", ")
             )));
         }
-        let newest = reports.answers().map(|(_, report)| report.newest_version);
+        let newest = reports
+            .responding()
+            .map(|(_, report)| report.newest_version);
         let Some(common) = newest.min().filter(|common| *common > version) else {
             return unchanged(&reports, version);
         };
@@ -39,7 +41,7 @@ impl Members {
 /// upgraded first.
 fn unchanged(reports: &MemberReports, version: ClusterVersion) -> Result<String, Status> {
     let (older, newer): (Vec<_>, Vec<_>) = reports
-        .answers()
+        .responding()
         .partition(|(_, report)| report.newest_version <= version);
     if newer.is_empty() {
         return Ok(format!(

@@ -22,7 +22,7 @@ use weir_server::build_log::BuildLog;
 use crate::monitor::Monitor;
 
 /// Timeout of a call to one member, including the handshake.
-const CALL_DEADLINE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 20 << 20;
 
@@ -51,7 +51,7 @@ pub(crate) async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, 
                     starts: starts.clone(),
                 },
             );
-            spawn(timeout(CALL_DEADLINE, async move {
+            spawn(timeout(CALL_TIMEOUT, async move {
                 monitor
                     .build_log_at(address)
                     .await?
@@ -111,7 +111,7 @@ impl BuildLogs for Monitor {
                 let call = self.builds_of(*id, &member.peer_address, query);
                 let records = match is_up {
                     _ if *id == self.cluster.me => Some(self.own_builds(query)),
-                    true => timeout(CALL_DEADLINE, call).await.ok().flatten(),
+                    true => timeout(CALL_TIMEOUT, call).await.ok().flatten(),
                     false => None,
                 };
                 records.ok_or(&member.name)

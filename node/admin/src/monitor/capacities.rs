@@ -29,8 +29,8 @@ impl<'a> OwnerCapacities<'a> {
         let current = reports.view.current().filter(|current| current.width() > 1);
         let owners = current.into_iter().flat_map(Placement::slots_by_node);
         let per_slot = owners.filter_map(|(id, slots)| {
-            let room = reports.report(id)?.usage.high_water_bytes;
-            (slots > 0).then(|| (id, room as f64 / slots as f64))
+            let capacity = reports.report(id)?.usage.high_water_bytes;
+            (slots > 0).then(|| (id, capacity as f64 / slots as f64))
         });
         Self {
             reports,
@@ -43,13 +43,13 @@ impl<'a> OwnerCapacities<'a> {
     /// The capacity of a node that is down is unknown, and a volume may have grown. So the result
     /// is also `true` if `node` has declined more blobs than it holds, and `other` has not.
     pub(crate) fn keeps_less(&self, node: NodeId, other: NodeId) -> bool {
-        let (Some(report), Some(room)) = (self.reports.report(node), self.per_slot.get(&node))
+        let (Some(report), Some(capacity)) = (self.reports.report(node), self.per_slot.get(&node))
         else {
             return false;
         };
         let more = self.per_slot.get(&other);
         let declined_most = |report: &Report| report.repair.declined_blobs > report.blobs;
-        evicts(report) && more.is_some_and(|more| is_much_less(*room, *more))
+        evicts(report) && more.is_some_and(|more| is_much_less(*capacity, *more))
             || declined_most(report) && !self.reports.report(other).is_some_and(declined_most)
     }
 
@@ -81,19 +81,19 @@ impl<'a> OwnerCapacities<'a> {
         let owners = self.per_slot.keys();
         let sizes =
             owners.filter_map(|id| Some((self.reports.report(*id)?.usage.high_water_bytes, *id)));
-        let (most, largest) = sizes.clone().max()?;
+        let (largest_bytes, largest) = sizes.clone().max()?;
         let small = sizes.filter(|(size, id)| {
-            is_much_less(*size as f64, most as f64) && self.keeps_less(*id, largest)
+            is_much_less(*size as f64, largest_bytes as f64) && self.keeps_less(*id, largest)
         });
-        let (least, _) = small.clone().min()?;
+        let (smallest_bytes, _) = small.clone().min()?;
         let names = names_text(small.map(|(_, id)| self.reports.name(id)).collect());
         let what = format!(
             "older blobs have fewer than {} copies: {} keeps what is evicted on {names} (space \
              for {} against {})",
             self.reports.view.replicas(),
             self.reports.name(largest),
-            bytes_text(most),
-            bytes_text(least),
+            bytes_text(largest_bytes),
+            bytes_text(smallest_bytes),
         );
         let until = "the volumes are of similar size, or weights match their sizes";
         Some(Degraded::new("room", "P2", what, until))
@@ -106,6 +106,6 @@ fn evicts(report: &Report) -> bool {
 
 /// Returns `true` if the first capacity is below three quarters of the second. Volumes and slot
 /// shares that are meant to be equal differ by less than that.
-fn is_much_less(room: f64, other: f64) -> bool {
-    room < 0.75 * other
+fn is_much_less(capacity: f64, other: f64) -> bool {
+    capacity < 0.75 * other
 }

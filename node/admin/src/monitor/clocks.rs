@@ -12,7 +12,7 @@ const TOLERANCE_SECONDS: u64 = 60;
 
 /// Returns the median of the members' clocks at the time of their reports, in Unix seconds.
 pub(crate) fn median_reported_time(reports: &MemberReports) -> u64 {
-    let clocks = reports.answers().filter_map(|(_, report)| clock(report));
+    let clocks = reports.responding().filter_map(|(_, report)| clock(report));
     let mut clocks: Vec<_> = clocks.collect();
     clocks.sort_unstable();
     match clocks.len() {
@@ -32,20 +32,20 @@ pub(crate) fn offset_seconds(report: &Report, now: u64) -> Option<i64> {
 /// agrees, returns a single degradation that blames no particular node.
 pub(crate) fn wrong_clocks(reports: &MemberReports) -> Vec<Degraded> {
     let now = median_reported_time(reports);
-    let mut offsets: Vec<_> = (reports.answers())
+    let mut offsets: Vec<_> = (reports.responding())
         .filter_map(|(id, report)| Some((offset_seconds(report, now)?, id)))
         .collect();
     offsets.sort_unstable();
     let wrong = offsets
         .iter()
         .filter(|(offset, _)| offset.unsigned_abs() > TOLERANCE_SECONDS);
-    if let [(least, slowest), .., (most, fastest)] = offsets[..]
+    if let [(min_offset, slowest), .., (max_offset, fastest)] = offsets[..]
         && 2 * wrong.clone().count() >= offsets.len()
     {
         let what = format!(
             "the clocks disagree: that of {} is {} ahead of that of {}",
             reports.name(fastest),
-            duration_text(most.abs_diff(least)),
+            duration_text(max_offset.abs_diff(min_offset)),
             reports.name(slowest),
         );
         return vec![Degraded::new(

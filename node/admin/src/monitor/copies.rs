@@ -68,13 +68,13 @@ pub(crate) fn under_replicated(reports: &MemberReports, copies: &SlotCopies) -> 
     let Some(current) = reports.view.current() else {
         return 0;
     };
-    let may_lack_any = current.width() > 1 && !holds_nothing(reports);
-    let to_fill = reports.answers().map(|(id, report)| {
+    let may_miss_any = current.width() > 1 && !holds_nothing(reports);
+    let to_fill = reports.responding().map(|(id, report)| {
         let owned = || current.slots_of(id) as u64;
         match report.repair.lacking_blobs {
-            _ if may_lack_any && !has_compared(report) => owned(),
+            _ if may_miss_any && !has_compared(report) => owned(),
             0 => 0,
-            lacking => lacking.min(owned()),
+            missing => missing.min(owned()),
         }
     });
     let to_fill = to_fill.sum::<u64>().min(SLOTS as u64);

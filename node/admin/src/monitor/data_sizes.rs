@@ -13,7 +13,10 @@ pub(crate) fn of(reports: &MemberReports) -> DataSizes {
     let stored = reports.sum(|report| report.bytes);
     let compression = reports.sum(Report::compression_saved_bytes);
     let deduplication = all_copies(reports, census.map_or(0, |it| it.saved_bytes()));
-    let kept = census.map_or_else(|| kept_by_rules(reports), |it| it.kept_deduplicated_bytes);
+    let retained = census.map_or_else(
+        || retained_by_rules(reports),
+        |it| it.kept_deduplicated_bytes,
+    );
     DataSizes {
         logical_bytes: stored
             .saturating_add(compression)
@@ -23,7 +26,7 @@ pub(crate) fn of(reports: &MemberReports) -> DataSizes {
         compression_backlog_bytes: reports.sum(|report| report.uncompressed_backlog_bytes),
         deduplication_saved_bytes: deduplication,
         deduplication_counted_at: census.map(|it| it.at),
-        retained_stored_bytes: reports.compression().shrink(all_copies(reports, kept)),
+        retained_stored_bytes: reports.compression().shrink(all_copies(reports, retained)),
         chunked_upload_bytes: reports.sum(|report| report.chunked_upload_bytes),
         chunked_upload_new_bytes: reports.sum(|report| report.chunked_upload_new_bytes),
     }
@@ -33,23 +36,26 @@ pub(crate) fn of(reports: &MemberReports) -> DataSizes {
 /// by timestamp alone would let a clock that was ahead keep an old census in force.
 fn latest_census(reports: &MemberReports) -> Option<Census> {
     let leaders = reports.leader().and_then(|id| reports.report(id)?.census);
-    let all = reports.answers().filter_map(|(_, report)| report.census);
+    let all = reports.responding().filter_map(|(_, report)| report.census);
     leaders.or_else(|| all.max_by_key(|census| census.at))
 }
 
 /// Returns the logical bytes that the last retention pass retained. This serves as an upper bound
 /// while there is no census.
-fn kept_by_rules(reports: &MemberReports) -> u64 {
+fn retained_by_rules(reports: &MemberReports) -> u64 {
     let rows = reports.view.state().retention.usage.rules.iter();
-    let kept = rows.filter(|row| row.name != NO_RULE).map(|row| row.bytes);
-    kept.fold(0, u64::saturating_add)
+    let retained = rows.filter(|row| row.name != NO_RULE).map(|row| row.bytes);
+    retained.fold(0, u64::saturating_add)
 }
 
 /// Multiplies the size of one copy by the number of copies on the responding nodes, which are the
 /// nodes that the other statistics cover.
 fn all_copies(reports: &MemberReports, bytes: u64) -> u64 {
     let slots: usize = reports.view.current().map_or(0, |current| {
-        reports.answers().map(|(id, _)| current.slots_of(id)).sum()
+        reports
+            .responding()
+            .map(|(id, _)| current.slots_of(id))
+            .sum()
     });
     let bytes = u128::from(bytes) * slots as u128 / SLOTS as u128;
     bytes.try_into().unwrap_or(u64::MAX)

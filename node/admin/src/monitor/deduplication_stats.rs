@@ -30,8 +30,8 @@ const PAUSE_WITH_CHUNKS: Duration = Duration::from_secs(5);
 const PAUSE_WITHOUT_CHUNKS: Duration = Duration::from_secs(300);
 /// Duty cycles applied after each page of refs, and again after each whole census including its
 /// pauses. Together they limit counting to 1 % of the time.
-const PAGES: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
-const COUNTS: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
+const PAGE_DUTY_CYCLE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(10));
+const CENSUS_DUTY_CYCLE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(86_400));
 
 /// Takes a census whenever this node is the leader, the state has changed, and the pause has
 /// elapsed. Ends when the admin listener is dropped.
@@ -54,7 +54,7 @@ pub(crate) async fn count_in_background(
         }
         let reports = job.last.lock().clone();
         let has_chunks =
-            reports.is_some_and(|all| all.answers().any(|(_, report)| knows_of_chunks(report)));
+            reports.is_some_and(|all| all.responding().any(|(_, report)| knows_of_chunks(report)));
         if ended.elapsed() < pause(took, has_chunks) {
             continue;
         }
@@ -75,9 +75,14 @@ impl Monitor {
         let (consensus, retention) = (&*self.cluster.consensus, &self.retention);
         consensus.opened().await?;
         let rules = RulesSource::new(consensus.state()).rules();
-        let mut pacer = Pacer::new(PAGES, Instant::now());
-        let rest = move |_| pacer.pause();
-        let survey = retention.survey(consensus, (*rules).clone(), self.cluster.now(), rest);
+        let mut pacer = Pacer::new(PAGE_DUTY_CYCLE, Instant::now());
+        let pause_after_page = move |_| pacer.pause();
+        let survey = retention.survey(
+            consensus,
+            (*rules).clone(),
+            self.cluster.now(),
+            pause_after_page,
+        );
         Ok(survey.await?.census())
     }
 }
@@ -92,7 +97,7 @@ fn pause(took: Duration, has_chunks: bool) -> Duration {
         true => PAUSE_WITH_CHUNKS,
         false => PAUSE_WITHOUT_CHUNKS,
     };
-    COUNTS.at_least(shortest).pause(took)
+    CENSUS_DUTY_CYCLE.at_least(shortest).pause(took)
 }
 
 #[cfg(test)]

@@ -26,36 +26,36 @@ use crate::{
 
 /// Returns every guarantee that is degraded at the time of the reports.
 pub(crate) fn promises(reports: &MemberReports) -> Vec<Degraded> {
-    let mut weaker = reports.view.degraded_promises();
-    if let Some(moving) = weaker.iter_mut().find(|entry| entry.key == MOVING) {
+    let mut degradations = reports.view.degraded_promises();
+    if let Some(moving) = degradations.iter_mut().find(|entry| entry.key == MOVING) {
         moving.until = until_moved(reports);
     }
     let each = |check: fn(&MemberReports, NodeId) -> Option<Degraded>| {
         let members = reports.by_node.keys();
         members.filter_map(move |id| check(reports, *id))
     };
-    weaker.extend(each(claimed));
-    weaker.extend(no_leader(reports));
-    weaker.extend(former_voters(reports));
-    weaker.extend(too_few_zones(reports));
-    weaker.extend(each(node_down));
-    weaker.extend(each(links::broken_links_to));
-    weaker.extend(each(outside_raft));
-    weaker.extend(replaced_owners(reports));
-    weaker.extend(each(volume_trouble));
-    weaker.extend(each(raft_reserve_lacking));
-    weaker.extend(each(shortage));
-    weaker.extend(each(missing_blobs));
-    weaker.extend(OwnerCapacities::of(reports).unequal_volumes());
-    weaker.extend(damaged_refs(reports));
-    weaker.extend(reports.hidden_pins.degraded());
-    weaker.extend(each(marks_missing));
-    weaker.extend(each(bucket_unreadable));
-    weaker.extend(each(certificate_expired));
-    weaker.extend(acme_trouble(reports));
-    weaker.extend(untrusted_nodes(reports));
-    weaker.extend(clocks::wrong_clocks(reports));
-    weaker
+    degradations.extend(each(claimed));
+    degradations.extend(no_leader(reports));
+    degradations.extend(former_voters(reports));
+    degradations.extend(too_few_zones(reports));
+    degradations.extend(each(node_down));
+    degradations.extend(each(links::broken_links_to));
+    degradations.extend(each(outside_raft));
+    degradations.extend(replaced_owners(reports));
+    degradations.extend(each(volume_trouble));
+    degradations.extend(each(raft_reserve_in_use));
+    degradations.extend(each(shortage));
+    degradations.extend(each(missing_blobs));
+    degradations.extend(OwnerCapacities::of(reports).unequal_volumes());
+    degradations.extend(damaged_refs(reports));
+    degradations.extend(reports.hidden_pins.degraded());
+    degradations.extend(each(marks_missing));
+    degradations.extend(each(bucket_unreadable));
+    degradations.extend(each(certificate_expired));
+    degradations.extend(acme_trouble(reports));
+    degradations.extend(untrusted_nodes(reports));
+    degradations.extend(clocks::wrong_clocks(reports));
+    degradations
 }
 
 /// Reports a node that has created this cluster at the address of another cluster's member.
@@ -180,10 +180,10 @@ fn certificate_expired(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
 /// Reports the nodes that have no valid certificate for one of their ACME domains.
 fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
     let domain = reports
-        .answers()
+        .responding()
         .find_map(|(_, it)| it.untrusted_domains.first())?;
     let nodes = reports
-        .answers()
+        .responding()
         .filter(|(_, it)| it.untrusted_domains.contains(domain));
     let nodes = names_text(nodes.map(|(id, _)| reports.name(id)).collect());
     let what = format!("clients of {domain} cannot verify {nodes}");
@@ -325,23 +325,23 @@ fn volume_trouble(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
 
 /// Reports a full disk that has used up part of the space reserved for Raft. Raft keeps working
 /// until the reserve is exhausted.
-fn raft_reserve_lacking(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let lacking = reports.report(id)?.raft_lacking_bytes;
+fn raft_reserve_in_use(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
+    let missing = reports.report(id)?.raft_lacking_bytes;
     let name = reports.name(id);
     let what = format!(
         "the disk of {name} is full: {} of the space reserved for raft are in use or missing",
-        bytes_text(lacking)
+        bytes_text(missing)
     );
     let until = format!("the disk that holds the data of {name} has free space");
-    (lacking > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
+    (missing > 0).then(|| Degraded::new(format!("reserve:{id}"), "P3", what, until))
 }
 
 /// Reports a node that has been rejecting or delaying work because it is short of a resource.
 fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
-    let (lacking, name) = (&reports.report(id)?.shortage, reports.name(id));
-    let what = format!("{name} has lacked {lacking} for over a minute");
+    let (missing, name) = (&reports.report(id)?.shortage, reports.name(id));
+    let what = format!("{name} has lacked {missing} for over a minute");
     let until = "it has more, or the load drops";
-    (!lacking.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
+    (!missing.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
 }
 
 /// Reports blobs that a node owns and has not fetched yet.

@@ -28,8 +28,8 @@ use crate::{
 
 /// Duty cycles that determine the pause after each page of a search, and the pause between two
 /// searches.
-const PAGES: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(1));
-const SEARCHES: DutyCycle =
+const PAGE_DUTY_CYCLE: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(1));
+const SEARCH_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(1));
 
 /// Maximum total size of the names in [`HiddenPins::named`], which every status document includes.
@@ -60,7 +60,7 @@ impl HiddenPins {
     async fn search(cluster: &ClusterHandle, state: &ClusterState) -> Result<Self, Status> {
         let (access, now) = (access_rules(state)?, cluster.now());
         let (mut hidden, mut name_bytes, mut after) = (Self::default(), 0, None);
-        let mut pacer = Pacer::new(PAGES, Instant::now());
+        let mut pacer = Pacer::new(PAGE_DUTY_CYCLE, Instant::now());
         loop {
             let page = cluster.consensus.applied_refs(after.as_ref(), PAGE_REFS);
             let mut page = page.await.map_err(to_status)?;
@@ -119,6 +119,6 @@ pub(crate) async fn search_in_background(weak: Weak<Monitor>, task: Task) {
             }
         }
         drop(monitor);
-        sleep(SEARCHES.pause(started.elapsed())).await;
+        sleep(SEARCH_DUTY_CYCLE.pause(started.elapsed())).await;
     }
 }

@@ -64,14 +64,14 @@ impl Period {
 
 impl History {
     /// Loads the saved history. Returns an empty history if the file is missing or unreadable.
-    pub(crate) fn load(folder: &dyn Disk) -> Self {
-        let file = folder.open(Path::new(FILE));
+    pub(crate) fn load(directory: &dyn Disk) -> Self {
+        let file = directory.open(Path::new(FILE));
         let bytes = file.and_then(|file| read_exact_at(&*file, file.len()? as usize, 0));
         serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
     }
 
-    pub(crate) fn save(&self, folder: &dyn Disk) -> io::Result<()> {
-        replace_file(folder, Path::new(FILE), &serde_json::to_vec(self)?)
+    pub(crate) fn save(&self, directory: &dyn Disk) -> io::Result<()> {
+        replace_file(directory, Path::new(FILE), &serde_json::to_vec(self)?)
     }
 
     /// Adds a node's traffic since its last report. A node's first report counts only if the node
@@ -85,9 +85,9 @@ impl History {
             _ => total,
         };
         for period in Period::ALL {
-            let (kept, steps) = (period.steps(now), self.steps.entry(period).or_default());
-            *steps.entry(*kept.end()).or_default() += new;
-            steps.retain(|step, _| kept.contains(step));
+            let (retained, steps) = (period.steps(now), self.steps.entry(period).or_default());
+            *steps.entry(*retained.end()).or_default() += new;
+            steps.retain(|step, _| retained.contains(step));
         }
     }
 

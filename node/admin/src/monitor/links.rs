@@ -13,7 +13,7 @@ use weir_state::placement::degraded::Degraded;
 use crate::monitor::member_reports::{MemberReports, Poller, fetch_report};
 
 /// Maximum length of the error text that is stored for a member. This bounds the size of a report.
-const CAUSE_CHARS: usize = 160;
+const MAX_CAUSE_CHARS: usize = 160;
 
 #[derive(Default)]
 pub(crate) struct Links {
@@ -31,17 +31,18 @@ impl Links {
     pub(crate) fn record(&self, reports: &MemberReports) {
         let failed = reports.by_node.iter().filter_map(|(id, report)| {
             let cause = report.as_ref().err()?;
-            Some((*id, cause.chars().take(CAUSE_CHARS).collect()))
+            Some((*id, cause.chars().take(MAX_CAUSE_CHARS).collect()))
         });
         *self.unreachable.lock() = failed.collect();
     }
 
     /// Polls the unreachable members again, and removes those that respond from the list.
     pub(crate) async fn retry(&self, poller: &Poller) {
-        let ask = |id| async move { (id, fetch_report(poller, id).await) };
-        let mut responses: FuturesUnordered<_> = self.unreachable().into_keys().map(ask).collect();
-        while let Some((id, answer)) = responses.next().await {
-            if answer.is_ok() {
+        let fetch = |id| async move { (id, fetch_report(poller, id).await) };
+        let mut responses: FuturesUnordered<_> =
+            self.unreachable().into_keys().map(fetch).collect();
+        while let Some((id, response)) = responses.next().await {
+            if response.is_ok() {
                 self.unreachable.lock().remove(&id);
             }
         }
@@ -55,22 +56,22 @@ pub(crate) fn broken_links_to(reports: &MemberReports, target: NodeId) -> Option
         return None;
     }
     let callers = reports
-        .answers()
+        .responding()
         .filter(|(id, _)| !reports.is_starting(*id));
     let (callers, causes): (Vec<_>, Vec<_>) = callers
         .filter_map(|(id, report)| Some((reports.name(id), report.unreachable.get(&target)?)))
         .unzip();
     let (cause, name) = (causes.first()?, reports.name(target));
     let mut what = format!("{} cannot reach {name} ({cause})", names_text(callers));
-    let mut promises = "P2";
+    let mut guarantees = "P2";
     if reports.leader() == Some(target) {
         what += ", the leader: pushes from there wait";
-        promises = "P2, P3, P4";
+        guarantees = "P2, P3, P4";
     }
     let until = format!("the peer address of {name} can be reached from there");
     Some(Degraded::new(
         format!("link:{target}"),
-        promises,
+        guarantees,
         what,
         until,
     ))

@@ -16,7 +16,7 @@ use weir_state::{
 };
 
 /// Timeout for a member's report. A member that exceeds it counts as down.
-pub(crate) const REPORT_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after a node's start during which, even in a healthy cluster, it may know no leader or be
 /// unreachable for peers that are still backing off.
@@ -67,12 +67,12 @@ impl MemberReports {
         let known = poller.view.borrow().clone();
         let view = Arc::new(View::from_state(poller.me, &state, Some(&known)));
         let members: Vec<_> = view.state().members.keys().copied().collect();
-        let asked: FuturesUnordered<_> = members
+        let fetches: FuturesUnordered<_> = members
             .into_iter()
             .map(|id| async move { (id, fetch_report(poller, id).await) })
             .collect();
         let mut reports = Self {
-            by_node: asked.collect().await,
+            by_node: fetches.collect().await,
             // Read the roles after the reports, which may have taken long enough for an election.
             roles: poller.consensus.roles(),
             view,
@@ -109,20 +109,20 @@ impl MemberReports {
     }
 
     /// Returns the reports of the members that responded.
-    pub(crate) fn answers(&self) -> impl Iterator<Item = (NodeId, &Report)> {
+    pub(crate) fn responding(&self) -> impl Iterator<Item = (NodeId, &Report)> {
         let reports = self.by_node.iter();
         reports.filter_map(|(id, report)| Some((*id, report.as_ref().ok()?)))
     }
 
     /// Returns the sum of a statistic over the members that responded.
     pub(crate) fn sum(&self, of: fn(&Report) -> u64) -> u64 {
-        let figures = self.answers().map(|(_, report)| of(report));
+        let figures = self.responding().map(|(_, report)| of(report));
         figures.fold(0, u64::saturating_add)
     }
 
     /// Returns the mean compression ratio of the members that responded.
     pub(crate) fn compression(&self) -> CompressionRatio {
-        CompressionRatio::of(self.answers().map(|(_, report)| report))
+        CompressionRatio::of(self.responding().map(|(_, report)| report))
     }
 
     pub(crate) fn is_up(&self, id: NodeId) -> bool {
@@ -148,12 +148,12 @@ impl MemberReports {
 
     /// Returns the total bytes that the responding nodes can hold before they evict.
     pub(crate) fn high_water_bytes(&self) -> u64 {
-        let reports = self.answers().map(|(_, report)| report);
+        let reports = self.responding().map(|(_, report)| report);
         reports.map(|report| report.usage.high_water_bytes).sum()
     }
 
     pub(crate) fn pending_transfer(&self) -> PendingTransfer {
-        self.answers()
+        self.responding()
             .fold(PendingTransfer::default(), |left, (_, report)| {
                 PendingTransfer {
                     bytes: left.bytes + report.repair.lacking_bytes,
@@ -194,7 +194,7 @@ pub(crate) async fn fetch_report(poller: &Poller, id: NodeId) -> Result<Report, 
     if id == poller.me {
         return Ok((poller.report)());
     }
-    match timeout(REPORT_DEADLINE, poller.peers.report(id)).await {
+    match timeout(REPORT_TIMEOUT, poller.peers.report(id)).await {
         Ok(Ok(report)) => Ok(report),
         Ok(Err(Error::Unreachable { cause, .. })) => Err(cause),
         Ok(Err(error)) => Err(error.to_string()),

@@ -52,14 +52,14 @@ use crate::{cluster_handle::ClusterHandle, status::ClusterStatus};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Poll interval per member, which applies in a large cluster so that a node's idle traffic does
 /// not grow with its size.
-const POLL_INTERVAL_EACH: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(500);
 /// Number of attempts between two polls to reach the members that did not respond, so that this
 /// node stops reporting them as unreachable soon after they return.
 const RETRIES_PER_POLL: u32 = 5;
 
 /// Time that a status request waits for the first leader after the node's start, and the interval
 /// at which it checks.
-const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_LEADER_CHECK: Duration = Duration::from_millis(50);
 
 /// Interval at which the traffic history is saved, and so the most that a crash can lose.
@@ -126,7 +126,7 @@ impl Monitor {
             self.cluster.consensus.roles().leader.is_none()
                 && member_reports::is_starting(&(self.poller.report)())
         };
-        let deadline = tokio::time::Instant::now() + FIRST_LEADER_WAIT;
+        let deadline = tokio::time::Instant::now() + FIRST_LEADER_TIMEOUT;
         while is_early() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(FIRST_LEADER_CHECK).await;
         }
@@ -149,8 +149,8 @@ impl Monitor {
             ..MemberReports::collect(&self.poller).await
         });
         self.links.record(&reports);
-        let weaker = degraded::promises(&reports);
-        self.tracker.record(Instant::now(), &weaker);
+        let degradations = degraded::promises(&reports);
+        self.tracker.record(Instant::now(), &degradations);
         *self.last.lock() = Some(Arc::clone(&reports));
         reports
     }
@@ -185,7 +185,7 @@ pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
         let reports = job.poll_members().await;
         drop(run);
         let (now, watched) = (unix_now(), started.elapsed().as_secs());
-        for (node, report) in reports.answers() {
+        for (node, report) in reports.responding() {
             job.history.lock().record(now, watched, node, report);
         }
         if saved.elapsed() >= SAVE_INTERVAL {
@@ -196,7 +196,7 @@ pub(crate) async fn poll_in_background(weak: Weak<Monitor>, task: Task) {
         }
         drop(job);
         let members = reports.members().len() as u32;
-        let interval = POLL_INTERVAL.max(POLL_INTERVAL_EACH * members);
+        let interval = POLL_INTERVAL.max(POLL_INTERVAL_PER_MEMBER * members);
         let retries = async {
             loop {
                 tokio::time::sleep(interval / RETRIES_PER_POLL).await;

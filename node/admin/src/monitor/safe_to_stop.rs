@@ -19,19 +19,21 @@ pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
     if reports.leader().is_none() {
         return Vec::new();
     }
-    let room = OwnerCapacities::of(reports);
+    let capacities = OwnerCapacities::of(reports);
     let is_safe = |id: &NodeId| {
         let remaining = Remaining::without(reports, *id);
-        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&room)
+        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&capacities)
     };
     // While clients reject one node, they depend on the nodes that they trust. The rejected node
     // itself may stop, since correcting its configuration takes a restart.
     let now = clocks::median_reported_time(reports);
     let has_untrusted = reports
-        .answers()
+        .responding()
         .any(|(_, it)| is_trusted(it, now) == Some(false));
     let is_needed = |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
-    let spare = reports.answers().filter(|(_, report)| !is_needed(report));
+    let spare = reports
+        .responding()
+        .filter(|(_, report)| !is_needed(report));
     let safe = spare.map(|(id, _)| id).filter(is_safe);
     let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
     names.sort_unstable();
@@ -55,7 +57,7 @@ struct Remaining<'a> {
 
 impl<'a> Remaining<'a> {
     fn without(reports: &'a MemberReports, stopped: NodeId) -> Self {
-        let others = || reports.answers().filter(|(id, _)| *id != stopped);
+        let others = || reports.responding().filter(|(id, _)| *id != stopped);
         let cut_off: BTreeSet<_> = others()
             .flat_map(|(_, report)| report.unreachable.keys())
             .collect();
@@ -100,7 +102,7 @@ impl<'a> Remaining<'a> {
 
     /// Returns `true` if each slot of the stopped node has another owner that holds all of its
     /// blobs.
-    fn hold_blobs(&self, room: &OwnerCapacities) -> bool {
+    fn hold_blobs(&self, capacities: &OwnerCapacities) -> bool {
         let view = &self.reports.view;
         let is_empty = copies::holds_nothing(self.reports);
         let is_complete = |report: &Report| {
@@ -113,7 +115,7 @@ impl<'a> Remaining<'a> {
             self.usable
                 .get(id)
                 .is_some_and(|report| is_complete(report))
-                && !room.keeps_less(*id, self.stopped)
+                && !capacities.keeps_less(*id, self.stopped)
         };
         let owners = view.placements().iter().flat_map(|p| p.nodes());
         let incomplete = owners.filter(|id| !holds_all(id)).collect();

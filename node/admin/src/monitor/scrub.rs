@@ -7,7 +7,7 @@ use weir_core::NodeId;
 
 use crate::{
     members,
-    monitor::{Monitor, member_reports::REPORT_DEADLINE},
+    monitor::{Monitor, member_reports::REPORT_TIMEOUT},
 };
 
 impl Monitor {
@@ -19,28 +19,28 @@ impl Monitor {
         } else {
             vec![members::find(&state, named)?]
         };
-        let asked = nodes.iter().map(|id| self.begin_scrub(*id));
-        let outcomes = join_all(asked).await;
+        let requests = nodes.iter().map(|id| self.begin_scrub(*id));
+        let outcomes = join_all(requests).await;
         let mut begun = Vec::new();
         let mut failed = Vec::new();
         for (id, outcome) in nodes.iter().zip(outcomes) {
             let name = state.members[id].name.clone();
             match outcome {
                 Ok(()) => begun.push(name),
-                Err(why) => failed.push(format!("{name}: {why}")),
+                Err(reason) => failed.push(format!("{name}: {reason}")),
             }
         }
         begun.sort_unstable();
         failed.sort_unstable();
         let failed = failed.join("; ");
         match (&begun[..], &*failed) {
-            ([], why) => Err(Status::unavailable(format!(
-                "no node verifies its copies: {why}"
+            ([], reason) => Err(Status::unavailable(format!(
+                "no node verifies its copies: {reason}"
             ))),
             (names, "") => Ok(format!("{} verify their copies", names.join(", "))),
-            (names, why) => {
+            (names, reason) => {
                 let names = names.join(", ");
-                Ok(format!("{names} verify their copies; failed: {why}"))
+                Ok(format!("{names} verify their copies; failed: {reason}"))
             }
         }
     }
@@ -50,7 +50,7 @@ impl Monitor {
             (self.start_scrub)();
             return Ok(());
         }
-        match timeout(REPORT_DEADLINE, self.poller.peers.scrub(id)).await {
+        match timeout(REPORT_TIMEOUT, self.poller.peers.scrub(id)).await {
             Ok(begun) => begun.map_err(|error| error.to_string()),
             Err(_) => Err("it does not respond".into()),
         }

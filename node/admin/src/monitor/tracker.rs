@@ -34,9 +34,9 @@ impl Tracker {
     }
 
     /// Records the degradations that a poll found.
-    pub(crate) fn record(&self, now: Instant, weaker: &[Degraded]) {
+    pub(crate) fn record(&self, now: Instant, degradations: &[Degraded]) {
         let mut since = self.since.lock();
-        let known = weaker.iter().map(|entry| {
+        let known = degradations.iter().map(|entry| {
             let first = since.get(&entry.key).copied().unwrap_or(now);
             (entry.key.clone(), first)
         });
@@ -44,7 +44,7 @@ impl Tracker {
     }
 
     /// Returns the given degradations, with how long each has lasted.
-    pub(crate) fn since(&self, now: Instant, weaker: &[Degraded]) -> Vec<DegradedGuarantee> {
+    pub(crate) fn since(&self, now: Instant, degradations: &[Degraded]) -> Vec<DegradedGuarantee> {
         let since = self.since.lock();
         let entry = |entry: &Degraded| {
             let first = since.get(&entry.key).copied().unwrap_or(now);
@@ -56,7 +56,7 @@ impl Tracker {
                 until: entry.until.clone(),
             }
         };
-        weaker.iter().map(entry).collect()
+        degradations.iter().map(entry).collect()
     }
 }
 

@@ -20,7 +20,7 @@ const SUSPENSION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of scans of the refs. Each scan after the first covers only the refs that changed
 /// during the previous one.
-const REF_SEARCHES: usize = 5;
+const MAX_REF_SEARCHES: usize = 5;
 
 /// Finds the chunks of purged blobs and proposes their purge. See the [module](self). Cheap to
 /// clone.
@@ -61,7 +61,7 @@ impl ChunkSearch {
         hashes: &BTreeSet<ContentHash>,
     ) -> Result<u64, SearchError> {
         let (mut state, mut searched) = (self.fresh_state().await?, None);
-        for _ in 0..REF_SEARCHES {
+        for _ in 0..MAX_REF_SEARCHES {
             let (applied, mut after) = (self.consensus.roles().last_applied, None);
             while !survey.erased.is_empty() {
                 let mut page = self

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Maximum number of blobs in each list of a report.
-const NAMED_BLOBS: usize = 5;
+const MAX_LISTED_BLOBS: usize = 5;
 
 impl Purges {
     pub(crate) fn chunk_search(&self) -> ChunkSearch {
@@ -35,7 +35,7 @@ pub(crate) fn report(survey: &ChunkSurvey) -> Option<PurgedChunks> {
         size: blob.size,
         chunks: *chunks,
     };
-    let named = |blobs: &[(Digest, u64)]| blobs.iter().take(NAMED_BLOBS).map(blob).collect();
+    let named = |blobs: &[(Digest, u64)]| blobs.iter().take(MAX_LISTED_BLOBS).map(blob).collect();
     let report = PurgedChunks {
         erased: survey.exclusive_chunks,
         shared: survey.shared_chunks,

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Time to wait for a read barrier, after which the list is read from this node's own state.
-const BARRIER_WAIT: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Admin operations that purge blobs, and list and lift purges.
 pub(crate) struct Purges {
@@ -40,7 +40,7 @@ pub(crate) struct Purges {
 impl Purges {
     pub(crate) async fn list_purges(&self) -> ListPurgesResponse {
         let consensus = &self.cluster.consensus;
-        let confirmed = timeout(BARRIER_WAIT, consensus.barrier()).await;
+        let confirmed = timeout(BARRIER_TIMEOUT, consensus.barrier()).await;
         let state = consensus.state().borrow().clone();
         let list = state.blob_purges.list();
         let newest = list.keys().next_back().map_or(0, |purge| purge.number);

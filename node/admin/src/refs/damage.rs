@@ -17,7 +17,7 @@ use weir_state::{ClusterState, Command, Ref, RefKey, archive::ArchiveStep, damag
 use crate::{refs::Refs, to_status};
 
 /// Duty cycle of the background checks of damaged refs.
-const CHECKS: DutyCycle =
+const CHECK_DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(60)).at_least(Duration::from_secs(2));
 
 /// Checks refs against the nodes and the archive. It lists the bucket at most once, and only when
@@ -201,8 +201,8 @@ impl<'a> Checker<'a> {
                     archive: None,
                     ..found.clone()
                 };
-                let lacks = job.retention.keep(&unarchived, pass).await;
-                return lacks.ok().filter(Option::is_none).ok_or(outage);
+                let lost_blob = job.retention.keep(&unarchived, pass).await;
+                return lost_blob.ok().filter(Option::is_none).ok_or(outage);
             }
         };
         if absent.is_empty() {
@@ -253,7 +253,7 @@ pub(crate) fn unreadable(error: anyhow::Error) -> Status {
 
 /// Checks the damaged refs while this node is the leader. Ends when the admin listener is dropped.
 pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
-    let (mut pause, mut seen, mut searched) = (CHECKS.pause(Duration::ZERO), None, None);
+    let (mut pause, mut seen, mut searched) = (CHECK_DUTY_CYCLE.pause(Duration::ZERO), None, None);
     loop {
         sleep(pause).await;
         let Some(job) = weak.upgrade() else { return };
@@ -279,6 +279,6 @@ pub(crate) async fn watch_in_background(weak: Weak<Refs>, task: Task) {
                 }
             }
         }
-        pause = CHECKS.pause(begun.elapsed());
+        pause = CHECK_DUTY_CYCLE.pause(begun.elapsed());
     }
 }

@@ -121,7 +121,7 @@ impl Refs {
         stream::try_unfold(None, move |after: Option<RefKey>| {
             let (job, selection) = (Arc::clone(&job), Arc::clone(&selection));
             async move {
-                let _turn = job.client_permit(&selection.actor).await;
+                let _permit = job.client_permit(&selection.actor).await;
                 let consensus = &job.cluster.consensus;
                 let page = consensus.applied_refs(after.as_ref(), PAGE_REFS).await;
                 let mut page = page.map_err(to_status)?;

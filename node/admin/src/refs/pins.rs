@@ -42,7 +42,7 @@ pub(crate) const MAX_CLIENT_REFS: usize = 20_000;
 
 /// Maximum length of a pattern for the names or owners of pins. The limit exists because the
 /// pattern is logged.
-const PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
+const MAX_PATTERN_BYTES: usize = 8 * MAX_NAME_BYTES;
 
 /// Stream of the outcomes of a pin change. The work is lazy: nothing happens before the stream is
 /// polled, or after it is dropped.
@@ -111,9 +111,9 @@ impl Refs {
         actor: Actor,
         is_preview: bool,
     ) -> Result<Outcomes, Status> {
-        if request.name.len().max(request.owner.len()) > PATTERN_BYTES {
+        if request.name.len().max(request.owner.len()) > MAX_PATTERN_BYTES {
             return Err(Status::invalid_argument(format!(
-                "the name or the owner is longer than {PATTERN_BYTES} bytes"
+                "the name or the owner is longer than {MAX_PATTERN_BYTES} bytes"
             )));
         }
         // A client's selection contains only its own pins.

@@ -24,10 +24,10 @@ use crate::{
 };
 
 /// Maximum number of concurrent Raft proposals. Concurrent proposals share disk syncs.
-const PROPOSALS: usize = 256;
+const MAX_CONCURRENT_PROPOSALS: usize = 256;
 
 /// Maximum number of refs whose blobs are checked concurrently.
-const CHECKS: usize = 8;
+const MAX_CONCURRENT_CHECKS: usize = 8;
 
 const NAMES_NEED_FINALIZE: &str =
     "its pins became one without a name; run `weir finalize` and restore again";
@@ -56,9 +56,9 @@ impl Refs {
         let opened = self.cluster.consensus.opened().await;
         opened.map_err(to_status)?;
         self.cluster.fresh_state().await?;
-        let (checker, checks) = (&self.checker(), &Semaphore::new(CHECKS));
+        let (checker, checks) = (&self.checker(), &Semaphore::new(MAX_CONCURRENT_CHECKS));
         let restore = async |row: Result<_, Status>| self.restore_ref(row?, checker, checks).await;
-        let mut outcomes = pin!(rows.map(restore).buffer_unordered(PROPOSALS));
+        let mut outcomes = pin!(rows.map(restore).buffer_unordered(MAX_CONCURRENT_PROPOSALS));
         let (mut sum, mut has_pins, mut archived) =
             (RestoreRefsResponse::default(), false, Vec::new());
         while let Some(outcome) = outcomes.try_next().await? {
@@ -280,7 +280,7 @@ async fn locate_blobs(
 /// Describes why a ref may be incomplete, or returns `None` if it is complete.
 fn gap_text(checked: Result<Option<Digest>, Status>) -> Option<String> {
     match checked {
-        Ok(lacks) => lacks.map(|blob| format!("no node has its blob {blob}")),
+        Ok(lost) => lost.map(|blob| format!("no node has its blob {blob}")),
         Err(status) => Some(format!(
             "its blobs were not all found: {}",
             status.message()

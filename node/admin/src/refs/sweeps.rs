@@ -15,13 +15,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Number of closures that are remembered as fully listed, so that each is walked only once. This
 /// takes 8 MB.
-const REMEMBERED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+const MAX_CACHED_CLOSURES: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// Runs the leader's sweeps. A sweep marks the unlisted blobs of pinned refs, and upgrades refs in
 /// an old format, which a restore can bring back at any time. A mark outlasts the next retention
 /// pass, so a sweep has that long to finish. Ends when the admin listener is dropped.
 pub(crate) async fn run(weak: Weak<Refs>, task: Task) {
-    let mut fully_listed = LruCache::sparse(memory::scaled_entries(REMEMBERED_CLOSURES));
+    let mut fully_listed = LruCache::sparse(memory::scaled_entries(MAX_CACHED_CLOSURES));
     let (mut swept, mut pause) = (None, POLL_INTERVAL);
     loop {
         sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;

@@ -38,7 +38,7 @@ const LIMITS: ClosureLimits = ClosureLimits {
 };
 
 /// Duty cycle that determines the pause after each step of a sweep over the pinned refs.
-const SWEEP: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(5));
+const SWEEP_DUTY_CYCLE: DutyCycle = DutyCycle::new(9.0, Duration::from_secs(5));
 
 /// The blobs that a pull needs beyond the closure of a ref.
 #[derive(Default)]
@@ -111,7 +111,7 @@ impl Refs {
         fully_listed: &mut LruCache<ClosureId, ()>,
     ) -> Result<(), Error> {
         let (mut after, mut outcome) = (None, Ok(()));
-        let mut pacer = Pacer::new(SWEEP, Instant::now());
+        let mut pacer = Pacer::new(SWEEP_DUTY_CYCLE, Instant::now());
         loop {
             let mut page = self
                 .cluster

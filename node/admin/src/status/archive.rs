@@ -151,13 +151,13 @@ impl ArchiveStatus {
             lines.push(format!("the last backup is {} old", duration_text(age)));
         }
         if self.purge_pending {
-            let why = self
+            let reason = self
                 .purge_remains
                 .as_deref()
-                .map(|why| format!(": {}", printable(why)));
-            let why = why.unwrap_or_default();
+                .map(|reason| format!(": {}", printable(reason)));
+            let reason = reason.unwrap_or_default();
             lines.push(format!(
-                "purged blobs are not yet erased from the bucket{why}"
+                "purged blobs are not yet erased from the bucket{reason}"
             ));
         }
         lines.iter().map(|it| format!("archive: {it}")).collect()

@@ -88,7 +88,7 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
 }
 
 /// Maximum number of rules that a message names.
-const NAMED: usize = 3;
+const MAX_LISTED_RULES: usize = 3;
 
 /// Summarises the rules that retain the most data, such as `month 1.5 TiB, pins 20 GiB logical`.
 /// Returns an empty string if nothing can be retained.
@@ -100,7 +100,7 @@ pub fn kept_text(retention: &Retention) -> String {
         return "pushes since the last retention pass".into();
     }
     rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
-    let rows = rows.iter().take(NAMED);
+    let rows = rows.iter().take(MAX_LISTED_RULES);
     let rows: Vec<_> = rows
         .map(|row| format!("{} {}", printable(&row.name), bytes_text(row.bytes)))
         .collect();

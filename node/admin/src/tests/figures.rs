@@ -252,7 +252,7 @@ async fn a_node_is_safe_to_stop_if_nobody_notices() {
         "two of three voters are left"
     );
     // The blobs that n1 still has to fetch may be on only one of the other nodes.
-    let lacking = Cluster::of(4, 2, 1);
-    lacking.report.lock().unwrap().repair.lacking_blobs = 1;
-    assert_eq!(safe(&lacking).await, ["n1"]);
+    let incomplete = Cluster::of(4, 2, 1);
+    incomplete.report.lock().unwrap().repair.lacking_blobs = 1;
+    assert_eq!(safe(&incomplete).await, ["n1"]);
 }

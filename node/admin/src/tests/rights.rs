@@ -89,10 +89,10 @@ fn request(what: &str, connection: Connection) -> Request<Body> {
 }
 
 /// Returns `true` if the response says that the caller is not permitted or not authenticated.
-fn is_denied(answer: &Response<Body>) -> bool {
-    let status = answer.headers().get("grpc-status");
+fn is_denied(response: &Response<Body>) -> bool {
+    let status = response.headers().get("grpc-status");
     let code = status.map(|status| status.to_str().unwrap());
-    [401, 403].contains(&answer.status().as_u16()) || [Some("7"), Some("16")].contains(&code)
+    [401, 403].contains(&response.status().as_u16()) || [Some("7"), Some("16")].contains(&code)
 }
 
 pub(super) fn anybody(address: &str, rules: Access) -> Connection {

@@ -19,7 +19,7 @@ use weir_state::{ClusterState, authority::CaId};
 use crate::members::Members;
 
 /// Timeout of a call to one member, which covers a handshake, a read barrier and a synced write.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of members that are called concurrently.
 const CONCURRENT_CALLS: usize = 32;
@@ -44,7 +44,7 @@ impl Members {
         for (id, member) in &state.members {
             calls.push(async move {
                 let call = self.call_member(*id, &member.peer_address, step.cloned());
-                let result = timeout(CALL_DEADLINE, call).await;
+                let result = timeout(CALL_TIMEOUT, call).await;
                 (*id, result.context("no response").flatten())
             });
         }

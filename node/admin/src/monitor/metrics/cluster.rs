@@ -86,8 +86,8 @@ impl Page {
         );
         let degraded = degraded::promises(reports);
         let reasons = |number: &str| {
-            let is_weaker = |promises: &str| promises.split(", ").any(|known| known == number);
-            let reasons = degraded.iter().filter(|entry| is_weaker(entry.promises));
+            let is_degraded = |promises: &str| promises.split(", ").any(|known| known == number);
+            let reasons = degraded.iter().filter(|entry| is_degraded(entry.promises));
             reasons.count() as u64
         };
         self.gauges(

@@ -36,7 +36,7 @@ struct Report {
     outcome: PinOutcome,
     /// The blob to report as missing. The CLI of earlier releases recognizes a failure only by this
     /// field.
-    lacks: Option<Digest>,
+    missing_blob: Option<Digest>,
 }
 
 impl Refs {
@@ -128,7 +128,7 @@ impl Refs {
         let (checker, mut marks) = (&self.checker(), Vec::new());
         for Candidate { selected: one, .. } in refs {
             marks.push(async move {
-                let _turn = self.client_permit(actor).await;
+                let _permit = self.client_permit(actor).await;
                 checker.prepare_pin(&one.key, &one.found).await
             });
         }
@@ -166,7 +166,7 @@ impl Refs {
         Ok(Report {
             selected: updated(candidate.selected, after, selection.filter.now),
             outcome,
-            lacks: None,
+            missing_blob: None,
         })
     }
 
@@ -191,7 +191,7 @@ impl Refs {
 impl Candidate {
     fn rejected(self, failure: String, lost: Option<Digest>) -> Report {
         Report {
-            lacks: lost.or(Some(self.selected.found.value.digest)),
+            missing_blob: lost.or(Some(self.selected.found.value.digest)),
             selected: self.selected,
             outcome: PinOutcome {
                 failure,
@@ -204,7 +204,10 @@ impl Candidate {
 impl Report {
     fn into_outcome(self) -> Result<PinOutcome, Status> {
         let mut row = self.selected.into_row()?;
-        row.lacks = self.lacks.map(|blob| blob.to_string()).unwrap_or_default();
+        row.lacks = self
+            .missing_blob
+            .map(|blob| blob.to_string())
+            .unwrap_or_default();
         Ok(PinOutcome {
             row: Some(row),
             ..self.outcome

@@ -166,7 +166,7 @@ impl Refs {
         found: Ref,
         actor: &Actor,
     ) -> (Ref, Option<Vec<Digest>>) {
-        let _turn = self.client_permit(actor).await;
+        let _permit = self.client_permit(actor).await;
         let closure = match found.value.index_only {
             true => Some(Vec::new()),
             false => self.retention.closure(&found).await.ok(),

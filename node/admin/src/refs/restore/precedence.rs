@@ -47,8 +47,8 @@ impl Refs {
         let (of_backup, of_cluster) = match flags {
             Ok(flags) => flags,
             Err(error) => {
-                let why = format!("it differs, and may be a failed build: {error:#}");
-                return Ok(Precedence::LeaveOut(why));
+                let reason = format!("it differs, and may be a failed build: {error:#}");
+                return Ok(Precedence::LeaveOut(reason));
             }
         };
         saved.flags = of_backup;
