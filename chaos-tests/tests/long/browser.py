@@ -57,7 +57,7 @@ def artifacts():
     expect(row("weak")).to_have_count(1)
     look(page, "element")
     follow(row("pinned").last)
-    shows("the pin 2026.12")
+    shows("Pinned as 2026.12")
 
     newest_artifact("image")
     reload_until(page, row("usr/").filter(has_text="401 files"))

@@ -74,7 +74,11 @@ impl Instance {
         if let Some(totals) = browser.sizes.cached(&roots) {
             return Ok(totals);
         }
-        let busy = || Error::Unavailable("this node is counting many trees; try again".into());
+        let busy = || {
+            Error::Unavailable(
+                "this node is busy computing the sizes of other trees; try again".into(),
+            )
+        };
         let queue_permit = Arc::clone(&browser.sizes.queue).try_acquire_owned();
         let queue_permit = queue_permit.map_err(|_| busy())?;
         let counting = spawn(async move {

@@ -57,8 +57,8 @@ pub(super) fn config(client: &Client) -> String {
     let mut out = String::new();
     if let [index, storage] = &servers[..] {
         out = format!(
-            "# {} keeps the refs of blobs that {} keeps.\n\
-             # The cluster of the first has to know that, once:\n\
+            "# {} stores the refs, and {} stores the blobs.\n\
+             # Run this once on the cluster that stores the refs:\n\
              #   weir settings set refs.index_only='{}'\n",
             index.url,
             storage.url,

@@ -123,7 +123,7 @@ impl<U: Message + Default> Decoder for FieldLimitDecoder<U> {
         let entries = count_fields(&message).map_err(malformed)?;
         if entries > self.entries {
             return Err(Status::invalid_argument(format!(
-                "request has {entries} parts, the limit is {}; send less at once",
+                "request has {entries} fields, the limit is {}; split it into smaller requests",
                 self.entries
             )));
         }

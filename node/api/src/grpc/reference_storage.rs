@@ -69,7 +69,7 @@ impl reference_storage_server::ReferenceStorage for ReferenceStorage {
         let update = request.into_inner();
         if update.keys.is_empty() || update.keys.len() > MAX_KEYS {
             return Err(Status::invalid_argument(format!(
-                "keys must be 1 to {MAX_KEYS}"
+                "expected 1 to {MAX_KEYS} keys"
             )));
         }
         let names = ref_names(&update.keys)?;

@@ -48,7 +48,7 @@ pub enum NameError {
     Function(&'static str),
     #[error("resource name: compressor is unknown")]
     Compressor,
-    #[error("resource name asks for compression by {0}, which is not offered; use zstd")]
+    #[error("resource name: compressor {0} is not supported; use zstd")]
     Compressed(&'static str),
     #[error("resource name: digest is malformed: {0}")]
     Digest(String),
@@ -207,7 +207,7 @@ fn digest(
     }
     let size = size
         .parse()
-        .map_err(|_| NameError::Digest("size is beyond 2^63".into()))?;
+        .map_err(|_| NameError::Digest("size is too large for a 64-bit integer".into()))?;
     let digest = Digest::parse(hash, size).map_err(|error| NameError::Digest(error.to_string()))?;
     let digest = digest::check_empty(digest);
     let digest = digest.map_err(|error| NameError::Digest(error.to_string()))?;

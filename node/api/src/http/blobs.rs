@@ -160,7 +160,7 @@ fn upload_rejection(error: weir_service::Error) -> Rejection {
 }
 
 fn absent(blob: BlobHash) -> Rejection {
-    Rejection::new(StatusCode::NOT_FOUND, format!("blob {blob} is not here"))
+    Rejection::new(StatusCode::NOT_FOUND, format!("blob {blob} not found"))
 }
 
 /// Adds the response headers of a blob. Blobs are immutable, so HTTP caches may store them.
@@ -178,7 +178,12 @@ fn describe(headers: &mut HeaderMap, caller: &Caller, blob: BlobHash) -> Result<
 }
 
 pub(super) fn tag(blob: BlobHash, weak: &str) -> Result<ETag, Rejection> {
-    let internal = |_| Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "a hash is no ETag");
+    let internal = |_| {
+        Rejection::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "cannot use a hash as an ETag",
+        )
+    };
     format!("{weak}\"{blob}\"").parse().map_err(internal)
 }
 

@@ -166,7 +166,7 @@ impl From<Denied> for Rejection {
             Denied::Forbidden(_) | Denied::Insecure => reject(StatusCode::FORBIDDEN),
             Denied::Unauthenticated(_) => reject(StatusCode::UNAUTHORIZED)
                 .with_advice(
-                    "A token goes into \"Authorization: Bearer TOKEN\", or is the password of \
+                    "Send a token as \"Authorization: Bearer TOKEN\", or as the password of \
                      any user",
                 )
                 .with(

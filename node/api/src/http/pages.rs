@@ -97,7 +97,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) ->
         ("http", "grpc")
     };
     let ccache_off = if is_tls {
-        "# This address speaks TLS, and ccache does not. The next line fails every compilation,
+        "# This address uses TLS, and ccache does not. The next line fails every compilation,
   # unless ccache (4.13 or newer) has the helper ccache-storage-https.
   # "
     } else {
@@ -105,7 +105,7 @@ pub(super) fn welcome(head: &Parts, connection: &Connection, has_pages: bool) ->
     };
     let version = env!("CARGO_PKG_VERSION");
     let mut text = format!(
-        "This is Weir {version}, a build cache, and you have reached it.
+        "This is Weir {version}, a build cache. Configure your build tool as follows.
 
 BuildStream, in ~/.config/buildstream.conf:
 
@@ -119,7 +119,7 @@ Bazel, in .bazelrc:
 
   build --remote_cache={grpc}://{host}
 
-or, where a proxy speaks no gRPC:
+or, if a proxy does not support gRPC:
 
   build --remote_cache={http}://{host}
 

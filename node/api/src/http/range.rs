@@ -36,7 +36,7 @@ impl Selection {
         let range = headers.get(RANGE).and_then(|range| range.to_str().ok());
         let ranges = match range.map(|range| parse_range_header(range)?.validate(size)) {
             Some(Err(RangeUnsatisfiableError::Unsatisfiable)) => {
-                let text = format!("there are {size} bytes, and none of them in this range");
+                let text = format!("the range is outside the content, which has {size} bytes");
                 let rejection = Rejection::new(StatusCode::RANGE_NOT_SATISFIABLE, text);
                 return Err(rejection.with_header(ContentRange::unsatisfied_bytes(size)));
             }

@@ -97,7 +97,7 @@ impl HttpCache {
 }
 
 fn no_json() -> String {
-    format!("an action result in JSON may have {MAX_JSON_BYTES} bytes; use Protobuf")
+    format!("an action result in JSON may have at most {MAX_JSON_BYTES} bytes; use Protobuf")
 }
 
 fn no_result(error: impl std::fmt::Display) -> Rejection {

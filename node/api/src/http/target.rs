@@ -80,8 +80,9 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         "ac" => EntryKind::Results,
         _ => return Err(unknown()),
     };
-    let hash = BlobHash::parse(hash)
-        .map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, format!("the path: {error}")))?;
+    let hash = BlobHash::parse(hash).map_err(|error| {
+        Rejection::new(StatusCode::BAD_REQUEST, format!("invalid path: {error}"))
+    })?;
     let instance = match instance.contains("//") {
         false => decode(instance)?,
         true => {

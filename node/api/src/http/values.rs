@@ -161,7 +161,8 @@ impl HttpCache {
         // cluster fails.
         caller.note(Cache::Values, Outcome::Dropped, String::new);
         if headers.contains_key(CONTENT_RANGE) {
-            let text = "a value is not stored in parts; send all of it, without Content-Range";
+            let text =
+                "partial uploads are not supported; send the whole value, without Content-Range";
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         stored_headers.extend(content_coding(headers)?);

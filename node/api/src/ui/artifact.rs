@@ -68,7 +68,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         dl {
             dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(value.pusher())) }
-            dt { "Kept by" } dd { (retention_reasons) }
+            dt { "Retention" } dd { (retention_reasons) }
             dt { "Strong key" } dd { code { (text(&artifact.strong_key)) } }
             dt { "Weak key" } dd { code { (text(&artifact.weak_key)) } }
             @if artifact.is_workspaced { dt { "Sources" } dd { "from an open workspace" } }
@@ -128,17 +128,17 @@ async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[Artif
     html! {
         @for (name, end) in &pins {
             p {
-                "the pin " (releases::link(instance, name))
+                "Pinned as " (releases::link(instance, name))
                 @if *end == u64::MAX { ", with no expiry" } @else { ", until " (releases::end(*end, now)) }
             }
         }
-        @for rule in &rules { p { "the rule " b { (text(rule)) } } }
+        @for rule in &rules { p { "Retained by the rule " b { (text(rule)) } } }
         @if !is_known {
-            p { "the rules cannot be evaluated now" }
+            p { "The retention rules cannot be evaluated right now" }
         } @else if pins.is_empty() && rules.is_empty() {
-            p { "nothing: it is evicted when it is the least recently used" }
+            p { "No pin or rule: evicted when it becomes the least recently used" }
         }
-        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "it is also in the archive" } }
+        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "Also stored in the archive" } }
     }
 }
 
@@ -148,11 +148,11 @@ fn other_parts(artifact: &Artifact, own: &ArtifactRef, link: &Link) -> Markup {
     let dropped = Vec::from_iter(own.found.without.names());
     html! {
         @if !parts.is_empty() {
-            dt { "Also has" }
+            dt { "Other parts" }
             dd.tabs {
                 @for part in parts { a href=(link.clone().on("files").with("part", part.name())) { (part.name()) } }
             }
         }
-        @if !dropped.is_empty() { dt { "No longer kept" } dd { (dropped.join(", ")) } }
+        @if !dropped.is_empty() { dt { "Dropped parts" } dd { (dropped.join(", ")) } }
     }
 }

@@ -93,7 +93,7 @@ async fn table(visit: &Visit<'_>, builds: &[Build]) -> Markup {
                 tr {
                     th { "Started" } th { "Client" }
                     th.number { "Hits" } th.number { "Misses" } th.number.wide { "Pushes" }
-                    th.number.wide { "Down" } th.number.wide { "Up" }
+                    th.number.wide { "Downloaded" } th.number.wide { "Uploaded" }
                 }
                 @for build in &shown { (row(build)) }
             }
@@ -159,7 +159,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         address: query.address.clone(),
     };
     let gathered = instance.build(visit.viewer, client, query.since).await;
-    let missing = || Failure::not_found("the nodes that respond do not remember this build");
+    let missing = || Failure::not_found("no responding node has a record of this build");
     let mut build = gathered.found.ok_or_else(missing)?;
     build.entries.retain(|entry| Class::of(entry) == query.show);
     let (entries, pager) = widgets::paged(visit, &build.entries);
@@ -203,7 +203,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         (pager)
         @if (NAMES_PER_CLASS..query.show.count(&build)).contains(&(build.entries.len() as u64)) {
-            p.note { "Each node keeps the first " (number(NAMES_PER_CLASS)) " names." }
+            p.note { "Each node records only the first " (number(NAMES_PER_CLASS)) " names." }
         }
     };
     Ok(Page::new("Build", content))

@@ -140,7 +140,7 @@ fn cause(instance: &Instance, changed: &Changed) -> Markup {
                         }
                     }
                 }
-                @if changed.more_differences > 0 { p.note { "and more" } }
+                @if changed.more_differences > 0 { p.note { "More differences are not shown." } }
                 @if let Some(caveat) = changed.caveat() { p.note { (caveat) "." } }
             }
         }

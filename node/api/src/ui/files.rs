@@ -141,7 +141,7 @@ pub(super) async fn listing(
             Ok(Err(error)) => (widgets::problem(error)),
             Err(_) => p.note role="status" { "The sizes of directories are being counted. Reload to see them." },
         }
-        @if entries.is_empty() { p { "It is empty." } }
+        @if entries.is_empty() { p { "This directory is empty." } }
         table.files {
             @for Entry { name, node } in entries {
                 @let path = format!("{path}/{name}");

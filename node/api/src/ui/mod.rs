@@ -147,7 +147,7 @@ impl Ui {
             Ok(call) => call,
             Err(error) => return Failure::unavailable(error).render(&visit),
         };
-        let slow = || Failure::unavailable("this took too long; try again");
+        let slow = || Failure::unavailable("the page took too long to load; try again");
         // Boxed because this future contains the state of every page's handler.
         let served = timeout(RESPONSE_TIMEOUT, Box::pin(visit.serve(body))).await;
         let response = served.unwrap_or_else(|_| Err(slow()));

@@ -37,7 +37,7 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
             table {
                 tr {
                     th { "Pin" } th.number.wide { "Refs" } th.number { "Size" }
-                    th.number.wide { "Removing it frees" } th { "Ends" } th { "Archive" }
+                    th.number.wide { "Removing it frees" } th { "Expires" } th { "Archive" }
                 }
                 @for (name, release) in shown {
                     @let size = sizes.get(name);
@@ -53,7 +53,7 @@ pub(super) async fn list(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
             }
             @if space.progress.is_some() { p.note { "The sizes are being counted." } }
         } @else if latest.result.is_some() {
-            p { "Nothing is pinned. " code { "weir ref pin --name" } " makes a release." }
+            p { "Nothing is pinned. " code { "weir ref pin --name" } " creates a release." }
         }
         (pager)
     };
@@ -69,7 +69,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     let is_counting = latest.progress.is_some();
     if release.is_none() && !is_counting {
         return Err(Failure::not_found(format!(
-            "the last count found no pin {name:?}"
+            "the last scan of the refs found no pin named {name:?}"
         )));
     }
     let content = html! {
@@ -80,7 +80,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
             @let (keys, pager) = widgets::paged(visit, &release.keys);
             dl {
                 dt { "Refs" } dd { (number(release.refs)) }
-                dt { "Ends" } dd { (end(release.ends_at, visit.browser().now())) }
+                dt { "Expires" } dd { (end(release.ends_at, visit.browser().now())) }
                 dt { "Archive" } dd { (archive_state(visit, release)) }
             }
             ul.names {
@@ -113,7 +113,7 @@ pub(super) fn link(instance: &Instance, name: &str) -> Markup {
 pub(super) fn end(at: u64, now: u64) -> Markup {
     html! {
         @if at == u64::MAX { "never" } @else { (time(at)) }
-        @if at <= now { " " span.tag.bad { "ended" } }
+        @if at <= now { " " span.tag.bad { "expired" } }
     }
 }
 

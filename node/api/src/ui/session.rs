@@ -90,7 +90,7 @@ pub(super) fn login_form(visit: &Visit<'_>) -> Markup {
             input type="password" name="token" aria-label="Token" placeholder="Token" required autofocus;
             button { "Log in" }
         }
-        p.note { "Any token that may pull will do. The pages only read." }
+        p.note { "Use any token with permission to pull. These pages are read-only." }
         @if !visit.viewer.is_secure && !visit.viewer.is_https() {
             p.problem { "This connection is not encrypted: others on the network can read the token." }
         }

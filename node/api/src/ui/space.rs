@@ -124,8 +124,8 @@ fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
         }
         (pager)
         p.note {
-            "A shared blob counts in the size of every row that needs it, and is freed by none of them. "
-            @if by == Table::Pin { "Removing a pin frees what no other pin and no rule keeps. " }
+            "A shared blob counts in the size of every row that needs it. Removing only one of them does not free it. "
+            @if by == Table::Pin { "Removing a pin frees only the blobs that no other pin or rule retains. " }
             "Action results and values of the key-value cache are not included."
         }
     }

@@ -142,7 +142,7 @@ pub(super) fn log(title: &str, excerpt: Result<Excerpt, inspect::Error>, downloa
     };
     html! {
         .heading { h2 { (title) } a href=(download) { "Download " (title.to_lowercase()) } }
-        @if let Some(part) = part { p.note { "Only its " (part) " is shown." } }
+        @if let Some(part) = part { p.note { "Only the " (part) " of the log is shown." } }
         // The layout is reversed, so that the log opens scrolled to its end.
         .log tabindex="0" role="region" aria-label=(title) { pre { (content) } }
     }
@@ -159,7 +159,7 @@ pub(super) fn unresponsive_nodes(names: &[String]) -> Markup {
 /// Renders when the statistics were last computed, and the progress or error of the latest scan.
 pub(super) fn count_status<T>(latest: &Latest<T>) -> Markup {
     html! {
-        @if let Some(error) = &latest.error { p.problem { "The last count failed: " (error) } }
+        @if let Some(error) = &latest.error { p.problem { "The last scan of the refs failed: " (error) } }
         p.note role="status" {
             @if let Some((_, at)) = &latest.result { "Counted at " (time(*at)) ". " }
             @if let Some(refs) = latest.progress { "Counting now: " (number(refs)) " refs so far." }
