@@ -154,7 +154,7 @@ impl ActionResults {
                 (Lookup::Incomplete, query_upstreams(Some(record)).await)
             }
             Err(error) => {
-                tracing::debug!(%error, "a result counts as a miss");
+                tracing::debug!(%error, "treating a failed result lookup as a miss");
                 (Lookup::Unreachable, Err(Miss::Unconfirmed))
             }
         };

@@ -29,8 +29,8 @@ pub enum Error {
 
     /// A push refers to a blob that is not in the store.
     #[error(
-        "blob {digest} is not here; upload it before the push that refers to it. If other \
-         servers keep the blobs and this cluster is only their index, say so once: \
+        "blob {digest} is missing; upload it before the push that refers to it. If other \
+         servers store the blobs and this cluster is only their index, run: \
          weir settings set refs.index_only='{}'",
         index_setting(instance)
     )]
@@ -44,7 +44,7 @@ pub enum Error {
     ResultTooLarge(u64),
 
     /// An action result names a Tree or Directory that is not in the store.
-    #[error("output directory {0} is not here; upload it before the result that names it")]
+    #[error("output directory {0} is missing; upload it before the result that refers to it")]
     OutputAbsent(Digest),
 
     /// The root of a tree that is to be read is not in the store.
@@ -52,7 +52,7 @@ pub enum Error {
     RootAbsent(Digest),
 
     /// A client resumed an upload at an offset, but the bytes before that offset are not available.
-    #[error("write_offset is {0}, but nothing of this upload is kept here; start at 0")]
+    #[error("write_offset is {0}, but the earlier bytes are not available; start at 0")]
     NotResumable(u64),
 }
 

@@ -171,7 +171,9 @@ impl Publisher {
         expire_at: Option<u64>,
     ) -> Result<Published, Error> {
         if caller.permit(Permission::Push)? == Permit::Skip {
-            return Ok(Published::NotKept("an access rule says so"));
+            return Ok(Published::NotKept(
+                "an access rule discards this caller's pushes",
+            ));
         }
         let space = caller.keyspace();
         let (target, roots) = (target.within(space), roots.within(space));
@@ -376,7 +378,7 @@ impl Publisher {
             }
             Err(error) => tracing::info!(
                 ?error,
-                "the next retention pass has to keep what was pushed"
+                "cannot mark the blobs of a push; leaving that to the next retention pass"
             ),
         }
         Ok(())
@@ -394,7 +396,7 @@ impl Publisher {
 /// Drops a push that contains a purged blob. This is logged, because the sender still has the
 /// content.
 fn discard(blob: Digest, caller: &Caller) -> Published {
-    tracing::warn!(%blob, %caller, "a push contains a purged blob and is not kept");
+    tracing::warn!(%blob, %caller, "a push was dropped because it contains a purged blob");
     Published::NotKept("it contains a purged blob")
 }
 

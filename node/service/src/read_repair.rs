@@ -38,7 +38,7 @@ pub(super) async fn find_absent(
         }
         Err(error) if must_be_known(digest) || !is_indeterminate(&error) => Break(error),
         Err(error) => {
-            tracing::debug!(%digest, %error, "reference counts as absent");
+            tracing::debug!(%digest, %error, "treating an unreachable reference as absent");
             absent.insert(digest);
             Continue(())
         }

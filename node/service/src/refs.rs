@@ -237,7 +237,7 @@ impl RefFinder {
             Ok(Err(Miss::Absent)) => (Lookup::Absent, Ok(RefLookup::Absent)),
             Ok(Err(Miss::Unconfirmed)) => (Lookup::Absent, Ok(RefLookup::Miss)),
             Err(error) if available => {
-                tracing::debug!(%error, "a lookup counts as a miss");
+                tracing::debug!(%error, "treating a failed ref lookup as a miss");
                 return unconfirmed(progress.step);
             }
             Err(error) => (Lookup::Unreachable, Err(error)),

@@ -359,7 +359,7 @@ impl ActiveUpload {
     }
 
     fn take(&mut self) -> Result<Box<dyn Upload>, BlobError> {
-        let over = || BlobError::Internal("an upload went on after its end".into());
+        let over = || BlobError::Internal("an upload was used after it had ended".into());
         self.upload.take().ok_or_else(over)
     }
 }

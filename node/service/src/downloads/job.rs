@@ -47,7 +47,7 @@ impl Job {
             let key = RefKey::new(RefKind::Blob, &self.instance, uri, qualifiers);
             // A failure to store the ref is only logged, since the caller gets its file either way.
             if let Err(error) = parts.publisher.keep_download(caller, key, digest).await {
-                tracing::warn!(url = %location, %error, "cannot keep the ref of a download");
+                tracing::warn!(url = %location, %error, "cannot store the ref of a download");
             }
         }
         Ok(Asset {

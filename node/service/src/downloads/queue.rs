@@ -18,7 +18,7 @@ const MAX_WAITING: usize = 256;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this node runs {MAX_RUNNING} downloads, its limit; try again, or on another node")]
+#[error("this node is at its limit of {MAX_RUNNING} downloads; retry later, or on another node")]
 pub struct Busy;
 
 /// The running and waiting downloads, by key.

@@ -78,7 +78,7 @@ where
                         Ok(Err(Miss::Absent)) => {}
                         Ok(Err(Miss::Unconfirmed)) => miss = Miss::Unconfirmed,
                         Err(error) => {
-                            tracing::debug!(?error, "a lookup at an upstream counts as a miss");
+                            tracing::debug!(?error, "treating a failed upstream lookup as a miss");
                             miss = Miss::Unconfirmed;
                             is_certain &= matches!(error, CopyError::Permanent(_));
                         }

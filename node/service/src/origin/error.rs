@@ -47,7 +47,7 @@ pub enum Failure {
     Purged,
     #[error("cannot use a temporary file: {0}")]
     Spool(String),
-    #[error("the response names the content coding gzip, and is not valid gzip")]
+    #[error("the response has Content-Encoding: gzip, but is not valid gzip")]
     InvalidGzip,
     #[error("it redirects to another origin, which gets no credentials; give a checksum")]
     CredentialsWithheld,
