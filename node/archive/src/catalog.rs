@@ -175,7 +175,7 @@ impl Catalog {
             [] => Ok(()),
             [(_, error)] => Err(error.clone()),
             [(_, error), others @ ..] => Err(BucketError::Failed(format!(
-                "{error}; nor {} other packs",
+                "{error}; {} other packs cannot be read either",
                 others.len()
             ))),
         }

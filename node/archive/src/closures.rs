@@ -58,7 +58,7 @@ pub(super) async fn closure_of(
                 let bytes = read.await.map_err(|absent| combine_errors(error, absent))?;
                 let verified = Verified::check(manifest, bytes.freeze())?;
                 if let Err(error) = put_blob(blobs, verified.clone()).await {
-                    tracing::debug!(%error, "a manifest stays in the archive alone");
+                    tracing::debug!(%error, "cannot copy a manifest from the archive to the nodes");
                 }
                 verified.into_bytes()
             }

@@ -93,7 +93,7 @@ impl Archive {
         };
         let (url, unmerged) = (&config.bucket.url, self.unmerged(bucket, &foreign).await?);
         let discard =
-            format!("to give it up, add --discard-later-history to `weir archive set {url}`");
+            format!("to discard it, add --discard-later-history to `weir archive set {url}`");
         let Some(unmerged) = unmerged else {
             bail!(
                 "the bucket may have later history than this cluster, in damaged backups; {discard}"

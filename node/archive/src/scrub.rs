@@ -73,7 +73,7 @@ pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
         }
         run.end(outcome.as_ref().err());
         if let Err(error) = outcome {
-            tracing::debug!(%error, "damage in the archive waits for the next read");
+            tracing::debug!(%error, "cannot report damage in the archive; the next read will retry");
         }
         sleep(POLL_INTERVAL).await;
     }

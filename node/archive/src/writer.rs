@@ -156,7 +156,7 @@ impl PackWriter {
         let tag = bucket.put(&name, buffers.collect()).await?;
         ensure!(
             objects::check(bucket, &file, true).await?.is_intact(),
-            "the bucket returns other bytes for {name} than were written"
+            "{name} in the bucket differs from what was written"
         );
         let parsed = Table::parse(&file, table.bytes())?;
         self.catalog.tables.share(table).await;

@@ -285,7 +285,7 @@ impl Bucket {
         while let Some(found) = listing.next().await {
             let found = found.map_err(|error| match failure("list", directory, &error) {
                 error if self.repeats_name => BucketError::Failed(format!(
-                    "{error}; the endpoint ends with the name of the bucket: remove that"
+                    "{error}; the endpoint ends with the name of the bucket: remove that part"
                 )),
                 error => error,
             })?;

@@ -306,7 +306,7 @@ async fn an_endpoint_that_repeats_the_bucket_is_named_as_the_cause() {
     fake.bucket.repeats_name = location.is_end_of("https://id.example/cache/");
     let error = fake.bucket.list("packs").await.unwrap_err().to_string();
     assert!(
-        error.ends_with("the name of the bucket: remove that"),
+        error.ends_with("the name of the bucket: remove that part"),
         "{error}"
     );
 }
