@@ -13,7 +13,7 @@ def card(title):
 def find(text):
     page.get_by_role("link", name="Search").click()
     expect(page.get_by_role("heading", name="Search")).to_be_visible()
-    page.get_by_label("What").fill(text)
+    page.get_by_label("Search text").fill(text)
     page.get_by_role("button", name="Find").click()
 
 

@@ -69,7 +69,7 @@ impl Browse for BrowseService {
         } = request.into_inner();
         let instance = self.browser.instance(&viewer, &instance)?;
         if element.is_empty() && key.is_empty() {
-            return Err(Status::invalid_argument("name an element or a key"));
+            return Err(Status::invalid_argument("specify an element or a key"));
         }
         let selector = Selector {
             project,
@@ -133,7 +133,7 @@ impl Browse for BrowseService {
         let bytes = blobs.iter().fold(0, |sum, it| it.size.saturating_add(sum));
         if blobs.len() > 1 && (blobs.len() > BATCH_BLOBS || bytes > BATCH_BYTES) {
             return Err(Status::invalid_argument(format!(
-                "ask for one blob, or for at most {BATCH_BLOBS} of {BATCH_BYTES} bytes in all"
+                "request one blob, or at most {BATCH_BLOBS} with {BATCH_BYTES} bytes in total"
             )));
         }
         let share = self

@@ -103,7 +103,7 @@ impl Results {
         let is_found = matches!(found, Ok(Finding::Complete { .. }));
         let (why, record) = match found {
             Ok(Finding::Complete { record, .. }) => {
-                let why = "a hit: all blobs that it names are present";
+                let why = "a hit: all blobs that it refers to are present";
                 (why.into(), Some(record))
             }
             Ok(Finding::Removed { record }) => {
@@ -111,17 +111,17 @@ impl Results {
                 (why.into(), Some(record))
             }
             Ok(Finding::Incomplete { record, blob }) => {
-                let why = format!("a miss: no node has blob {blob}, which it names");
+                let why = format!("a miss: no node has blob {blob}, which it refers to");
                 (why, Some(record))
             }
             Ok(Finding::Absent) => {
                 let why = match events.last().map(|event| event.refused.is_some()) {
-                    None => "a miss: no node has a result of this action, or remembers one",
+                    None => "a miss: no node has a result of this action, or a record of one",
                     Some(false) => {
                         "a miss: it was evicted to free space for more recently used data"
                     }
                     Some(true) => {
-                        "a miss: the client that had it has no permission to store results"
+                        "a miss: the client that ran the action has no permission to store results"
                     }
                 };
                 (why.into(), None)

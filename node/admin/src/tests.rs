@@ -358,7 +358,7 @@ async fn too_few_owners_are_not_drained_further() {
     let cluster = Cluster::of(3, 3, 2);
     let said = cluster.admin.members.drain("n3", false).await.unwrap();
     assert!(
-        said.contains("2 are left to hold copies, and each blob needs 3"),
+        said.contains("only 2 nodes are left to hold copies, and each blob needs 3"),
         "{said}"
     );
     let rejection = cluster.admin.members.drain("n2", false).await;
@@ -376,7 +376,7 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         (pairs(&["lease=1h", "zonk=1"]), "expected one of replicas"),
         (pairs(&["lease"]), "expected name=value"),
         (pairs(&["write_quorum=4"]), "expected 1 to replicas (3)"),
-        (pairs(&[]), "name what to change"),
+        (pairs(&[]), "specify what to change"),
     ] {
         let outcome = cluster.admin.configuration.change_settings(&wrong).await;
         refused(outcome, Code::InvalidArgument, advice);
@@ -554,7 +554,7 @@ async fn zones_that_take_no_new_blobs_are_named() {
 
 #[test]
 fn since_when_is_known_as_long_as_it_is_seen() {
-    let entry = |what: &str| vec![Degraded::new("down:3", "P2", what, "it answers")];
+    let entry = |what: &str| vec![Degraded::new("down:3", "P2", what, "it responds")];
     let (tracker, start) = (Tracker::default(), Instant::now());
     let at = |seconds| start + Duration::from_secs(seconds);
     let since = |seconds, weaker: &[Degraded]| tracker.since(at(seconds), weaker)[0].since_seconds;

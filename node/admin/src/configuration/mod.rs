@@ -176,7 +176,7 @@ pub(crate) fn changed(state: &ClusterState, pairs: &[String]) -> Result<Settings
     let mut settings = state.settings.clone();
     if pairs.is_empty() {
         return Err(Status::invalid_argument(
-            "name what to change, e.g. repair.rate=100MiB",
+            "specify what to change, e.g. repair.rate=100MiB",
         ));
     }
     for pair in pairs {

@@ -20,10 +20,10 @@ pub(super) fn findings(search: &Search, found: Option<&Findings>, pages: &str) -
     html! {
         h1 { @if search.pinned { "Pins" } @else { "Search" } }
         form action="search" {
-            input type="search" name="q" value=(search.text) aria-label="What" autofocus
+            input type="search" name="q" value=(search.text) aria-label="Search text" autofocus
                 placeholder="Element, cache key, pin, identity, or hash of a blob or an action";
             input name="instance" value=(search.instance) aria-label="Instance"
-                placeholder="Instance of that hash";
+                placeholder="Instance (for a hash)";
             @if search.pinned { input type="hidden" name="pinned" value="true"; }
             button { "Find" }
         }
@@ -81,7 +81,7 @@ fn present_ref(row: &RefRow, pages: &str) -> Markup {
             code { (row.uri) @for qualifier in &row.qualifiers { " " (qualifier) } }
             p { "Pushed by " b { (row.pushed_by) } " at " (time_text(row.pushed_at)) }
             p {
-                @if row.kept_by.is_empty() { "No rule keeps it" }
+                @if row.kept_by.is_empty() { "Not kept by any rule or pin" }
                 @else { "Kept by " (row.kept_by.join(", ")) }
                 @if !row.without.is_empty() { ", without its " (row.without.join(", ")) }
             }
@@ -167,7 +167,7 @@ fn action(explained: &ExplainResultResponse, pages: &str) -> Markup {
             @for event in &explained.events {
                 p.note {
                     (time_text(event.at)) ": "
-                    @if let Some(who) = &event.refused { (who) " was rejected" } @else { "evicted" }
+                    @if let Some(who) = &event.refused { "an upload by " (who) " was rejected" } @else { "evicted" }
                 }
             }
         }

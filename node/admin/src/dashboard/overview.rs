@@ -28,12 +28,12 @@ pub(super) fn overview(status: &ClusterStatus, charts: &Markup, retention_rules:
         h2 { "Durability" }
         (transfer(status))
         (zones(status))
-        h2 { "Outlook" }
+        h2 { "Capacity" }
         (space(status))
         (savings(&status.data))
         (retention(status, retention_rules))
         (external_sources(status))
-        footer.note { "As " (status.seen_by) " sees it · " (status.versions_text()) }
+        footer.note { "As seen by " (status.seen_by) " · " (status.versions_text()) }
     }
 }
 
@@ -90,7 +90,7 @@ fn node(node: &NodeStatus, is_safe_to_stop: bool) -> Markup {
                 p { (used_text(used, node.capacity_bytes)) " · " (node.blobs) " blobs" }
                 @if repair.lacking_blobs > 0 { p { (bytes_text(repair.lacking_bytes)) " to fetch" } }
                 @if repair.surplus_blobs > 0 {
-                    p { (bytes_text(repair.surplus_bytes)) " to hand over" }
+                    p { (bytes_text(repair.surplus_bytes)) " to hand off" }
                 }
                 @if node.short_of_room { p { "evicts blobs that a larger node keeps" } }
                 @if !node.unreachable.is_empty() {
@@ -129,7 +129,7 @@ fn space(status: &ClusterStatus) -> Markup {
         Some(0) => ("full".into(), "the normal state of a cache"),
         Some(seconds) => (
             forecast_text(seconds),
-            "the first node, at the rate of the last hour",
+            "until the first node is full, at the last hour's rate",
         ),
     };
     let evicted = bytes_text(status.sum(|node| node.usage.evicted_bytes_day));
@@ -142,7 +142,7 @@ fn space(status: &ClusterStatus) -> Markup {
             (figure("Full in", &full_in, &html! { p.note { (why) } }))
             (figure("Evicted in the last day", &evicted, &html! {
                 @if let Some(idle) = idle {
-                    p.note { "the last blob had been idle for " (duration_text(idle)) }
+                    p.note { "the last evicted blob had been idle for " (duration_text(idle)) }
                 }
             }))
         }
@@ -190,7 +190,7 @@ fn retention(status: &ClusterStatus, rules: &str) -> Markup {
                     }
                 }
                 p.note {
-                    "counted at " (time_text(usage.at)) " · all copies of what is kept take about "
+                    "counted at " (time_text(usage.at)) " · all copies of the retained data take about "
                     (bytes_text(status.data.retained_stored_bytes)) " on disk"
                 }
             }

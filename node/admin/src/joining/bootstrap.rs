@@ -121,7 +121,7 @@ impl Joining for BootstrapService {
         let request = request.into_inner();
         if verify(&self.key, &self.tls, &request.proof).is_none() {
             return Err(Status::unauthenticated(
-                "the first node has read another join secret",
+                "the first node has a different join secret",
             ));
         }
         self.missing

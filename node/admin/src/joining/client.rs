@@ -73,7 +73,8 @@ pub async fn join(
     })?;
     let cluster = response.cluster_id.parse();
     Ok(Joined {
-        cluster: cluster.map_err(|_| JoinError::Refused("it named no cluster".into()))?,
+        cluster: cluster
+            .map_err(|_| JoinError::Refused("its response has no valid cluster id".into()))?,
         ca: ClusterCa::from_pem(response.ca),
     })
 }

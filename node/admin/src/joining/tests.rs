@@ -119,7 +119,10 @@ async fn a_token_admits_as_many_machines_as_it_is_for() {
     assert_eq!(joined.cluster, ClusterId(1));
     assert!(joined.ca == scene.ca);
     assert!(scene.cluster.state().members.contains_key(&NodeId(20)));
-    scene.join(&secret, 20).await.expect("its answer was lost");
+    scene
+        .join(&secret, 20)
+        .await
+        .expect("the first response was lost");
     let second = scene.join(&secret, 21).await.err().unwrap();
     assert!(second.contains("was used already"), "{second}");
 

@@ -131,13 +131,13 @@ impl Members {
         let others = owners(&state, id);
         if others < state.settings.replicas as usize {
             message += &format!(
-                "; {others} are left to hold copies, and each blob needs {}",
+                "; only {others} nodes are left to hold copies, and each blob needs {}",
                 state.settings.replicas
             );
         }
         if let Err(reason) = fetch_report(&self.poller, id).await {
             message += &format!(
-                "; it does not respond now ({reason}), so what only it holds cannot move yet"
+                "; it does not respond now ({reason}), so blobs that only it holds cannot move yet"
             );
         }
         Ok(message)
@@ -285,7 +285,7 @@ pub(crate) fn relabelled(old: &Member, request: &RelabelRequest) -> Result<Membe
     } = request;
     if zone.is_none() && host.is_none() && weight.is_none() {
         return Err(Status::invalid_argument(
-            "name what to change: --zone, --host or --weight",
+            "specify what to change: --zone, --host or --weight",
         ));
     }
     for (name, label) in [("zone", zone), ("host", host)] {

@@ -93,7 +93,7 @@ fn no_leader(reports: &MemberReports) -> Option<Degraded> {
         ),
         None if reports.is_starting(me) => (
             "this node has just started, and knows no leader yet: its pushes wait".into(),
-            "it hears from one",
+            "it hears from the leader",
         ),
         None => (
             "no leader is known: pushes wait".into(),
@@ -148,7 +148,9 @@ fn damaged_refs(reports: &MemberReports) -> Option<Degraded> {
 /// Reports a node that evicts nothing, because it cannot determine which blobs are retained.
 fn marks_missing(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (why, name) = (&reports.report(id)?.marks_trouble, reports.name(id));
-    let what = format!("{name} evicts nothing, because it cannot determine what is kept: {why}");
+    let what = format!(
+        "{name} evicts nothing, because it cannot determine which blobs are retained: {why}"
+    );
     let until = "the nodes that are down respond, or are removed";
     (!why.is_empty()).then(|| Degraded::new(format!("marks:{id}"), "P7", what, until))
 }
@@ -191,7 +193,7 @@ fn untrusted_nodes(reports: &MemberReports) -> Option<Degraded> {
         "untrusted",
         "P13",
         what,
-        "the name has a certificate there",
+        "these nodes have a certificate for the name",
     ))
 }
 
@@ -201,7 +203,12 @@ fn acme_trouble(reports: &MemberReports) -> Option<Degraded> {
     let reports = reports.by_node.values().flatten();
     let mut troubles = reports.filter_map(|report| report.acme_trouble.as_ref());
     let what = troubles.find(|it| !it.is_empty())?;
-    Some(Degraded::new("acme", "P13", what, "the CA issues one"))
+    Some(Degraded::new(
+        "acme",
+        "P13",
+        what,
+        "the CA issues a certificate",
+    ))
 }
 
 /// Describes the progress of the move to the current epoch, as the condition that ends the
@@ -287,7 +294,7 @@ fn too_few_zones(reports: &MemberReports) -> Option<Degraded> {
         "new blobs are in {} instead of {wanted} zones: no node in {away} accepts them",
         taking.len()
     );
-    let until = format!("a node in {away} does, and repair has spread them");
+    let until = format!("a node in {away} accepts blobs, and repair has copied them there");
     Some(Degraded::new("crowded", "P1, P2, P6", what, until))
 }
 
@@ -339,8 +346,8 @@ fn raft_reserve_in_use(reports: &MemberReports, id: NodeId) -> Option<Degraded> 
 /// Reports a node that has been rejecting or delaying work because it is short of a resource.
 fn shortage(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     let (missing, name) = (&reports.report(id)?.shortage, reports.name(id));
-    let what = format!("{name} has lacked {missing} for over a minute");
-    let until = "it has more, or the load drops";
+    let what = format!("{name} has been short of {missing} for over a minute");
+    let until = "more is available, or the load drops";
     (!missing.is_empty()).then(|| Degraded::new(format!("shortage:{id}"), "P11", what, until))
 }
 

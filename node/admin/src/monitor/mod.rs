@@ -115,7 +115,7 @@ impl Monitor {
             builds.map_or(Ok(()), |builds| builds.save(&*directory))
         };
         if let Ok(Err(error)) = spawn_blocking(save).await {
-            tracing::debug!(%error, "the history is not saved");
+            tracing::debug!(%error, "cannot save the traffic history and the build log");
         }
     }
 

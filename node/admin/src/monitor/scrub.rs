@@ -35,12 +35,12 @@ impl Monitor {
         let failed = failed.join("; ");
         match (&begun[..], &*failed) {
             ([], reason) => Err(Status::unavailable(format!(
-                "no node verifies its copies: {reason}"
+                "cannot start a scrub on any node: {reason}"
             ))),
-            (names, "") => Ok(format!("{} verify their copies", names.join(", "))),
+            (names, "") => Ok(format!("started a scrub on {}", names.join(", "))),
             (names, reason) => {
                 let names = names.join(", ");
-                Ok(format!("{names} verify their copies; failed: {reason}"))
+                Ok(format!("started a scrub on {names}; failed on {reason}"))
             }
         }
     }

@@ -245,7 +245,7 @@ fn check(new: &NewPin, now: u64) -> Result<(), String> {
     match new.pin.holds_at(now) {
         true => Ok(()),
         false => Err(format!(
-            "the end {} is in the past: the cluster's time is {}",
+            "the pin's end {} is in the past: the cluster's time is {}",
             time_text(new.pin.end()),
             time_text(now)
         )),

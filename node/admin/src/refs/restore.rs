@@ -30,7 +30,7 @@ const MAX_CONCURRENT_PROPOSALS: usize = 256;
 const MAX_CONCURRENT_CHECKS: usize = 8;
 
 const NAMES_NEED_FINALIZE: &str =
-    "its pins became one without a name; run `weir finalize` and restore again";
+    "its named pins were merged into one unnamed pin; run `weir finalize` and restore again";
 
 const PINNED_OTHERWISE: &str =
     "it is pinned with other content; run `weir ref unpin --name '*' URI` and restore again";

@@ -80,7 +80,7 @@ pub fn evicted_text(nodes: &[NodeStatus]) -> String {
     match idle.min().filter(|_| bytes > 0) {
         None => "\nNothing was evicted in the last day.".into(),
         Some(idle) => format!(
-            "\nIn the last day {} were evicted to free space; the last blob had been idle for {}.",
+            "\nIn the last day {} were evicted to free space; the last evicted blob had been idle for {}.",
             bytes_text(bytes),
             duration_text(idle)
         ),

@@ -35,7 +35,7 @@ impl Pins for PinsService {
         let actor = Actor::changing(caller.clone(), instance(request.filter.as_ref()))?;
         let (name, until, force) = (request.name.clone(), request.until, request.force);
         let outcomes = self.0.add_pin(request, actor).await?;
-        tracing::info!(%caller, ?name, until, force, "a pin is added");
+        tracing::info!(%caller, ?name, until, force, "adding a pin");
         Ok(Response::new(outcomes))
     }
 
@@ -50,7 +50,7 @@ impl Pins for PinsService {
         let actor = Actor::changing(caller.clone(), instance(request.filter.as_ref()))?;
         let name = request.name.clone();
         let outcomes = self.0.remove_pins(request, actor, false).await?;
-        tracing::info!(%caller, ?name, "pins are removed");
+        tracing::info!(%caller, ?name, "removing pins");
         Ok(Response::new(outcomes))
     }
 

@@ -177,7 +177,7 @@ impl Sources {
         {
             return Err(Status::failed_precondition(
                 "the bucket has packs but no backup, so it may have later history than this \
-                 cluster; to give up those packs, add --discard-later-history",
+                 cluster; to discard those packs, add --discard-later-history",
             ));
         }
         Ok(())
