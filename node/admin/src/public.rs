@@ -27,7 +27,7 @@ use crate::{Admin, status::ClusterStatus};
 
 /// The part of a client port that serves operators.
 pub struct PublicAdmin {
-    /// The routes for claimed requests.
+    /// Routes that serve the requests for which `claim` returns `true`.
     pub routes: Routes,
     /// `true` if the client port has the web pages, and so a login form.
     has_pages: bool,

@@ -70,7 +70,7 @@ pub(super) type EntryLocation = (PackFile, Entry);
 /// the intact entries.
 type ReadRun = (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>);
 
-/// The result of reading blobs.
+/// The blobs that were read from the archive.
 #[derive(Default)]
 pub(super) struct Read {
     pub(super) blobs: HashMap<Digest, Bytes>,
@@ -79,7 +79,7 @@ pub(super) struct Read {
     pub(super) failure: Option<BucketError>,
 }
 
-/// The result of verifying copies.
+/// The result of verifying copies of blobs in packs.
 #[derive(Default)]
 pub(super) struct Verification {
     pub(super) bytes: u64,

@@ -40,7 +40,7 @@ pub(super) struct SuspectedDamage {
 
 struct PackCheck {
     tag: Tag,
-    /// Time of the oldest verification.
+    /// Time of the oldest verification that is recorded for this pack.
     since: Instant,
     /// Bitmap of the verified entries, indexed by entry number.
     verified: Vec<u64>,

@@ -9,7 +9,7 @@ use crate::{
     pack::{PackBuilder, PackFile, Table},
 };
 
-/// The targets of this crate.
+/// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[("backup", backup), ("pack", pack)];
 
 /// Fuzzes the reader of plain and compressed backups. The refs that it reads must survive being

@@ -33,7 +33,7 @@ pub(super) enum Need {
     Live,
 }
 
-/// The result of marking a closure.
+/// Whether the archive has all blobs of a closure that was marked.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Closure {
     Complete,

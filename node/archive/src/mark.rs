@@ -23,7 +23,7 @@ const MAX_HEALED_REFS: usize = 100_000;
 /// Maximum number of closures that are remembered as already marked. This takes 7 MB.
 const MAX_CACHED_CLOSURES: usize = 100_000;
 
-/// The result of marking.
+/// The result of the mark phase of garbage collection.
 pub(super) struct Marks {
     pub(super) liveness: Liveness,
     /// Archived refs that are incomplete in the packs in use.

@@ -134,7 +134,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// See [`check_bucket`].
+    /// Runs [`check_bucket`] for this round's bucket.
     pub(super) async fn check_bucket(&self) -> anyhow::Result<Vec<Backup>> {
         check_bucket(self.archive, &self.writer.catalog.bucket, self.config).await
     }

@@ -161,8 +161,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Records the id of a backup in Raft. A backup without a round relies on no new pack, so it
-    /// stays valid when another round begins.
+    /// Records the id of a backup in Raft. A backup that is not part of a round relies on no new
+    /// pack, so it stays valid when another round begins.
     async fn reserve(
         &self,
         config: &ArchiveConfig,

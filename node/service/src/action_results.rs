@@ -66,7 +66,7 @@ pub struct ActionResults {
 pub struct Inline {
     pub stdout: bool,
     pub stderr: bool,
-    /// Paths of output files.
+    /// Paths of the output files to inline.
     pub files: Vec<String>,
 }
 

@@ -41,16 +41,16 @@ pub(super) struct Jobs<K, V> {
     cancel: CancellationToken,
 }
 
-/// A job to submit.
+/// A background job, as it is submitted to the queue.
 pub(super) struct Job<V> {
     /// Description of what is copied, for logs.
     pub(super) subject: String,
     pub(super) value: V,
     /// Memory that the job's key and value take.
     pub(super) bytes: usize,
-    /// Completes when the job may start.
+    /// Future that completes when the job may start.
     pub(super) delay: BoxFuture<'static, ()>,
-    /// Makes one attempt.
+    /// Function that makes one attempt at the job.
     pub(super) attempt: Box<dyn Fn() -> BoxFuture<'static, Result<(), CopyError>> + Send + Sync>,
 }
 

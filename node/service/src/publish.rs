@@ -70,7 +70,7 @@ struct Prepared<'a> {
     basis: Basis,
 }
 
-/// Publishes refs.
+/// The service that stores the closures of pushes and publishes their refs.
 #[derive(Clone)]
 pub struct Publisher {
     closures: ClosureBuilder,

@@ -13,8 +13,9 @@ use weir_state::{
 
 use super::directories::read_whole;
 
-/// Compares an artifact that is being pushed with the one under its key. Returns both if that is
-/// their strong key, both builds succeeded, and their files differ.
+/// Compares an artifact that is being pushed with the existing artifact under the same key. Returns
+/// a rebuild record if the key is the strong key of both, both builds succeeded, and their files
+/// differ.
 pub(super) async fn detect(
     consensus: &dyn Consensus,
     store: &dyn BlobStore,

@@ -98,7 +98,7 @@ struct RefQuery<'a> {
     oldest: Option<u64>,
 }
 
-/// A ref that was found.
+/// A ref that a lookup has found.
 #[derive(Debug)]
 pub struct Hit {
     /// Index of the ref's URI in the request.
@@ -109,7 +109,7 @@ pub struct Hit {
     pub expires_at: Option<u64>,
 }
 
-/// The outcome of a lookup.
+/// The outcome of a ref lookup.
 #[derive(Debug)]
 pub enum RefLookup {
     Hit(Hit),
@@ -121,7 +121,7 @@ pub enum RefLookup {
     Unconfirmed(Unconfirmed),
 }
 
-/// The state of one lookup.
+/// The state of one ref lookup across its steps.
 struct Progress {
     /// Closures that were found to be incomplete. The keys of one push share a closure, so it is
     /// checked only once, and not again for each key or after the read barrier.

@@ -58,7 +58,7 @@ struct Prefix {
     limit: usize,
 }
 
-/// The state of an upload.
+/// The progress of an upload, as reported to its client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UploadStatus {
     /// Number of bytes that the client does not have to send again.

@@ -131,7 +131,8 @@ fn mac(key: &JoinKey, prover: Prover, certificate: &[u8]) -> Hmac<Sha256> {
     mac.chain_update(label).chain_update(certificate)
 }
 
-/// Verifies the proof of a new node; returns the certificate of this node that it is bound to.
+/// Verifies the proof of a new node, and returns the certificate of this node to which the proof is
+/// bound.
 fn verify(key: &JoinKey, tls: &NodeTls, proof: &[u8]) -> Option<CertificateDer<'static>> {
     let mut own = tls.certificates().into_iter();
     own.find(|own| mac(key, Prover::Node, own).verify_slice(proof).is_ok())

@@ -18,7 +18,8 @@ const MAX_SECONDS: u64 = 30 * 86_400;
 const MAX_ADDRESSES: usize = 3;
 
 impl Members {
-    /// Creates a join token; returns it with the addresses of this node and some others.
+    /// Creates a join token, and returns it together with the peer addresses of this node and some
+    /// other nodes.
     pub(crate) async fn create_join_token(
         &self,
         uses: u32,

@@ -255,7 +255,7 @@ async fn locate_blobs(
     saved: &Ref,
     was_archived: bool,
 ) -> Result<Option<ArchiveId>, String> {
-    // If the nodes have all blobs, the ref is archived anew, since the archive may have dropped it
+    // If the nodes have all blobs, the ref is archived again, since the archive may have dropped it
     // after the backup.
     let Some(gap) = gap_text(checker.keep(saved).await) else {
         return Ok(None);

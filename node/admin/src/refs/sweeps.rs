@@ -9,7 +9,7 @@ use weir_core::{background::Task, memory};
 use super::Refs;
 use crate::to_status;
 
-/// The interval at which the leader checks whether a sweep is due, and its pause after a failed one.
+/// Interval at which the leader checks whether a sweep is due, and the pause after a failed sweep.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 

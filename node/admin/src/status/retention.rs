@@ -16,7 +16,7 @@ pub struct RetentionPlan {
     pub usage: Usage,
     /// Logical size of everything that would be retained, counting each blob once.
     pub kept_bytes: u64,
-    /// Disk space of the cluster for one copy.
+    /// Capacity of the cluster for a single copy of each blob, in bytes.
     pub capacity_bytes: u64,
     /// Days until the retained data would fill the disks at last week's push rate, or `None` if
     /// that is more than ten years.

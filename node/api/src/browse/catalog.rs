@@ -38,7 +38,7 @@ pub(crate) struct ArtifactRef {
     pub(crate) found: Ref,
 }
 
-/// An artifact with all its keys: BuildStream pushes it under a strong and a weak one.
+/// An artifact with all its names. BuildStream pushes each artifact under a strong and a weak key.
 pub struct ListedArtifact {
     /// Names of the artifact, each in the form `PROJECT/ELEMENT/KEY`.
     pub names: Vec<String>,
@@ -53,7 +53,7 @@ pub struct ListedArtifact {
 #[derive(Default)]
 pub struct Artifacts {
     pub listed: Vec<ListedArtifact>,
-    /// `true` if there are more refs than were read.
+    /// `true` if the list is incomplete, because more refs exist than were read.
     pub is_partial: bool,
 }
 

@@ -33,7 +33,7 @@ use self::{
     space::Space,
 };
 
-/// Dependencies of the browser.
+/// The node's components that a `Browser` reads from.
 pub struct BrowserParts {
     pub consensus: Arc<dyn Consensus>,
     pub blobs: Arc<dyn ClusterBlobs>,

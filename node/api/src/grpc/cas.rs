@@ -43,7 +43,7 @@ const MAX_BATCH_BLOBS: usize = 200_000;
 #[derive(Clone)]
 pub(crate) struct CasService(pub(crate) Arc<Cas>);
 
-/// Dependencies and limits of the methods.
+/// Dependencies and limits shared by the CAS methods.
 pub(crate) struct Cas {
     blobs: Arc<Blobs>,
     splitter: Splitter,

@@ -16,7 +16,7 @@ impl From<NameError> for Status {
     }
 }
 
-/// Converts the result of one blob in a batch.
+/// Converts the result for one blob of a batch to its status in the response.
 pub(crate) fn of_blob(outcome: &Result<(), Status>) -> rpc::Status {
     match outcome {
         Ok(()) => rpc::Status::default(),

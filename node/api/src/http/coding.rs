@@ -13,7 +13,7 @@ pub(super) const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 /// Header with the uncompressed size of a compressed upload. The name comes from bazel-remote.
 const SIZE: HeaderName = HeaderName::from_static("x-digest-sizebytes");
 
-/// `true` if the client names zstd among the codings that it accepts.
+/// Returns `true` if the client lists zstd in `Accept-Encoding`.
 pub(super) fn accepts_zstd(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT_ENCODING).into_iter();
     let codings = values.filter_map(|value| value.to_str().ok());

@@ -156,7 +156,7 @@ impl From<Error> for Rejection {
     }
 }
 
-/// 403 means that the caller lacks permission, whereas 401 makes a client look for other
+/// 403 means that the caller is not permitted, whereas 401 makes a client look for other
 /// credentials.
 impl From<Denied> for Rejection {
     fn from(error: Denied) -> Self {

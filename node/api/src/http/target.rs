@@ -9,16 +9,16 @@ use weir_core::BlobHash;
 
 use super::error_status::Rejection;
 
-/// Resource that a path names.
+/// The resource that the path of an HTTP request refers to.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Target<'a> {
-    /// `/`
+    /// The welcome page at `/`.
     Welcome,
-    /// `/status`
+    /// The node's statistics at `/status`.
     Status,
-    /// `/[INSTANCE/]cas/HASH` or `/[INSTANCE/]ac/HASH`
+    /// A blob at `/[INSTANCE/]cas/HASH`, or an action result at `/[INSTANCE/]ac/HASH`.
     Cache(EntryKind, Cow<'a, str>, BlobHash),
-    /// `/kv/SPACE/KEY`, with the instance `kv/SPACE`.
+    /// A key-value entry at `/kv/SPACE/KEY`, which belongs to the instance `kv/SPACE`.
     Value(String, KeyPath<'a>),
 }
 

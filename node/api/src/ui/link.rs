@@ -37,7 +37,7 @@ impl Link {
         }
     }
 
-    /// Sets a parameter.
+    /// Sets a query parameter, replacing any previous value.
     pub fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.parameters.retain(|(known, _)| known != name);
         self.parameters.push((name.to_owned(), value.to_string()));

@@ -60,7 +60,7 @@ const MAX_CONCURRENT_PAGES: usize = 4;
 /// Timeout until a response begins, including the wait for a rendering permit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Dependencies of the pages.
+/// Dependencies of the web pages.
 #[derive(Clone)]
 pub struct UiParts {
     pub browser: Arc<Browser>,
@@ -78,7 +78,7 @@ struct Ui {
     render_permits: Semaphore,
 }
 
-/// The parameters of all pages.
+/// The query parameters of all pages. Each page uses only some of them.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 struct Query {

@@ -28,7 +28,7 @@ const COOKIE: &str = "weir_token";
 const COOKIE_SECONDS: u32 = 7 * 86_400;
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
-/// Browsers drop cookies of more than 4,096 bytes.
+/// Maximum size of the login cookie's value. Browsers drop cookies of more than 4,096 bytes.
 const MAX_COOKIE_BYTES: usize = 4_000;
 const MAX_FORM_BYTES: usize = 32 << 10;
 

@@ -35,7 +35,7 @@ pub(super) struct End {
 /// Summary of a backup that has been read to its end.
 pub struct Summary {
     pub head: Head,
-    /// The number of refs.
+    /// Number of refs in the backup.
     pub count: u64,
     pub releases: ReleaseTable,
     pub seal: Seal,
@@ -49,7 +49,7 @@ pub struct Verified {
     file: File,
 }
 
-/// A line between the first and the last.
+/// A line of a backup's body, which is any line except the first and the last.
 enum Line {
     Ref(Box<SavedRef>),
     Record(SavedRecord),

@@ -28,9 +28,9 @@ pub struct Head {
     #[serde(default)]
     pub stale: bool,
     pub settings: BTreeMap<String, String>,
-    /// The access rules.
+    /// Text of the cluster's access rules.
     pub access: String,
-    /// The retention rules.
+    /// Text of the cluster's retention rules.
     #[serde(default)]
     pub retention: String,
     pub nodes: Vec<BackupNode>,
@@ -102,7 +102,7 @@ pub struct BackupRef {
     first_push: Option<FirstPush>,
 }
 
-/// A line of version 2 that is not a ref.
+/// A line in the body of a version 2 backup that is not a ref.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SavedRecord {

@@ -27,7 +27,7 @@ pub struct ReleaseTable {
 #[serde(transparent)]
 pub struct Positions(Vec<(u32, u32)>);
 
-/// A ref of a backup of any version.
+/// A ref that was read from a backup of any format version.
 #[derive(Clone)]
 pub struct SavedRef {
     /// The ref's row. The only pin it can contain is the operators' unnamed pin.

@@ -24,7 +24,7 @@ type TextWriter = Writer<Vec<u8>>;
 pub struct Composer {
     consensus: Arc<dyn Consensus>,
     releases: Arc<ReleaseReader<Arc<dyn Consensus>>>,
-    /// The state that the head describes.
+    /// The cluster state that the backup's head describes.
     pub(crate) state: Arc<ClusterState>,
     /// For a backup in the bucket, the refs to save as archived, provided that they still have
     /// these revisions.

@@ -98,7 +98,7 @@ impl BucketError {
 
 pub(crate) type ObjectStream = BoxStream<'static, Result<Bytes, BucketError>>;
 
-/// An entry of a listing.
+/// An object as it appears in a listing of the bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Object {
     /// Object name relative to the archive's prefix, such as `packs/…`.

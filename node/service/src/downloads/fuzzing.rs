@@ -7,7 +7,7 @@ use weir_state::RefKind;
 use super::{AssetRequest, is_header};
 use crate::{origin::Verifier, refs::RefNames};
 
-/// The targets of this crate.
+/// The fuzz targets of this crate.
 pub const TARGETS: &[Target] = &[("download", download)];
 
 /// Fuzzes download requests. The input has one line for each URI, and one line `NAME<tab>VALUE` for

@@ -26,7 +26,7 @@ const FAILURE_INTERVAL: Duration = Duration::from_secs(10);
 /// A stored copy of an upstream's ref or action result.
 #[async_trait]
 pub(super) trait Copied: Send + Sync + 'static {
-    /// An entry of the upstream.
+    /// The upstream's version of the entry, which can replace the copy.
     type Entry: Send;
 
     fn remote(&self) -> &Remote;
@@ -39,7 +39,8 @@ pub(super) trait Copied: Send + Sync + 'static {
 
     fn is_failure(&self) -> bool;
 
-    /// Looks the entry up at the upstream. A hit is `None` if it equals the copy or is blocked.
+    /// Looks the entry up at the upstream. Returns a hit with `None` if the entry equals the copy
+    /// or is blocked.
     async fn compare(&self) -> Result<Reply<Option<Self::Entry>>, CopyError>;
 
     async fn replace(&self, entry: Self::Entry) -> Result<(), CopyError>;
@@ -78,7 +79,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         age_seconds >= interval.as_secs() && !self.compared.contains(key, interval)
     }
 
-    /// Starts a comparison. If it returns a future, the caller awaits that and repeats its lookup.
+    /// Starts a comparison with the upstream. If this returns a future, the caller must await it
+    /// and then repeat its lookup.
     pub(super) fn start(&self, key: K, copy: impl Copied) -> Option<BoxFuture<'_, ()>> {
         if copy.is_failure() || copy.remote().upstream.config().drop_absent {
             return Some(self.refresh_now(key, copy).boxed());

@@ -10,8 +10,8 @@ use http::{
 use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
-/// Headers that a client cannot set: they select another host, belong to the connection, or
-/// select a content coding, which Bazel does not let its rules do either.
+/// Headers that a client cannot set, because they select another host, belong to the connection, or
+/// select a content coding. Bazel does not let its rules select a coding either.
 const RESERVED_HEADERS: [&str; 12] = [
     "host",
     "connection",

@@ -36,7 +36,7 @@ use crate::grpc::{
 
 const MISS: &str = "no asset under these URIs and qualifiers";
 
-/// The Fetch service.
+/// The Remote Asset Fetch service, which looks up refs and downloads files.
 pub(crate) struct Fetch {
     downloads: Downloads,
 }

@@ -23,7 +23,7 @@ use crate::grpc::arguments::{connection, digest_function};
 /// largest allowed request, and a tree needs only its root to be listed.
 const MAX_REFERENCES: usize = 100_000;
 
-/// The Push service.
+/// The Remote Asset Push service, which publishes refs.
 pub(crate) struct Push {
     publisher: Publisher,
 }

@@ -5,7 +5,7 @@ use weir_core::Digest;
 
 use super::messages::Head;
 
-/// The position of an upload.
+/// Tracks the offset of an upload, and validates each message against it.
 pub(super) struct Cursor {
     name: String,
     digest: Digest,

@@ -39,7 +39,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
 #[derive(Clone)]
 pub(crate) struct ByteStreamService(pub(crate) Arc<ByteStream>);
 
-/// Dependencies and limits of the methods.
+/// Dependencies and limits shared by the ByteStream methods.
 pub(crate) struct ByteStream {
     blobs: Arc<Blobs>,
     limits: Arc<Limits>,
