@@ -52,8 +52,8 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
     }
 }
 
-pub(super) async fn read_in_turns(
-    turns: Turns,
+pub(super) async fn read_in_bursts(
+    bursts: Turns,
     store: Arc<dyn BlobStore>,
     digest: Digest,
     range: ByteRange,
@@ -62,7 +62,7 @@ pub(super) async fn read_in_turns(
         let store = Arc::clone(&store);
         async move { store.get(digest, range).await }.boxed()
     };
-    turns.read(Box::new(open), range.bytes_of(digest)?).await
+    bursts.read(Box::new(open), range.bytes_of(digest)?).await
 }
 
 impl Blobs {
@@ -146,8 +146,8 @@ impl Blobs {
         let store = self.sources.store_for(caller);
         Ok(match self.admit_download(caller, digest).await? {
             Admitted::Stream(permit) => Download::whole(store.get(digest, range).await?, permit),
-            Admitted::Turns(turns) => {
-                let read = read_in_turns(turns, store.into_owned(), digest, range);
+            Admitted::Turns(bursts) => {
+                let read = read_in_bursts(bursts, store.into_owned(), digest, range);
                 Download::sliced(Box::pin(read).await?)
             }
         })

@@ -26,7 +26,7 @@ use weir_server::listen::{
 
 use super::{
     Error,
-    blobs::{Blobs, read_in_turns, within},
+    blobs::{Blobs, read_in_bursts, within},
     compression::Content,
 };
 
@@ -61,9 +61,9 @@ impl Blobs {
         let store = self.sources.store_for(caller);
         let permit = match self.admit_download(caller, digest).await? {
             Admitted::Stream(permit) => permit,
-            Admitted::Turns(turns) => {
+            Admitted::Turns(bursts) => {
                 let slices =
-                    Box::pin(read_in_turns(turns, store.into_owned(), digest, rest)).await?;
+                    Box::pin(read_in_bursts(bursts, store.into_owned(), digest, rest)).await?;
                 return Ok(Download::sliced(raw_blocks(slices)));
             }
         };

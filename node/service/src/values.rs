@@ -242,10 +242,10 @@ impl Values {
                 let opened = stream(store, found.clone(), range).await;
                 opened.map(|stream| Download::whole(stream, permit))
             }
-            Admitted::Turns(turns) => {
+            Admitted::Turns(bursts) => {
                 let (value, bytes) = (found.clone(), overlap(range, 0, found.size));
                 let open = move |range| stream(Arc::clone(&store), value.clone(), range).boxed();
-                let opened = turns.read(Box::new(open), bytes.start as u64..bytes.end as u64);
+                let opened = bursts.read(Box::new(open), bytes.start as u64..bytes.end as u64);
                 Box::pin(opened).await.map(Download::sliced)
             }
         };

@@ -37,7 +37,7 @@ pub enum SearchError {
     #[error("nothing was purged: {0}: {1}")]
     Blobs(&'static str, Error),
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error(transparent)]
     Raft(#[from] Error),
 }
@@ -80,7 +80,7 @@ impl ChunkSearch {
                 return Ok(seen);
             }
         }
-        Err(SearchError::Refused(
+        Err(SearchError::Rejected(
             "nothing was purged: refs are being pinned; run the command again".into(),
         ))
     }
@@ -212,7 +212,7 @@ impl ChunkSearch {
     async fn propose(&self, command: Command) -> Result<u64, SearchError> {
         match crate::attribution::propose(&*self.consensus, command).await? {
             Response::Done { revision } => Ok(revision),
-            Response::Refused { reason } => Err(SearchError::Refused(reason)),
+            Response::Refused { reason } => Err(SearchError::Rejected(reason)),
         }
     }
 }

@@ -52,7 +52,7 @@ impl From<SearchError> for Status {
         let message = error.to_string();
         match error {
             SearchError::Blobs(_, cause) => Self::new(to_status(cause).code(), message),
-            SearchError::Refused(reason) => Self::failed_precondition(reason),
+            SearchError::Rejected(reason) => Self::failed_precondition(reason),
             SearchError::Raft(cause) => to_status(cause),
         }
     }
