@@ -123,8 +123,8 @@ pub(crate) fn last_of_refs(newest_first: &[Backup], oldest: u64) -> impl Iterato
 ///
 /// The newest backup is always retained, and so are the [`last_of_refs`] and their successors,
 /// whose names mark them as such. Of the other backups since `oldest`, these are retained: the
-/// [`NEWEST_RETAINED`], the last of each hour during the day before the newest, and the last of each earlier
-/// day.
+/// [`NEWEST_RETAINED`], the last of each hour during the day before the newest, and the last of
+/// each earlier day.
 pub(super) fn surplus(newest_first: &[Backup], oldest: u64) -> Vec<&Backup> {
     let needed: BTreeSet<_> = last_of_refs(newest_first, oldest).collect();
     let (mut surplus, mut periods) = (Vec::new(), BTreeSet::new());

@@ -201,9 +201,9 @@ async fn query_upstream(remote: Remote, request: Request) -> Result<Reply<Upstre
     Ok(found)
 }
 
-/// Queries an upstream like [`query_upstream`], and also checks that the target and its direct references
-/// exist, since refs may outlive their blobs. A value that is blocked in this cluster is reported
-/// as absent, even to clusters that mirror this one.
+/// Queries an upstream like [`query_upstream`], and also checks that the target and its direct
+/// references exist, since refs may outlive their blobs. A value that is blocked in this cluster is
+/// reported as absent, even to clusters that mirror this one.
 async fn look_up(
     consensus: Arc<dyn Consensus>,
     remote: Remote,
