@@ -27,15 +27,15 @@ use crate::{Admit, service::reject_web_pages, to_status};
 
 const MAX_ARTIFACTS: usize = 1_000;
 
-/// Searches that run at once on one port. Others wait.
-const SEARCHES: usize = 4;
+/// Maximum number of concurrent searches on one port. Further searches wait.
+const MAX_CONCURRENT_SEARCHES: usize = 4;
 
 type Pieces = BoxStream<'static, Result<ReadBlobsResponse, Status>>;
 
 pub struct BrowseService {
     browser: Arc<Browser>,
     limits: Arc<Limits>,
-    turns: Semaphore,
+    search_permits: Semaphore,
 }
 
 impl BrowseService {
@@ -46,7 +46,7 @@ impl BrowseService {
         let service = Self {
             browser: Arc::clone(browser),
             limits: Arc::clone(limits),
-            turns: Semaphore::new(SEARCHES),
+            search_permits: Semaphore::new(MAX_CONCURRENT_SEARCHES),
         };
         BrowseServer::with_interceptor(service, |request| {
             reject_web_pages(&request).map(|()| request)
@@ -69,14 +69,14 @@ impl Browse for BrowseService {
         } = request.into_inner();
         let instance = self.browser.instance(&viewer, &instance)?;
         if element.is_empty() && key.is_empty() {
-            return Err(Status::invalid_argument("name an element or a key"));
+            return Err(Status::invalid_argument("specify an element or a key"));
         }
         let selector = Selector {
             project,
             element,
             key,
         };
-        let _turn = self.turns.acquire().await;
+        let _permit = self.search_permits.acquire().await;
         let found = instance.select(&selector).await.map_err(to_status)?;
         if found.is_partial {
             let text = "too many artifacts match; give the start of a key";
@@ -133,7 +133,7 @@ impl Browse for BrowseService {
         let bytes = blobs.iter().fold(0, |sum, it| it.size.saturating_add(sum));
         if blobs.len() > 1 && (blobs.len() > BATCH_BLOBS || bytes > BATCH_BYTES) {
             return Err(Status::invalid_argument(format!(
-                "ask for one blob, or for at most {BATCH_BLOBS} of {BATCH_BYTES} bytes in all"
+                "request one blob, or at most {BATCH_BLOBS} with {BATCH_BYTES} bytes in total"
             )));
         }
         let share = self

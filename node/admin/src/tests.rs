@@ -61,7 +61,7 @@ mod true_status;
 mod upgrade;
 mod upstreams;
 
-/// Nodes n1, n2, … in zones of their own; n1 is the one that is asked.
+/// A test cluster with the nodes n1, n2, …, each in its own zone. Requests go to n1.
 pub(crate) struct Cluster {
     pub(crate) admin: Arc<Admin>,
     nodes: TestCluster,
@@ -164,7 +164,7 @@ impl Cluster {
         self.admin.members.remove(&request).await
     }
 
-    /// Has a node join with a token of its own.
+    /// Joins a node to the cluster, with a new join token.
     async fn join(&self, request: JoinRequest) -> Result<(), Status> {
         let token = JoinSecret::mint().token(1, unix_now(), Duration::from_secs(60));
         let name = token_name(&token.key);
@@ -314,13 +314,13 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
     refused(join, Code::AlreadyExists, taken);
     cluster.down(3);
     cluster.join(request()).await.unwrap();
-    // Its answer was lost.
+    // The node repeats its request, as if the response had been lost.
     cluster.join(request()).await.unwrap();
     let state = cluster.state();
     assert!(state.removed.contains(&NodeId(3)));
     assert_eq!(state.members[&id].name, "n3");
     assert_eq!(state.members[&id].status, MemberStatus::Joining);
-    // Not where the dead one may have the only copies.
+    // A dead node is not replaced if it may have the only copies.
     let alone = Cluster::of(2, 1, 1);
     alone.down(2);
     let request = JoinRequest {
@@ -358,7 +358,7 @@ async fn too_few_owners_are_not_drained_further() {
     let cluster = Cluster::of(3, 3, 2);
     let said = cluster.admin.members.drain("n3", false).await.unwrap();
     assert!(
-        said.contains("2 are left to hold copies, and each blob needs 3"),
+        said.contains("only 2 nodes are left to hold copies, and each blob needs 3"),
         "{said}"
     );
     let rejection = cluster.admin.members.drain("n2", false).await;
@@ -376,7 +376,7 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         (pairs(&["lease=1h", "zonk=1"]), "expected one of replicas"),
         (pairs(&["lease"]), "expected name=value"),
         (pairs(&["write_quorum=4"]), "expected 1 to replicas (3)"),
-        (pairs(&[]), "name what to change"),
+        (pairs(&[]), "specify what to change"),
     ] {
         let outcome = cluster.admin.configuration.change_settings(&wrong).await;
         refused(outcome, Code::InvalidArgument, advice);
@@ -461,7 +461,7 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
     let plan = cluster.admin.members.plan(&join).await.unwrap();
     assert!(plan.moved > 10_000 && plan.moved * 10 < plan.ideal * 12);
     assert_eq!((plan.nodes.len(), plan.zones.len()), (4, 4));
-    // n1 is full: the estimate is from its account, and it says no capacity.
+    // n1 is full. The estimate is based on its report, which states no capacity.
     assert!(plan.moved_bytes > 0, "{plan:?}");
     assert!(plan.notes.iter().any(|note| note.contains("n1 would hold")));
     let heavy = PlanRequest {
@@ -554,7 +554,7 @@ async fn zones_that_take_no_new_blobs_are_named() {
 
 #[test]
 fn since_when_is_known_as_long_as_it_is_seen() {
-    let entry = |what: &str| vec![Degraded::new("down:3", "P2", what, "it answers")];
+    let entry = |what: &str| vec![Degraded::new("down:3", "P2", what, "it responds")];
     let (tracker, start) = (Tracker::default(), Instant::now());
     let at = |seconds| start + Duration::from_secs(seconds);
     let since = |seconds, weaker: &[Degraded]| tracker.since(at(seconds), weaker)[0].since_seconds;
@@ -564,7 +564,7 @@ fn since_when_is_known_as_long_as_it_is_seen() {
     tracker.record(at(10), &[]);
     tracker.record(at(15), &entry("9 slots"));
     assert_eq!(since(16, &entry("9 slots")), 1);
-    // Not noted yet: since now.
+    // A degradation that was not recorded yet counts as starting now.
     let other = [Degraded::new("leader", "P3", "no leader", "one is there")];
     assert_eq!(since(20, &other), 0);
 }

@@ -1,4 +1,4 @@
-//! The packs of the archive at one moment, and the lookup and reading of blobs in them.
+//! The catalog: a snapshot of the archive's packs, used to look up and read blobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -29,25 +29,25 @@ use super::{
     tables::Tables,
 };
 
-/// Requests that one operation has in flight.
-const REQUESTS: usize = 8;
+/// Maximum number of concurrent requests of one operation.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
-/// The same for a verification, whose runs are longer.
-const VERIFYING_REQUESTS: usize = 3;
+/// Maximum number of concurrent requests of a verification, which reads longer runs of entries.
+const MAX_CONCURRENT_VERIFY_REQUESTS: usize = 3;
 
-/// Pause for each table that could not be read, before all are requested again.
-const RETRY_EACH: Duration = Duration::from_millis(100);
+/// Delay per unreadable pack table before all such tables are requested again.
+const RETRY_DELAY_PER_TABLE: Duration = Duration::from_millis(100);
 
 /// Bytes of a large blob that are requested together. Two such windows are in flight.
 const WINDOW_BYTES: u64 = 2 << 20;
 
-/// Decides whether the copy of a blob in a pack counts.
+/// Predicate that decides whether the copy of a blob in a pack may be used.
 pub(super) type Usable<'a> = &'a (dyn Fn(PackId, Digest) -> bool + Sync);
 
-/// Every copy counts, in retired packs too.
+/// Predicate that accepts every copy, including those in retired packs.
 pub(super) const ANY_COPY: Usable<'static> = &|_, _| true;
 
-/// See the [module](self). Cheap to clone.
+/// A snapshot of the archive's packs and their index. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Catalog {
     pub(super) bucket: Bucket,
@@ -56,33 +56,35 @@ pub(super) struct Catalog {
     pub(super) checks: Arc<Checks>,
     /// Packs that are not in the index, because their table is damaged.
     pub(super) unreadable: Arc<[PackFile]>,
-    /// Packs that are not in the index, because their table could not be read. They may hold
-    /// anything.
+    /// Packs that are not in the index because the request for their table failed. They may contain
+    /// any blob.
     pub(super) unreachable: Arc<[(PackFile, BucketError)]>,
-    /// Time from which those tables are requested again.
+    /// Earliest time at which the tables of `unreachable` are requested again.
     retry_at: Instant,
 }
 
-/// The copy of a small blob, or of a piece of a large one.
-pub(super) type Place = (PackFile, Entry);
+/// Location of a small blob, or of a piece of a large one: a pack and an entry in it.
+pub(super) type EntryLocation = (PackFile, Entry);
 
-/// The pack of a run, the number of its entries, and those that are intact.
+/// Result of reading one run of adjacent entries: the pack, the number of entries requested, and
+/// the intact entries.
 type ReadRun = (PackId, usize, Result<Vec<(Entry, Bytes)>, BucketError>);
 
-/// The result of reading blobs.
+/// The blobs that were read from the archive.
 #[derive(Default)]
 pub(super) struct Read {
     pub(super) blobs: HashMap<Digest, Bytes>,
-    /// Why the others may exist nevertheless.
+    /// An error that may explain missing blobs. If set, they may exist even though they were not
+    /// read.
     pub(super) failure: Option<BucketError>,
 }
 
-/// The result of verifying copies.
+/// The result of verifying copies of blobs in packs.
 #[derive(Default)]
 pub(super) struct Verification {
     pub(super) bytes: u64,
     pub(super) damaged: BTreeSet<PackId>,
-    /// Packs that the bucket has refused to return.
+    /// Packs for which the bucket rejected the read.
     pub(super) rejected: BTreeSet<PackId>,
 }
 
@@ -116,7 +118,7 @@ impl Catalog {
         }
     }
 
-    /// The catalog of the packs that the bucket lists now.
+    /// Lists the bucket, and returns an up-to-date catalog.
     pub(super) async fn refreshed(&self) -> Result<Self, BucketError> {
         let objects = self.bucket.list(pack::DIRECTORY).await?;
         let packs = objects
@@ -139,7 +141,7 @@ impl Catalog {
         let mut unreadable = Vec::new();
         let mut tables = stream::iter(new)
             .map(|file| async move { (file, self.table(file).await) })
-            .buffered(REQUESTS)
+            .buffered(MAX_CONCURRENT_REQUESTS)
             .boxed();
         while let Some((file, table)) = tables.next().await {
             match table {
@@ -147,7 +149,8 @@ impl Catalog {
                 Ok(None) => unreadable.push(file),
                 Err(error) => {
                     if !error.is_rejection() {
-                        // In an outage, every other table would take its timeout too.
+                        // Stop if the bucket is down, or every other table would also wait for its
+                        // timeout.
                         marker::probe(&self.bucket).await?;
                     }
                     unreachable.push((file, error));
@@ -157,7 +160,7 @@ impl Catalog {
         Ok(Self {
             index: Arc::new(blocking(move || builder.finish()).await?),
             retry_at: match is_retried {
-                true => Instant::now() + RETRY_EACH * unreachable.len() as u32,
+                true => Instant::now() + RETRY_DELAY_PER_TABLE * unreachable.len() as u32,
                 false => self.retry_at,
             },
             unreadable: unreadable.into(),
@@ -172,7 +175,7 @@ impl Catalog {
             [] => Ok(()),
             [(_, error)] => Err(error.clone()),
             [(_, error), others @ ..] => Err(BucketError::Failed(format!(
-                "{error}; nor {} other packs",
+                "{error}; {} other packs cannot be read either",
                 others.len()
             ))),
         }
@@ -197,12 +200,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// `false` if the archive certainly does not have the blob. Costs no request.
+    /// Returns `false` if the archive certainly does not have the blob. Sends no request.
     pub(super) fn may_have(&self, blob: Digest) -> bool {
         !self.index.rows_of(blob).is_empty()
     }
 
-    /// All packs, those that are not in the index included.
+    /// Returns all packs, including those that are not in the index.
     pub(super) fn files(&self) -> impl Iterator<Item = &PackFile> {
         let unreachable = self.unreachable.iter().map(|(file, _)| file);
         let indexed = self.index.packs().iter();
@@ -213,8 +216,9 @@ impl Catalog {
         self.tables.get(&self.bucket, file).await
     }
 
-    /// Calls `look` for each pack that may hold some of the blobs, with those blobs. It returns
-    /// `true` for one that it has found. Fails only if an unreadable table may have one of the others.
+    /// Calls `look` for each pair of a blob and a pack that may contain it. `look` returns `true`
+    /// if it found the blob. Fails only if a table that could not be read may contain a blob that
+    /// was not found.
     async fn visit(
         &self,
         blobs: &[Digest],
@@ -228,27 +232,27 @@ impl Catalog {
                 wanted.push(*blob);
             }
         }
-        let (mut found, mut refused) = (HashSet::new(), Vec::new());
+        let (mut found, mut rejected) = (HashSet::new(), Vec::new());
         for (file, wanted) in by_pack.into_values() {
             match self.table(file).await {
                 Ok(Some(table)) => {
                     found.extend(wanted.into_iter().filter(|blob| look(file, &table, *blob)));
                 }
                 Ok(None) => {}
-                Err(error) if error.is_rejection() => refused.push((wanted, error)),
+                Err(error) if error.is_rejection() => rejected.push((wanted, error)),
                 Err(error) => return Err(error),
             }
         }
-        refused.retain(|(wanted, _)| !wanted.iter().all(|blob| found.contains(blob)));
-        refused.pop().map_or(Ok(()), |(_, error)| Err(error))
+        rejected.retain(|(wanted, _)| !wanted.iter().all(|blob| found.contains(blob)));
+        rejected.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 
-    /// One place of each of these small blobs that the archive has.
+    /// Returns one location for each of these small blobs that is in the archive.
     pub(super) async fn locate(
         &self,
         blobs: &[Digest],
         usable: Usable<'_>,
-    ) -> Result<HashMap<Digest, Place>, BucketError> {
+    ) -> Result<HashMap<Digest, EntryLocation>, BucketError> {
         let mut places = HashMap::new();
         let look = |file, table: &Table, blob| {
             places.extend(table.entry(blob).map(|entry| (blob, (file, entry))));
@@ -272,7 +276,8 @@ impl Catalog {
         Ok(found)
     }
 
-    /// Those of the blobs that the archive does not have completely, in the same order.
+    /// Returns the blobs that are wholly or partly missing from the archive, in their original
+    /// order.
     pub(super) async fn missing(
         &self,
         blobs: &[Digest],
@@ -281,12 +286,12 @@ impl Catalog {
         Ok(self.find(blobs, usable).await?.0)
     }
 
-    /// As [`Self::missing`], with the places of the other blobs.
+    /// Returns the missing blobs like [`Self::missing`], and also the locations of the other blobs.
     pub(super) async fn find(
         &self,
         blobs: &[Digest],
         usable: Usable<'_>,
-    ) -> Result<(Vec<Digest>, Vec<Place>), BucketError> {
+    ) -> Result<(Vec<Digest>, Vec<EntryLocation>), BucketError> {
         let (small, large): (Vec<Digest>, Vec<_>) =
             blobs.iter().partition(|blob| blob.size <= SMALL_BLOB_BYTES);
         let mut places = self.locate(&small, usable).await?;
@@ -305,8 +310,12 @@ impl Catalog {
         Ok((missing, places.into_values().collect()))
     }
 
-    /// Reads entries, with one request for each run of neighbours.
-    fn read_places(&self, mut places: Vec<Place>, requests: usize) -> BoxStream<'_, ReadRun> {
+    /// Reads entries, with one request for each run of adjacent entries.
+    fn read_places(
+        &self,
+        mut places: Vec<EntryLocation>,
+        requests: usize,
+    ) -> BoxStream<'_, ReadRun> {
         places.sort_unstable_by_key(|(file, entry)| (file.id, entry.offset));
         let mut runs = Vec::new();
         for of_pack in places.chunk_by(|one, other| one.0 == other.0) {
@@ -328,14 +337,17 @@ impl Catalog {
             .boxed()
     }
 
-    /// Reads and hashes those of the copies that were not verified recently.
-    pub(super) async fn verify(&self, mut places: Vec<Place>) -> Result<Verification, BucketError> {
+    /// Reads and hashes the given copies, except those that were verified recently.
+    pub(super) async fn verify(
+        &self,
+        mut places: Vec<EntryLocation>,
+    ) -> Result<Verification, BucketError> {
         places.retain(|(file, entry)| !self.checks.is_verified(file.id, entry));
         let mut result = Verification {
             bytes: places.iter().map(|(_, entry)| u64::from(entry.len)).sum(),
             ..Verification::default()
         };
-        let mut runs = self.read_places(places, VERIFYING_REQUESTS);
+        let mut runs = self.read_places(places, MAX_CONCURRENT_VERIFY_REQUESTS);
         while let Some((pack, count, read)) = runs.next().await {
             match read {
                 Ok(read) => result.damaged.extend((read.len() < count).then_some(pack)),
@@ -346,8 +358,8 @@ impl Catalog {
         Ok(result)
     }
 
-    /// Reads and verifies small blobs. A copy that is damaged, deleted or rejected is skipped for
-    /// another one. Fails if the bucket does.
+    /// Reads and verifies small blobs. If a copy is damaged, deleted or rejected, another copy is
+    /// tried. Fails if the bucket itself is failing.
     pub(super) async fn read(&self, blobs: &[Digest]) -> Result<Read, BucketError> {
         let (mut read, mut tried) = (Read::default(), HashSet::new());
         loop {
@@ -360,7 +372,8 @@ impl Catalog {
                 return Ok(read);
             }
             tried.extend(places.iter().map(|(blob, (file, _))| (file.id, *blob)));
-            let mut runs = self.read_places(places.into_values().collect(), REQUESTS);
+            let mut runs =
+                self.read_places(places.into_values().collect(), MAX_CONCURRENT_REQUESTS);
             while let Some((pack, count, intact)) = runs.next().await {
                 match intact {
                     Ok(intact) => {

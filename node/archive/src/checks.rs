@@ -1,7 +1,8 @@
-//! What this node's reads have shown of the packs: which entries are intact, and which packs are not.
+//! Records what this node's reads have shown: which pack entries are intact, and which packs are
+//! damaged.
 //!
-//! Reads cost money, so an entry that was verified recently is relied on without another one. A
-//! restart forgets that, which only costs reads.
+//! Reads cost money, so a recently verified entry is trusted without being read again. The records
+//! are lost on a restart, which only causes additional reads.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -16,18 +17,19 @@ use weir_state::archive::PackId;
 
 use super::{bucket::Tag, pack::Entry};
 
-/// Time for which a verification counts.
-const RECENT: Duration = Duration::from_secs(30 * 86_400);
+/// Time for which a verification stays valid.
+const VERIFICATION_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// See the [module](self). The mutexes are blocking ones: never held across an await.
+/// This node's verification records for all packs. The blocking mutexes are never held across an
+/// await.
 #[derive(Default)]
 pub(super) struct Checks {
     packs: Mutex<HashMap<PackId, PackCheck>>,
-    doubts: Mutex<SuspectedDamage>,
-    has_doubts: Notify,
+    suspected_damage: Mutex<SuspectedDamage>,
+    damage_found: Notify,
 }
 
-/// Damage that the cluster may not know of.
+/// Damage that this node has found and that may not have been reported to the cluster yet.
 #[derive(Default)]
 pub(super) struct SuspectedDamage {
     /// Packs with an entry that did not match its hash.
@@ -38,9 +40,9 @@ pub(super) struct SuspectedDamage {
 
 struct PackCheck {
     tag: Tag,
-    /// Time of the oldest verification.
+    /// Time of the oldest verification that is recorded for this pack.
     since: Instant,
-    /// One bit for each entry.
+    /// Bitmap of the verified entries, indexed by entry number.
     verified: Vec<u64>,
 }
 
@@ -56,7 +58,8 @@ impl PackCheck {
 }
 
 impl Checks {
-    /// Takes a listing. What was verified of a pack that is overwritten or gone no longer counts.
+    /// Updates the records from a listing of the bucket. Verifications of overwritten or deleted
+    /// packs are discarded.
     pub(super) fn list(&self, listed: &HashMap<PackId, Tag>) {
         let mut packs = self.packs.lock();
         packs.retain(|id, check| listed.get(id) == Some(&check.tag));
@@ -72,7 +75,9 @@ impl Checks {
 
     pub(super) fn is_verified(&self, pack: PackId, entry: &Entry) -> bool {
         let packs = self.packs.lock();
-        let check = packs.get(&pack).filter(|it| it.since.elapsed() < RECENT);
+        let check = packs
+            .get(&pack)
+            .filter(|it| it.since.elapsed() < VERIFICATION_LIFETIME);
         let word = check.and_then(|it| it.verified.get(entry.number as usize / 64));
         word.is_some_and(|word| word & (1 << (entry.number % 64)) != 0)
     }
@@ -82,7 +87,7 @@ impl Checks {
         let Some(check) = packs.get_mut(&pack) else {
             return;
         };
-        if check.verified.is_empty() || check.since.elapsed() >= RECENT {
+        if check.verified.is_empty() || check.since.elapsed() >= VERIFICATION_LIFETIME {
             *check = PackCheck::new(check.tag);
         }
         for entry in entries {
@@ -92,7 +97,7 @@ impl Checks {
         }
     }
 
-    /// Forgets what was verified of a pack.
+    /// Discards the verifications of a pack.
     pub(super) fn distrust(&self, pack: PackId) {
         if let Some(check) = self.packs.lock().get_mut(&pack) {
             check.verified.clear();
@@ -100,18 +105,18 @@ impl Checks {
     }
 
     pub(super) fn note_damaged(&self, pack: PackId) {
-        self.doubts.lock().packs.insert(pack);
-        self.has_doubts.notify_one();
+        self.suspected_damage.lock().packs.insert(pack);
+        self.damage_found.notify_one();
     }
 
     pub(super) fn note_gap(&self, blob: Digest) {
-        self.doubts.lock().gap = Some(blob);
-        self.has_doubts.notify_one();
+        self.suspected_damage.lock().gap = Some(blob);
+        self.damage_found.notify_one();
     }
 
-    /// Waits for doubts, and takes them. For one listener.
-    pub(super) async fn doubts(&self) -> SuspectedDamage {
-        self.has_doubts.notified().await;
-        mem::take(&mut self.doubts.lock())
+    /// Waits until damage is suspected, then returns and clears it. Supports only one waiting task.
+    pub(super) async fn suspected_damage(&self) -> SuspectedDamage {
+        self.damage_found.notified().await;
+        mem::take(&mut self.suspected_damage.lock())
     }
 }

@@ -1,4 +1,5 @@
-//! The closures of refs, wherever their manifests are, and the order in which they are packed.
+//! Reads the closures of refs from the nodes or the archive, and determines the order in which
+//! their blobs are packed.
 
 use std::collections::HashSet;
 
@@ -18,10 +19,10 @@ use weir_state::{
     refs::{closure, manifest::ArtifactParts},
 };
 
-use super::{Archive, catalog::Catalog, writer::worse};
+use super::{Archive, catalog::Catalog, writer::combine_errors};
 
 impl Archive {
-    /// The blobs that an archived ref needs; none if its manifest is lost.
+    /// Returns the blobs that an archived ref needs, or `None` if its manifest is lost.
     pub async fn closure(&self, found: &Ref) -> anyhow::Result<Option<Vec<Digest>>> {
         let mut catalog = self.reader.current().await?;
         if found.value.manifest.is_some_and(|it| !catalog.may_have(it)) {
@@ -34,8 +35,9 @@ impl Archive {
     }
 }
 
-/// The blobs that a ref needs. [`SourceError::NotFound`] only if the nodes and the archive confirm
-/// that its manifest is lost. A manifest that only the archive has is stored on the nodes again.
+/// Returns the blobs that a ref needs. Fails with [`SourceError::NotFound`] only if both the nodes
+/// and the archive confirm that the manifest is lost. A manifest that is found only in the archive
+/// is stored on the nodes again.
 pub(super) async fn closure_of(
     blobs: &dyn ClusterBlobs,
     catalog: &Catalog,
@@ -53,10 +55,10 @@ pub(super) async fn closure_of(
                         .try_collect::<BytesMut>()
                         .await
                 };
-                let bytes = read.await.map_err(|absent| worse(error, absent))?;
+                let bytes = read.await.map_err(|absent| combine_errors(error, absent))?;
                 let verified = Verified::check(manifest, bytes.freeze())?;
                 if let Err(error) = put_blob(blobs, verified.clone()).await {
-                    tracing::debug!(%error, "a manifest stays in the archive alone");
+                    tracing::debug!(%error, "cannot copy a manifest from the archive to the nodes");
                 }
                 verified.into_bytes()
             }
@@ -66,8 +68,9 @@ pub(super) async fn closure_of(
     Ok(closure::digests(closure.map_err(Error::from)?))
 }
 
-/// Sorts blobs of a ref as a client reads them: the target and the directories, then the files of
-/// one directory after the other. Blobs that the walk does not reach come last.
+/// Sorts the blobs of a ref in the order in which a client reads them: the target and the
+/// directories, then the files directory by directory. Blobs that the tree walk does not reach come
+/// last.
 pub(super) async fn in_tree_order(
     blobs: &dyn ClusterBlobs,
     key: &RefKey,
@@ -89,7 +92,7 @@ pub(super) async fn in_tree_order(
         sorted.extend(take(in_parts(&named.blobs, all)));
         roots = in_parts(&named.trees, all);
     }
-    // Tree by tree, since most pulls want the files alone.
+    // Keep each tree together, since most pulls need only the artifact's files.
     for root in roots {
         let mut frontier = Frontier::new(take(vec![root]));
         while let Some(batch) = frontier.next_batch(BatchLimits::STORE) {

@@ -1,4 +1,4 @@
-//! The first half of garbage collection: finds out what the refs need of the bucket.
+//! The first half of garbage collection: determines which blobs in the bucket the refs need.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -17,25 +17,25 @@ use super::{
     selection::{Selector, closure_id},
 };
 
-/// Most incomplete refs that one collection heals.
-const HEALED_REFS: usize = 100_000;
+/// Maximum number of incomplete refs that one garbage collection heals.
+const MAX_HEALED_REFS: usize = 100_000;
 
-/// Most closures that are remembered as marked: 7 MB.
-const REMEMBERED_CLOSURES: usize = 100_000;
+/// Maximum number of closures that are remembered as already marked. This takes 7 MB.
+const MAX_CACHED_CLOSURES: usize = 100_000;
 
-/// The result of marking.
+/// The result of the mark phase of garbage collection.
 pub(super) struct Marks {
     pub(super) liveness: Liveness,
     /// Archived refs that are incomplete in the packs in use.
     pub(super) incomplete: Vec<(RefKey, Ref)>,
-    /// Number of those that `incomplete` has no space for.
+    /// Number of further incomplete refs that did not fit into `incomplete`.
     pub(super) more_incomplete: u64,
-    /// Why a blob without a mark may be needed nevertheless.
-    pub(super) doubt: Option<String>,
+    /// Reason why an unmarked blob may still be needed, if the marks are not reliable.
+    pub(super) uncertainty: Option<String>,
 }
 
 impl Round<'_> {
-    /// Ends the archiving of refs that nothing keeps, and returns their number.
+    /// Unarchives the refs that no pin or rule retains, and returns their number.
     pub(super) async fn release(&self, now: u64) -> anyhow::Result<u64> {
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut released = 0;
@@ -50,8 +50,8 @@ impl Round<'_> {
         Ok(released)
     }
 
-    /// Marks the closures of archived refs, of waiting ones, which may be written in part, and of
-    /// the archived refs of some backups.
+    /// Marks the closures of archived refs, of refs waiting to be archived (which may be partly
+    /// written), and of the archived refs in `backups`.
     pub(super) async fn mark(&self, now: u64, backups: &[&Backup]) -> anyhow::Result<Marks> {
         let (index, retired) = (&self.writer.catalog.index, self.writer.excluded.clone());
         let liveness = Liveness::new(Arc::clone(index), Arc::clone(&self.state), retired);
@@ -59,7 +59,7 @@ impl Round<'_> {
             liveness: self.each_table(liveness, Liveness::inspect).await?,
             incomplete: Vec::new(),
             more_incomplete: 0,
-            doubt: None,
+            uncertainty: None,
         };
         let (selector, mut pages) = (Selector::new(self.archive, now), self.archive.pages());
         let mut complete = HashSet::new();
@@ -74,12 +74,12 @@ impl Round<'_> {
                 let closure;
                 (closure, marks) = self.mark_ref(marks, found, Need::Live).await?;
                 if closure == Closure::Complete {
-                    if complete.len() >= memory::scaled(REMEMBERED_CLOSURES) {
+                    if complete.len() >= memory::scaled(MAX_CACHED_CLOSURES) {
                         complete.clear();
                     }
                     complete.insert(closure_id(found));
                 } else if self.state.is_archived(found) {
-                    match marks.incomplete.len() < HEALED_REFS {
+                    match marks.incomplete.len() < MAX_HEALED_REFS {
                         true => marks.incomplete.push((key.clone(), found.clone())),
                         false => marks.more_incomplete += 1,
                     }
@@ -108,10 +108,10 @@ impl Round<'_> {
         let catalog = &self.writer.catalog;
         let blobs = match closure_of(&*self.archive.parts.blobs, catalog, found).await {
             Ok(blobs) => blobs,
-            // Nobody can know its other blobs any more.
+            // The manifest is lost, so the ref's other blobs can no longer be determined.
             Err(SourceError::NotFound(manifest)) => vec![manifest, found.value.digest],
             Err(SourceError::Failed(cause)) => {
-                marks.doubt = Some(format!("a manifest cannot be read: {cause}"));
+                marks.uncertainty = Some(format!("a manifest cannot be read: {cause}"));
                 Vec::from_iter(found.value.anchors())
             }
         };
@@ -120,12 +120,12 @@ impl Round<'_> {
         if closure == Closure::Unlisted
             && let Err(error) = catalog.check_whole()
         {
-            marks.doubt = Some(error.to_string());
+            marks.uncertainty = Some(error.to_string());
         }
         Ok((closure, marks))
     }
 
-    /// The archived refs of a backup that are not archived now.
+    /// Returns the archived refs of a backup that are no longer archived.
     async fn departed(&self, backup: &Backup) -> anyhow::Result<Vec<ArchivedRef>> {
         let consensus = Arc::clone(&self.archive.parts.consensus);
         let has_left = move |saved: &ArchivedRef, _: &_| {
@@ -155,11 +155,12 @@ impl Round<'_> {
         Ok(liveness)
     }
 
-    /// The table of a pack in the index. Without it, nothing can be known to be garbage.
+    /// Returns the table of an indexed pack. A missing table is an error, because without it no
+    /// blob can be proven to be garbage.
     pub(super) async fn table(&self, file: PackFile) -> anyhow::Result<Arc<Table>> {
         let table = self.writer.catalog.table(file).await;
         if !matches!(table, Ok(Some(_))) {
-            // The next listing finds out what became of it.
+            // The next listing determines what happened to the pack.
             self.archive.reader.forget(file).await;
         }
         table?.with_context(|| format!("{} has just been damaged or deleted", file.name()))

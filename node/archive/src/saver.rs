@@ -1,7 +1,8 @@
-//! Writes backups to the bucket: for rounds, and by itself soon after rules or pins have changed.
+//! Writes backups to the bucket, both as part of rounds and soon after rules or pins have changed.
 //!
-//! A round can spend hours on one large ref or on garbage collection, and a revoked token must not
-//! wait for that. So a task of its own watches for such changes, and takes turns with the rounds.
+//! A round can spend hours on one large ref or on garbage collection, and the backup of a token's
+//! revocation must not wait for that. So a separate task watches for such changes. A lock keeps its
+//! backups from overlapping with those of rounds.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,27 +21,28 @@ use crate::{
     round::{RECONFIGURED, REF_BATCH_SIZE, check_bucket, propose},
 };
 
-/// The longest pause leaves 40 s of the promised minute for the backup itself.
-const PAUSES: DutyCycle =
+/// Duty cycle of the checks for changes. A change is guaranteed to be backed up within a minute,
+/// and the longest pause leaves 40 s of that for the backup itself.
+const DUTY_CYCLE: DutyCycle =
     DutyCycle::new(9.0, Duration::from_secs(20)).at_least(Duration::from_secs(10));
 
-/// What a round asks of a backup.
+/// Parameters of a backup that a round requests.
 pub(super) struct RoundBackup<'a> {
     pub(super) round: u64,
-    /// The refs that become archived with it, and their revisions.
+    /// The refs that become archived with this backup, and their revisions.
     pub(super) refs: &'a BTreeMap<RefKey, u64>,
-    /// `true` if it is written even if it says the same as the newest backup.
+    /// `true` to write the backup even if its contents equal those of the newest backup.
     pub(super) is_forced: bool,
 }
 
-/// Backs up changes while this node leads, until it stops.
+/// Backs up changes while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut worked, mut checked) = (Duration::ZERO, None);
     loop {
-        sleep(PAUSES.pause(std::mem::take(&mut worked))).await;
+        sleep(DUTY_CYCLE.pause(std::mem::take(&mut worked))).await;
         let (state, started) = (archive.state(), Instant::now());
         let applied = Some(archive.parts.consensus.roles().last_applied);
-        let has_news = applied != checked || archive.recollection.lock().is_newest_lost;
+        let has_news = applied != checked || archive.backup_cache.lock().is_newest_lost;
         // Earlier cluster versions recognize their backups by a time that only rounds record.
         if has_news && archive.is_leader() && state.archive.is_some() && state.has_deletion_proofs()
         {
@@ -48,7 +50,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
             if let Err(error) = &saved {
                 tracing::debug!(%error, "cannot back up the latest changes; will retry");
             }
-            archive.recollection.lock().has_unsaved_changes = saved.is_err();
+            archive.backup_cache.lock().has_unsaved_changes = saved.is_err();
             (worked, checked) = (started.elapsed(), applied.filter(|_| saved.is_ok()));
         }
     }
@@ -66,7 +68,7 @@ impl Archive {
     }
 
     async fn is_saved(&self, state: &ClusterState) -> anyhow::Result<bool> {
-        let Some((_, saved)) = self.recollection.lock().newest() else {
+        let Some((_, saved)) = self.backup_cache.lock().newest() else {
             return Ok(false);
         };
         let has_decisions = saved.decisions == decisions_hash(&*self.parts.consensus)?;
@@ -81,15 +83,15 @@ impl Archive {
         Ok(pins == saved.pins)
     }
 
-    /// Writes a backup, unless it would say the same as the newest one. Then records the refs of the
-    /// round as archived.
+    /// Writes a backup, unless its contents would equal those of the newest one. Then records the
+    /// refs of the round as archived.
     pub(super) async fn save(
         &self,
         config: &ArchiveConfig,
         of_round: Option<RoundBackup<'_>>,
     ) -> anyhow::Result<()> {
-        // It is held until the refs are recorded, or the next backup could say that they are not
-        // archived.
+        // Hold the lock until the refs are recorded. Otherwise the next backup could list them as
+        // not archived.
         let _permit = self.saving.lock().await;
         let bucket = self.reader.bucket(&config.bucket).await?;
         let listed = check_bucket(self, &bucket, config).await?;
@@ -111,7 +113,7 @@ impl Archive {
             sequence: sequence.context("a backup in the bucket has the last sequence number")?,
             token: rand::random(),
         };
-        let newest = self.recollection.lock().newest();
+        let newest = self.backup_cache.lock().newest();
         let newest = newest.filter(|(backup, _)| listed.first() == Some(backup));
         let newest = newest.map(|(_, contents)| contents);
 
@@ -138,11 +140,11 @@ impl Archive {
             }
             ensure!(signer_of(&self.state()) == signer, RECONFIGURED);
             draft.upload(&bucket, &backup.name).await?;
-            let mut recollection = self.recollection.lock();
-            recollection.written = Some((backup, Arc::new(contents)));
-            (recollection.unreported, recollection.is_newest_lost) = (Some(now), false);
+            let mut backup_cache = self.backup_cache.lock();
+            backup_cache.written = Some((backup, Arc::new(contents)));
+            (backup_cache.unreported, backup_cache.is_newest_lost) = (Some(now), false);
         }
-        self.recollection.lock().has_unsaved_changes = false;
+        self.backup_cache.lock().has_unsaved_changes = false;
         let refs = of_round.map(|it| Vec::from_iter(it.refs.clone()));
         for refs in refs.unwrap_or_default().chunks(REF_BATCH_SIZE) {
             let (refs, archive) = (refs.to_vec(), config.id);
@@ -159,8 +161,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Records the id of a backup in Raft. A backup without a round relies on no new pack, so it
-    /// stays valid when another round begins.
+    /// Records the id of a backup in Raft. A backup that is not part of a round relies on no new
+    /// pack, so it stays valid when another round begins.
     async fn reserve(
         &self,
         config: &ArchiveConfig,

@@ -1,7 +1,7 @@
-//! Finds damage in the bucket in the background, and has it healed.
+//! Finds damage in the bucket in the background, and triggers its repair.
 //!
-//! A damaged pack is retired. The next collection then writes again whatever relied on it, and
-//! reports the refs for which that is not possible.
+//! A damaged pack is retired. The next garbage collection then rewrites the blobs that refs needed
+//! from it, and reports the refs for which that is not possible.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -14,14 +14,15 @@ use weir_state::{
 
 use super::{Archive, objects, round::propose};
 
-/// Interval at which the leader checks whether a pack is due, and shortest time between two reports.
-const TICK: Duration = Duration::from_secs(5);
-/// Rest when nothing is left to verify or the bucket fails, and before a missing blob is reported
-/// again.
-const IDLE: Duration = Duration::from_secs(600);
+/// Interval at which the leader checks whether a pack is due for scrubbing. It is also the minimum
+/// time between two damage reports.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause when nothing is left to verify or the bucket is failing. It is also the time before the
+/// same missing blob is reported again.
+const IDLE_PAUSE: Duration = Duration::from_secs(600);
 const DAY_SECONDS: u64 = 86_400;
 
-/// Scrubs while this node leads, until it stops.
+/// Scrubs the archive while this node is the leader. Runs until the node stops.
 pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     let (mut states, mut idle) = (archive.parts.consensus.state(), None);
     while states
@@ -29,7 +30,7 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
         .await
         .is_ok()
     {
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
         let state = archive.state();
         let Some(agreed) = state.archive.as_ref() else {
             continue;
@@ -39,11 +40,11 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
             && agreed.scrubbed.is_none_or(|last| {
                 archive.now().abs_diff(last.at) >= last.bytes.saturating_mul(DAY_SECONDS) / rate
             });
-        // A new configuration, and `weir archive sync`, end the rest.
-        let rests = idle.is_some_and(|(request, at): (u64, Instant)| {
-            request == agreed.requested && at.elapsed() < IDLE
+        // A new configuration or `weir archive sync` ends the pause early.
+        let is_pausing = idle.is_some_and(|(request, at): (u64, Instant)| {
+            request == agreed.requested && at.elapsed() < IDLE_PAUSE
         });
-        if archive.is_leader() && is_due && !rests && state.has_deletion_proofs() {
+        if archive.is_leader() && is_due && !is_pausing && state.has_deletion_proofs() {
             let scrubbed = task.run(archive.scrub_next()).await;
             if let Err(error) = &scrubbed {
                 tracing::debug!(%error, "the scrub of the archive has failed; will retry");
@@ -53,17 +54,17 @@ pub(super) async fn run(archive: Arc<Archive>, task: Task) {
     }
 }
 
-/// Tells the cluster what this node's reads have found, until the node stops.
+/// Reports the damage that this node's reads have found to the cluster. Runs until the node stops.
 pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
     let (mut reported, mut since) = (HashSet::new(), Instant::now());
     loop {
-        let doubts = archive.reader.checks.doubts().await;
-        if since.elapsed() >= IDLE {
+        let suspected_damage = archive.reader.checks.suspected_damage().await;
+        if since.elapsed() >= IDLE_PAUSE {
             (reported, since) = (HashSet::new(), Instant::now());
         }
         let run = task.begin();
-        let mut outcome = archive.retire_damaged(doubts.packs).await;
-        if let Some(blob) = doubts.gap.filter(|blob| !reported.contains(blob)) {
+        let mut outcome = archive.retire_damaged(suspected_damage.packs).await;
+        if let Some(blob) = suspected_damage.gap.filter(|blob| !reported.contains(blob)) {
             let step = ArchiveStep::Request;
             outcome = propose(&archive, Command::ChangeArchive { step })
                 .await
@@ -72,14 +73,15 @@ pub(super) async fn report_suspected_damage(archive: Arc<Archive>, task: Task) {
         }
         run.end(outcome.as_ref().err());
         if let Err(error) = outcome {
-            tracing::debug!(%error, "damage in the archive waits for the next read");
+            tracing::debug!(%error, "cannot report damage in the archive; the next read will retry");
         }
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Archive {
-    /// Verifies the next pack that has entries without a recent verification. `false` if none has.
+    /// Verifies the next pack that has entries without a recent verification. Returns `false` if
+    /// there is no such pack.
     pub(super) async fn scrub_next(&self) -> anyhow::Result<bool> {
         let (catalog, state) = (self.reader.refresh().await?, self.state());
         let Some(agreed) = &state.archive else {

@@ -1,7 +1,8 @@
-//! Which refs enter the archive, and which leave it.
+//! Decides which refs enter the archive and which leave it.
 //!
-//! A ref enters when a pin or a rule with `archive = true` keeps it. It stays while anything keeps
-//! it: its blobs may have left the nodes, so other rules depend on the archive too.
+//! A ref enters when a pin or a rule with `archive = true` retains it. It stays as long as any pin
+//! or rule retains it: its blobs may have been evicted from the nodes, so the other rules depend on
+//! the archive too.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -14,21 +15,21 @@ use weir_state::{ClusterState, Ref, RefKey};
 
 use super::Archive;
 
-/// Most refs that one round archives.
-const ROUND_REFS: usize = 10_000;
+/// Maximum number of refs that one round archives.
+const MAX_ROUND_REFS: usize = 10_000;
 
 /// The result of a scan of all refs.
 #[derive(Default)]
 pub(super) struct Backlog {
     pub(super) archived: u64,
     pub(super) waiting: u64,
-    /// Waiting refs for the next round.
+    /// The waiting refs that the next round will archive.
     pub(super) next: Vec<(RefKey, Ref)>,
-    /// `true` if more refs could be archived than `next` has.
+    /// `true` if more refs are ready to be archived than fit into `next`.
     pub(super) has_more: bool,
 }
 
-/// Evaluates pages of refs at one moment.
+/// Evaluates the retention rules for pages of refs, all at the same point in time.
 pub(super) struct Selector<'a> {
     archive: &'a Archive,
     state: Arc<ClusterState>,
@@ -36,7 +37,7 @@ pub(super) struct Selector<'a> {
     now: u64,
 }
 
-/// Identifies the closure of a ref. The keys of one push share it.
+/// Returns an id for the closure of a ref. All refs from one push have the same id.
 pub(super) fn closure_id(found: &Ref) -> (Digest, u8) {
     let value = &found.value;
     (value.manifest.unwrap_or(value.digest), found.without.bits())
@@ -52,7 +53,8 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Scans all refs. Those whose closure is in `incomplete` are only counted.
+    /// Scans all refs for those that need archiving. Refs whose closure is in `incomplete` are
+    /// counted but not selected.
     pub(super) async fn backlog(
         &self,
         incomplete: &HashSet<(Digest, u8)>,
@@ -65,7 +67,7 @@ impl<'a> Selector<'a> {
                 backlog.waiting += 1;
                 match incomplete.contains(&closure_id(found)) {
                     true => {}
-                    false if backlog.next.len() == ROUND_REFS => backlog.has_more = true,
+                    false if backlog.next.len() == MAX_ROUND_REFS => backlog.has_more = true,
                     false => backlog.next.push((key.clone(), found.clone())),
                 }
             }
@@ -73,7 +75,7 @@ impl<'a> Selector<'a> {
         Ok(backlog)
     }
 
-    /// The refs of a page that should be archived and are not.
+    /// Returns the refs of a page that should be archived but are not yet.
     pub(super) async fn entering<'p>(
         &self,
         page: &'p [(RefKey, Ref)],
@@ -84,12 +86,13 @@ impl<'a> Selector<'a> {
                 found.is_pinned_at(self.now) || (!is_expired && self.rules.may_archive(key));
             is_wanted && !found.value.index_only && !self.state.is_archived(found)
         };
-        let enters =
-            |found: &Ref, kept: Kept| found.is_pinned_at(self.now) || self.rules.archives(kept.by);
+        let enters = |found: &Ref, verdict: Kept| {
+            found.is_pinned_at(self.now) || self.rules.archives(verdict.by)
+        };
         self.select(page, is_candidate, enters).await
     }
 
-    /// The archived refs of a page that nothing keeps any more.
+    /// Returns the archived refs of a page that no pin or rule retains any more.
     pub(super) async fn leaving<'p>(
         &self,
         page: &'p [(RefKey, Ref)],
@@ -97,11 +100,12 @@ impl<'a> Selector<'a> {
         let is_candidate = |(_, found): &(RefKey, Ref)| {
             self.state.is_archived(found) && !found.is_pinned_at(self.now)
         };
-        self.select(page, is_candidate, |_, kept| kept.by.is_empty())
+        self.select(page, is_candidate, |_, verdict| verdict.by.is_empty())
             .await
     }
 
-    /// Evaluates the rules only if the page has a candidate, since that asks other nodes.
+    /// Returns the candidates of a page that `is_selected` accepts. Evaluates the rules only if the
+    /// page has a candidate, since that queries other nodes.
     async fn select<'p>(
         &self,
         page: &'p [(RefKey, Ref)],
@@ -115,7 +119,7 @@ impl<'a> Selector<'a> {
         let retention = RetentionAdmin::new(Arc::clone(&parts.blobs), parts.consensus.state());
         let verdicts = retention.evaluate(&*parts.consensus, &self.rules, page, self.now);
         let rows = page.iter().zip(verdicts.await?);
-        let rows = rows.filter(|(row, kept)| is_candidate(row) && is_selected(&row.1, *kept));
+        let rows = rows.filter(|(row, verdict)| is_candidate(row) && is_selected(&row.1, *verdict));
         Ok(rows.map(|(row, _)| row).collect())
     }
 }

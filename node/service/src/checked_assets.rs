@@ -1,4 +1,4 @@
-//! Checks of stored files against the checksums of requests, with a cache of the outcomes.
+//! Verifies stored files against the checksums in requests, and caches the outcomes.
 
 use std::num::NonZeroUsize;
 
@@ -15,14 +15,16 @@ use weir_core::{
 
 use crate::origin::{Checksums, Verifier};
 
-/// Most outcomes, at about 250 bytes each.
-const OUTCOMES: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
+/// Maximum number of cached outcomes. Each takes about 250 bytes.
+const MAX_CACHED_OUTCOMES: NonZeroUsize = NonZeroUsize::new(20_000).unwrap();
 
-/// Most files that are read at once, on a large node. Each takes up to 1 MiB of buffers.
-const READS: usize = 32;
+/// Maximum number of files that are read concurrently on a large node. Each read takes up to 1 MiB
+/// of buffers.
+const MAX_CONCURRENT_READS: usize = 32;
 
 pub(crate) struct CheckedAssets {
-    /// By the file and a fingerprint of the checksums. A blocking mutex: held for map operations.
+    /// Cached outcomes, keyed by the file's digest and a fingerprint of the checksums. This
+    /// blocking mutex is held only for map operations.
     outcomes: Mutex<LruCache<(Digest, [u8; 32]), bool>>,
     reads: Semaphore,
 }
@@ -30,12 +32,15 @@ pub(crate) struct CheckedAssets {
 impl CheckedAssets {
     pub(crate) fn new() -> Self {
         Self {
-            outcomes: Mutex::new(LruCache::sparse(memory::scaled_entries(OUTCOMES))),
-            reads: Semaphore::new(memory::scaled(READS).max(4)),
+            outcomes: Mutex::new(LruCache::sparse(memory::scaled_entries(
+                MAX_CACHED_OUTCOMES,
+            ))),
+            reads: Semaphore::new(memory::scaled(MAX_CONCURRENT_READS).max(4)),
         }
     }
 
-    /// `true` if the file matches one of the checksums. It is read unless its digest tells.
+    /// Returns `true` if the file matches one of the checksums. The file is read only if its digest
+    /// is not enough to decide.
     pub(crate) async fn matches(
         &self,
         store: &dyn BlobStore,
@@ -46,12 +51,12 @@ impl CheckedAssets {
             return Ok(outcome);
         }
         let key = (file, checksums.fingerprint());
-        let known = || self.outcomes.lock().get(&key).copied();
-        if let Some(outcome) = known() {
+        let cached = || self.outcomes.lock().get(&key).copied();
+        if let Some(outcome) = cached() {
             return Ok(outcome);
         }
-        let _turn = self.reads.acquire().await;
-        if let Some(outcome) = known() {
+        let _permit = self.reads.acquire().await;
+        if let Some(outcome) = cached() {
             return Ok(outcome);
         }
         let mut verifier = Verifier::new(checksums, file.space.function);

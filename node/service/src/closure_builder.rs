@@ -23,13 +23,14 @@ use weir_state::refs::manifest::{self, ArtifactParts};
 
 use crate::{directories, read_repair, settings::ClusterSettings};
 
-/// Digests in one FindMissing call: 4 MiB on the wire between nodes.
+/// Number of digests in one FindMissing call. They take 4 MiB on the wire between nodes.
 const LOOKUP_BATCH_SIZE: usize = 100_000;
 
-/// Limit of the walks of one push, which holds its turn meanwhile.
-const WALKS: usize = 3;
+/// Maximum number of times that the closure of one push is walked. The push holds its permit for
+/// all of them.
+const MAX_WALKS: usize = 3;
 
-/// The references in a push.
+/// The blobs and directories that a push references in addition to its target.
 #[derive(Clone, Default, Debug)]
 pub struct Roots {
     pub blobs: Vec<Digest>,
@@ -49,7 +50,7 @@ pub enum Target {
 pub(crate) enum ClosureError {
     /// The target of the ref is not in the store.
     TargetAbsent(Digest),
-    /// The target of a directory ref is neither Directory nor Tree.
+    /// The target of a directory ref is neither a Directory nor a Tree message.
     NotADirectory(Digest),
     /// The closure contains this blob, which is purged.
     Purged(Digest),
@@ -63,7 +64,7 @@ impl From<Error> for ClosureError {
 }
 
 impl Roots {
-    /// The same references in this keyspace.
+    /// Returns the same references in another keyspace.
     pub(crate) fn within(mut self, space: Keyspace) -> Self {
         for digest in self.blobs.iter_mut().chain(&mut self.directories) {
             digest.space = space;
@@ -73,7 +74,7 @@ impl Roots {
 }
 
 impl Target {
-    /// The same target in this keyspace.
+    /// Returns the same target in another keyspace.
     pub(crate) fn within(self, space: Keyspace) -> Self {
         match self {
             Self::Blob(digest) => Self::Blob(digest.within(space)),
@@ -88,15 +89,15 @@ impl Target {
     }
 }
 
-/// Treatment of an absent blob in a closure.
+/// How a closure walk treats an absent blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Absent {
-    /// It is a leaf.
-    Left,
-    Refused,
+    /// The blob is treated as a leaf, and the walk continues.
+    Skipped,
+    Rejected,
 }
 
-/// The directories that a walk could not read, as too few nodes answered.
+/// The directories that a walk could not read because too few nodes responded, each with its error.
 type Unread = HashMap<Digest, Error>;
 
 /// Builds closures and stores their manifests.
@@ -106,15 +107,15 @@ pub(crate) struct ClosureBuilder {
     chunked: Option<Chunked>,
     settings: ClusterSettings,
     limits: ClosureLimits,
-    /// Treatment of absent references by [`Self::build`].
+    /// How [`Self::build`] treats absent references.
     absent: Absent,
     /// The bytes of the target, if the caller has read them already.
     message: Option<Bytes>,
-    /// Limits the walks at once. A walk waits here without a deadline: RESOURCE_EXHAUSTED
-    /// would make BuildStream skip the artifact.
-    turns: Arc<Semaphore>,
-    /// Memory for messages that are larger than a batch, in KiB: as much for all walks together
-    /// as one may read.
+    /// Limits the number of concurrent walks. A walk waits for its permit without a deadline,
+    /// because RESOURCE_EXHAUSTED would make BuildStream skip the artifact.
+    permits: Arc<Semaphore>,
+    /// Memory budget in KiB for messages that are larger than a batch. All walks together get as
+    /// much as a single walk may read.
     large_kib: Arc<Semaphore>,
 }
 
@@ -134,22 +135,22 @@ impl ClosureBuilder {
                 directory_bytes: config.closure_directory_bytes,
                 depth: config.closure_depth,
             },
-            absent: Absent::Left,
+            absent: Absent::Skipped,
             message: None,
-            turns: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
+            permits: Arc::new(Semaphore::new(config.closures_at_once.max(1))),
             large_kib: Arc::new(Semaphore::new(kib(config.closure_directory_bytes) as usize)),
         }
     }
 
-    /// A builder for which any absent blob is an error.
+    /// Returns a builder for which any absent blob is an error.
     pub(super) fn strict(&self) -> Self {
         Self {
-            absent: Absent::Refused,
+            absent: Absent::Rejected,
             ..self.clone()
         }
     }
 
-    /// A builder for one target, whose bytes it does not have to read again.
+    /// Returns a builder that uses `message` as the target's bytes instead of reading them again.
     pub(super) fn with_message(&self, message: Bytes) -> Self {
         Self {
             message: Some(message),
@@ -157,8 +158,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// Lists the blobs below `roots`, whose directories must be readable from `store`. It takes no
-    /// turn: that store may be slow, and pushes must not wait for it.
+    /// Lists the blobs below `roots`, whose directories must be readable from `store`. This
+    /// acquires no permit, because that store may be slow and pushes must not wait for it.
     pub(super) async fn resolve(
         &self,
         store: Arc<dyn BlobStore>,
@@ -169,12 +170,12 @@ impl ClosureBuilder {
             ..self.clone()
         };
         let nothing = Target::Blob(Digest::EMPTY);
-        let (closure, _) = builder.walk(nothing, roots, Absent::Refused).await?;
+        let (closure, _) = builder.walk(nothing, roots, Absent::Rejected).await?;
         Ok(closure.into_iter().map(|(digest, _)| digest).collect())
     }
 
-    /// Walks the references of a push, grants this lease to all blobs that are present,
-    /// and stores their manifest. Returns its digest; none if the ref needs no blob but
+    /// Walks the references of a push, grants this lease to all blobs that are present, and stores
+    /// their manifest. Returns the manifest's digest, or `None` if the ref needs no blob other than
     /// its target.
     ///
     /// Absent references are left out of the manifest: clients list directories that
@@ -194,9 +195,9 @@ impl ClosureBuilder {
                 _ => Ok(None),
             };
         }
-        let turn = self.turns.acquire().await;
+        let permit = self.permits.acquire().await;
         let present = self.walk_present(target, roots, lease).await?;
-        drop(turn);
+        drop(permit);
         let target = target.digest();
         let is_target = |(digest, _): &(Digest, ArtifactParts)| *digest == target;
         if !target.is_empty_blob() && !present.iter().any(is_target) {
@@ -215,30 +216,30 @@ impl ClosureBuilder {
         Ok(Some(manifest))
     }
 
-    /// Stores the manifest of all blobs below these directories, which must be present. Whether
-    /// the others are is not looked at.
+    /// Stores the manifest of all blobs below these directories. The directories must be present;
+    /// the presence of the files is not checked.
     pub(crate) async fn list(
         &self,
         space: Keyspace,
         directories: Vec<Digest>,
     ) -> Result<Digest, ClosureError> {
-        let _turn = self.turns.acquire().await;
+        let _permit = self.permits.acquire().await;
         let roots = Roots {
             blobs: Vec::new(),
             directories,
         };
         let nothing = Target::Blob(Digest::EMPTY.within(space));
-        let (closure, _) = self.walk(nothing, &roots, Absent::Refused).await?;
+        let (closure, _) = self.walk(nothing, &roots, Absent::Rejected).await?;
         let manifest = manifest::encode(space, closure).into();
         Ok(put_blob(&*self.store, Verified::of_within(manifest, space)).await?)
     }
 
-    /// `true` if the store is full, and that is why a closure was not stored: its manifest
-    /// was rejected, or its target would be.
+    /// Returns `true` if a closure was not stored because the store is full: either its manifest
+    /// was rejected, or an upload of its target would be.
     pub(crate) async fn is_out_of_space(&self, error: &ClosureError) -> bool {
         match error {
             ClosureError::Store(error) => matches!(error, Error::Exhausted(_)),
-            // An upload that is begun and dropped leaves nothing behind.
+            // Probe by beginning an upload and dropping it, which leaves nothing behind.
             ClosureError::TargetAbsent(digest) => {
                 let mut probe = self.store.put(*digest).await.map(drop);
                 // A chunked upload reserves no space when it begins.
@@ -251,8 +252,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// Parts of the references of an artifact; none if the target is no artifact, or
-    /// cannot be read now.
+    /// Returns the artifact parts that each of the target's references belongs to. The result is
+    /// empty if the target is not an artifact or cannot be read now.
     async fn artifact_parts(&self, target: Target) -> HashMap<Digest, ArtifactParts> {
         match target {
             Target::Blob(digest) if digest.size <= SMALL_BLOB_BYTES => {
@@ -267,8 +268,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// The part of the closure of a push that is present. Walks again if that has a directory
-    /// which could not be read: nothing below it would be checked or kept.
+    /// Returns the blobs of a push's closure that are present. Repeats the walk if a present
+    /// directory could not be read, since nothing below it would be checked or retained.
     async fn walk_present(
         &self,
         target: Target,
@@ -281,7 +282,7 @@ impl ClosureBuilder {
             let present = self.present(target.digest(), closure, lease).await?;
             match present.iter().find_map(|(digest, _)| unread.get(digest)) {
                 None => return Ok(present),
-                Some(error) if walks == WALKS => return Err(error.clone().into()),
+                Some(error) if walks == MAX_WALKS => return Err(error.clone().into()),
                 Some(_) => walks += 1,
             }
         }
@@ -316,7 +317,8 @@ impl ClosureBuilder {
             while !rest.is_empty() {
                 let batch = BatchLimits::STORE.first(rest);
                 rest = &rest[batch.len()..];
-                // The walk has checked the size against the same limit, so this wait ends.
+                // The walk has checked the size against the same limit, so this wait cannot last
+                // forever.
                 let _memory = match batch {
                     [one] if one.size > directories::READ_BATCH_BYTES => {
                         Some(self.large_kib.acquire_many(kib(one.size)).await)
@@ -327,17 +329,17 @@ impl ClosureBuilder {
                 for (digest, read) in batch.iter().zip(found) {
                     let bytes = match read {
                         Ok(Some(bytes)) => bytes,
-                        Ok(None) if absent == Absent::Refused => {
+                        Ok(None) if absent == Absent::Rejected => {
                             self.check_not_purged(&[*digest])?;
                             return Err(ClosureError::TargetAbsent(*digest));
                         }
                         Ok(None) => continue,
-                        // Unknown for now. Clients list directories that they
-                        // never uploaded, and a node that is down must not stop
-                        // their pushes.
+                        // The directory's presence cannot be determined now. Clients list
+                        // directories that they never uploaded, and a node that is down must not
+                        // stop their pushes.
                         Err(error)
                             if is_indeterminate(&error)
-                                && absent == Absent::Left
+                                && absent == Absent::Skipped
                                 && *digest != target.digest() =>
                         {
                             unread.insert(*digest, error);
@@ -348,7 +350,7 @@ impl ClosureBuilder {
                     let taken;
                     (walk, taken) = take(walk, *digest, bytes).await?;
                     let must_be_read =
-                        target == Target::Directory(*digest) || absent == Absent::Refused;
+                        target == Target::Directory(*digest) || absent == Absent::Rejected;
                     if taken == Taken::Opaque && must_be_read {
                         return Err(ClosureError::NotADirectory(*digest));
                     }
@@ -357,8 +359,8 @@ impl ClosureBuilder {
         }
     }
 
-    /// The part of a closure that is present, now with renewed leases. An error if the
-    /// presence of the target is unknown.
+    /// Returns the blobs of a closure that are present, and renews their leases. Fails if the
+    /// presence of the target cannot be determined.
     async fn present(
         &self,
         target: Digest,
@@ -378,7 +380,7 @@ impl ClosureBuilder {
                 return Err(ClosureError::Purged(chunk));
             }
         }
-        if let (Absent::Refused, Some(blob)) = (self.absent, absent.iter().next()) {
+        if let (Absent::Rejected, Some(blob)) = (self.absent, absent.iter().next()) {
             return Err(ClosureError::TargetAbsent(*blob));
         }
         closure.retain(|(digest, _)| !absent.contains(digest));
@@ -396,7 +398,8 @@ impl ClosureBuilder {
     }
 }
 
-/// Gives a message to a walk; a large one on a blocking thread, since that can take seconds.
+/// Passes a message to a walk for parsing. A large message is parsed on a blocking thread, since
+/// that can take seconds.
 async fn take(
     mut walk: ClosureWalk,
     digest: Digest,
@@ -417,13 +420,13 @@ fn kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
-/// `true` if a read failed only because too few nodes answered.
+/// Returns `true` if a read failed only because too few nodes responded.
 pub(super) fn is_indeterminate(error: &Error) -> bool {
     matches!(error, Error::NoQuorum(_) | Error::Unreachable { .. })
 }
 
-/// FindMissing for any number of digests, in bounded calls. Returns the indices of the
-/// missing ones.
+/// Runs FindMissing for any number of digests, in batches of limited size. Returns the indices of
+/// the missing digests.
 pub(crate) async fn missing(
     store: &dyn BlobStore,
     digests: &[Digest],

@@ -12,9 +12,9 @@ use weir_reapi::tree::BatchLimits;
 
 pub(super) const READ_BATCH_BYTES: u64 = BatchLimits::STORE.bytes;
 
-/// Reads a batch: for each digest its bytes, or `None` if the blob is absent. Any other
-/// error is the result of that digest alone, and does not mean absence. The caller has checked
-/// their sizes.
+/// Reads a batch of blobs, and returns for each digest its bytes, or `None` if the blob is absent.
+/// Any other error applies only to that digest, and does not mean that the blob is absent. The
+/// caller must have checked the sizes.
 pub(crate) async fn read_batch(
     store: &dyn BlobStore,
     batch: &[Digest],
@@ -31,8 +31,8 @@ pub(crate) async fn read_batch(
     let mut found = vec![Ok(None); batch.len()];
     let digests: Vec<_> = small.iter().map(|(_, digest)| **digest).collect();
     if !digests.is_empty() {
-        for ((index, _), answer) in small.into_iter().zip(store.get_batch(&digests).await) {
-            found[index] = present(answer);
+        for ((index, _), result) in small.into_iter().zip(store.get_batch(&digests).await) {
+            found[index] = present(result);
         }
     }
     for (index, digest) in large {
@@ -49,7 +49,7 @@ pub(crate) async fn read_whole(
     match store.get(digest, ByteRange::ALL).await {
         Ok(stream) if digest.size <= READ_BATCH_BYTES => present(collect(stream).await),
         Ok(stream) => {
-            // A buffer that grows would take up to twice the size.
+            // Preallocate, because a growing buffer could take up to twice the size.
             let whole = Vec::with_capacity(digest.size as usize);
             let whole = stream.try_fold(whole, |mut whole, block| {
                 whole.extend_from_slice(&block);
@@ -61,8 +61,8 @@ pub(crate) async fn read_whole(
     }
 }
 
-fn present(answer: Result<Bytes, Error>) -> Result<Option<Bytes>, Error> {
-    match answer {
+fn present(result: Result<Bytes, Error>) -> Result<Option<Bytes>, Error> {
+    match result {
         Ok(bytes) => Ok(Some(bytes)),
         Err(Error::NotFound(_)) => Ok(None),
         Err(error) => Err(error),

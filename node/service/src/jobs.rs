@@ -13,13 +13,14 @@ use weir_server::config::ApiConfig;
 
 use super::{copy_error::CopyError, single_flight::SingleFlight};
 
-/// Jobs of one queue that run at once.
-const RUNNING_JOBS: usize = 4;
+/// Maximum number of jobs of one queue that run concurrently.
+const MAX_RUNNING_JOBS: usize = 4;
 
-/// Queues that divide the memory for jobs: of mirrored refs, mirrored results and archived refs.
+/// Number of queues that share the memory budget for jobs: one each for mirrored refs, mirrored
+/// results and archived refs.
 const QUEUES: u64 = 3;
 
-/// Memory of a job apart from its key and value, which is mostly its task.
+/// Memory that a job takes in addition to its key and value, mostly for its task.
 const JOB_BYTES: usize = 1 << 10;
 
 /// Pauses before the retries of a job that failed.
@@ -29,10 +30,10 @@ const BACKOFF: [Duration; 3] = [
     Duration::from_secs(25),
 ];
 
-/// The queue. Each job has a value that lookups can read until it ends. Dropping the queue cancels
-/// its jobs.
+/// A queue of background jobs. Each job has a value that lookups can read until the job ends.
+/// Dropping the queue cancels its jobs.
 pub(super) struct Jobs<K, V> {
-    /// Each with `true` while it pauses after a failed attempt.
+    /// Each job's value, and a flag that is `true` while the job pauses after a failed attempt.
     flights: SingleFlight<K, (V, bool)>,
     capacity_bytes: usize,
     free_bytes: Arc<Semaphore>,
@@ -40,16 +41,16 @@ pub(super) struct Jobs<K, V> {
     cancel: CancellationToken,
 }
 
-/// A job to submit.
+/// A background job, as it is submitted to the queue.
 pub(super) struct Job<V> {
-    /// What is copied, for logs.
+    /// Description of what is copied, for logs.
     pub(super) subject: String,
     pub(super) value: V,
-    /// Memory that its key and value take.
+    /// Memory that the job's key and value take.
     pub(super) bytes: usize,
-    /// Completes when the job may start.
+    /// Future that completes when the job may start.
     pub(super) delay: BoxFuture<'static, ()>,
-    /// Makes one attempt.
+    /// Function that makes one attempt at the job.
     pub(super) attempt: Box<dyn Fn() -> BoxFuture<'static, Result<(), CopyError>> + Send + Sync>,
 }
 
@@ -64,12 +65,12 @@ where
             flights: SingleFlight::default(),
             capacity_bytes,
             free_bytes: Arc::new(Semaphore::new(capacity_bytes)),
-            running: Arc::new(Semaphore::new(RUNNING_JOBS)),
+            running: Arc::new(Semaphore::new(MAX_RUNNING_JOBS)),
             cancel: CancellationToken::new(),
         }
     }
 
-    /// The value of the job with this key, if it has not ended.
+    /// Returns the value of the job with this key, if the job has not ended.
     pub(super) fn pending(&self, key: &K) -> Option<V> {
         Some(self.flights.join(key)?.borrow().0.clone())
     }
@@ -81,7 +82,7 @@ where
         }
     }
 
-    /// Queues a job, unless its key has one or the queue is full.
+    /// Queues a job, unless a job with this key already exists or the queue is full.
     pub(super) fn submit(&self, key: K, job: Job<V>) {
         let Job {
             subject,
@@ -104,9 +105,9 @@ where
             delay.await;
             let mut backoff = BACKOFF.into_iter();
             loop {
-                let turn = running.acquire().await;
+                let permit = running.acquire().await;
                 let Err(error) = attempt().await else { return };
-                drop(turn);
+                drop(permit);
                 match (&error, backoff.next()) {
                     (CopyError::Transient(_), Some(pause)) => {
                         leader.send_modify(|(_, is_pausing)| *is_pausing = true);

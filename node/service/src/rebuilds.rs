@@ -1,5 +1,5 @@
-//! Detection of elements that are not reproducible. It happens during the second push, because
-//! afterwards no ref names the first artifact.
+//! Detects elements that are not reproducible. This has to happen during the second push, because
+//! afterwards no ref points to the first artifact.
 
 use weir_core::{
     Digest,
@@ -13,8 +13,9 @@ use weir_state::{
 
 use super::directories::read_whole;
 
-/// Compares an artifact that is being pushed with the one under its key. Returns both if that is
-/// their strong key, both builds succeeded, and their files differ.
+/// Compares an artifact that is being pushed with the existing artifact under the same key. Returns
+/// a rebuild record if the key is the strong key of both, both builds succeeded, and their files
+/// differ.
 pub(super) async fn detect(
     consensus: &dyn Consensus,
     store: &dyn BlobStore,

@@ -1,13 +1,13 @@
-//! Ref lookup, in the read mode of the cluster (`refs.reads`, promise P4).
+//! Ref lookup, in the read mode of the cluster (`refs.reads`, guarantee P4).
 //!
-//! A ref is shown only while its closure is complete. For instances in the setting
-//! `refs.index_only`, other servers keep the blobs, and closures are not checked.
+//! A ref is served only while its closure is complete. For instances in the setting
+//! `refs.index_only`, other servers store the blobs, and closures are not checked.
 //!
 //! An archived ref counts as complete if the archive has its missing blobs. A confirmed miss is
 //! passed on to the upstreams.
 //!
-//! Clients build what is a miss, and end their build on any error. So in the mode `available`
-//! a lookup that the cluster cannot complete is a miss as well, marked as unconfirmed.
+//! Clients rebuild on a miss, but abort their build on any error. So in the mode `available`, a
+//! lookup that the cluster cannot complete is also a miss, marked as unconfirmed.
 
 pub mod visibility;
 
@@ -47,7 +47,7 @@ pub struct RefFinder {
     consensus: Arc<dyn Consensus>,
     settings: ClusterSettings,
     completeness: Arc<CompletenessChecker>,
-    /// Receives refs that have lost a blob, to be withdrawn.
+    /// Channel for refs that have lost a blob, which are candidates for removal.
     suspects: mpsc::Sender<Suspect>,
     leaderless: Leaderless,
     archived: Arc<ArchivedRefs>,
@@ -55,8 +55,8 @@ pub struct RefFinder {
     lookups: Lookups,
 }
 
-/// The refs of one call: one for each URI, with the same qualifiers, in the instance of
-/// the caller.
+/// The names of the refs in one call: one for each URI, all with the same qualifiers and in the
+/// caller's instance.
 #[derive(Clone, Debug)]
 pub struct RefNames<'a> {
     pub kind: RefKind,
@@ -70,14 +70,15 @@ impl RefNames<'_> {
         self.uris.iter().map(key).collect()
     }
 
-    /// Notes the outcome of the call under its first name, which is BuildStream's strong key.
+    /// Records the outcome of the call in the build log under the first URI, which is BuildStream's
+    /// strong key.
     pub(super) fn note(&self, caller: &Caller, outcome: Outcome) {
         let name = || self.uris.first().map(|uri| without_secrets(uri));
         caller.note(Noted::Refs, outcome, || name().unwrap_or_default());
     }
 }
 
-/// A URL without its user information and its query, which may be a signature.
+/// Returns a URL without its user information and its query, which may be a signature.
 pub fn without_secrets(uri: &str) -> String {
     let Some((scheme, rest)) = uri.split_once("://") else {
         return uri.to_owned();
@@ -88,26 +89,27 @@ pub fn without_secrets(uri: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-/// Conditions of a client's fetch.
+/// The keys that a client's fetch looks up, and the conditions that a ref has to meet.
 #[derive(Clone, Copy)]
-struct Asked<'a> {
+struct RefQuery<'a> {
     keys: &'a [RefKey],
     space: Keyspace,
-    /// Unix second of the earliest push.
+    /// Unix time in seconds of the oldest push that the client accepts.
     oldest: Option<u64>,
 }
 
-/// A ref that was found.
+/// A ref that a lookup has found.
 #[derive(Debug)]
 pub struct Hit {
-    /// Index of its URI in the request.
+    /// Index of the ref's URI in the request.
     pub index: usize,
     pub value: RefValue,
-    /// Unix second until which the content stays, as far as this cluster decides it.
+    /// Unix time in seconds until which the content stays available, if this cluster determines
+    /// that.
     pub expires_at: Option<u64>,
 }
 
-/// The outcome of a lookup.
+/// The outcome of a ref lookup.
 #[derive(Debug)]
 pub enum RefLookup {
     Hit(Hit),
@@ -119,10 +121,10 @@ pub enum RefLookup {
     Unconfirmed(Unconfirmed),
 }
 
-/// The state of one lookup.
+/// The state of one ref lookup across its steps.
 struct Progress {
-    /// Revisions that were found incomplete: the keys of one push share a closure, which is
-    /// checked once, and not again for each key or after the barrier.
+    /// Closures that were found to be incomplete. The keys of one push share a closure, so it is
+    /// checked only once, and not again for each key or after the read barrier.
     hidden: Vec<ClosureId>,
     /// The reason to report if the current step fails.
     step: Unconfirmed,
@@ -150,14 +152,14 @@ impl RefFinder {
         }
     }
 
-    /// The counter of lookups.
+    /// Returns the counters of lookups.
     pub fn lookups(&self) -> Lookups {
         self.lookups.clone()
     }
 
     /// Finds the ref of the first name that has one, in the cluster or else at its upstreams.
     ///
-    /// Refs that were pushed before the Unix second `oldest` are ignored.
+    /// Refs that were pushed before the Unix time `oldest` are ignored.
     pub async fn find(
         &self,
         caller: &Caller,
@@ -168,7 +170,8 @@ impl RefFinder {
         self.look_up(caller, names, oldest, mirror).await
     }
 
-    /// As [`Self::find`], for names that must not leave the cluster.
+    /// Finds a ref like [`Self::find`], but without querying upstreams. This is for names that must
+    /// not leave the cluster.
     pub(super) async fn find_local(
         &self,
         caller: &Caller,
@@ -197,14 +200,15 @@ impl RefFinder {
             Err(Denied::NoRules) if available => return unconfirmed(Unconfirmed::NoState),
             checked => checked.inspect_err(|_| names.note(caller, Outcome::Denied))?,
         }
-        // To pull, BuildStream names one key at a time.
+        // When pulling, BuildStream looks up one key at a time, so a lookup of several keys
+        // precedes a push.
         if let [first, _, ..] = names.uris
             && first.starts_with(PREFIX)
         {
             caller.connection().note(|noted| noted.precedes_push = true);
         }
         let keys = names.keys(caller);
-        let asked = Asked {
+        let query = RefQuery {
             keys: &keys,
             space: caller.keyspace(),
             oldest,
@@ -213,12 +217,12 @@ impl RefFinder {
             hidden: Vec::new(),
             step: Unconfirmed::NoState,
         };
-        let mut found = self.find_stored(asked, available, &mut progress).await;
+        let mut found = self.find_stored(query, available, &mut progress).await;
         if let (Ok(Some(hit)), Some(mirror)) = (&found, mirror)
             && let Some(refresh) = mirror.refresh(caller, &keys[hit.index])
         {
             refresh.await;
-            found = self.find_stored(asked, available, &mut progress).await;
+            found = self.find_stored(query, available, &mut progress).await;
         }
         let found = match (found, mirror) {
             // Boxed, so that a hit does not pay for the size of this future.
@@ -233,7 +237,7 @@ impl RefFinder {
             Ok(Err(Miss::Absent)) => (Lookup::Absent, Ok(RefLookup::Absent)),
             Ok(Err(Miss::Unconfirmed)) => (Lookup::Absent, Ok(RefLookup::Miss)),
             Err(error) if available => {
-                tracing::debug!(%error, "a lookup counts as a miss");
+                tracing::debug!(%error, "treating a failed ref lookup as a miss");
                 return unconfirmed(progress.step);
             }
             Err(error) => (Lookup::Unreachable, Err(error)),
@@ -243,45 +247,47 @@ impl RefFinder {
         found
     }
 
-    /// Looks in the cluster's own refs, in the read mode `available` or else linearizably.
+    /// Searches the cluster's own refs, in the read mode `available` if that flag is set, and
+    /// otherwise linearizably.
     async fn find_stored(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         available: bool,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         if available {
-            let lookup = self.find_available(asked, progress);
+            let lookup = self.find_available(query, progress);
             return self.leaderless.limit_lookup(lookup).await;
         }
         self.consensus.barrier().await?;
-        self.find_applied(asked, progress).await
+        self.find_applied(query, progress).await
     }
 
-    /// Looks in the applied refs and, before it returns none, once more after a read barrier.
+    /// Searches the refs that this node has applied. On a miss, searches again after a read
+    /// barrier.
     async fn find_available(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         let raft = &self.leaderless;
         raft.limit_raft_call(self.consensus.opened()).await?;
-        if let Some(hit) = self.find_applied(asked, progress).await? {
+        if let Some(hit) = self.find_applied(query, progress).await? {
             return Ok(Some(hit));
         }
         progress.step = Unconfirmed::NoQuorum;
         raft.limit_raft_call(self.consensus.barrier()).await?;
-        self.find_applied(asked, progress).await
+        self.find_applied(query, progress).await
     }
 
-    /// Looks in the refs that this node has applied.
+    /// Searches the refs that this node has applied.
     async fn find_applied(
         &self,
-        asked: Asked<'_>,
+        query: RefQuery<'_>,
         progress: &mut Progress,
     ) -> Result<Option<Hit>, Error> {
         let Progress { hidden, step } = progress;
-        for (index, key) in asked.keys.iter().enumerate() {
+        for (index, key) in query.keys.iter().enumerate() {
             *step = Unconfirmed::NoState;
             let Some(found) = self.consensus.applied_ref(key)? else {
                 continue;
@@ -289,7 +295,7 @@ impl RefFinder {
             let now = cluster_now(&*self.consensus);
             let is_index = self.settings.is_index_only(&key.instance);
             if hidden.contains(&found.closure_id())
-                || !asked.may_be_shown(key, &found, now, is_index)
+                || !query.may_be_shown(key, &found, now, is_index)
             {
                 continue;
             }
@@ -315,7 +321,8 @@ impl RefFinder {
                     let end = expire_at.map_or(leased_until, |end| end.min(leased_until));
                     return Ok(Some(hit(Some(end))));
                 }
-                // Its blobs may be evicted, and the bucket may come back.
+                // Do not report an archived ref for removal: its blobs may have been evicted, and
+                // the bucket may become reachable again.
                 Completeness::Lacks(_) if is_archived => hidden.push(found.closure_id()),
                 Completeness::Lacks(absent) => {
                     hidden.push(found.closure_id());
@@ -333,7 +340,7 @@ impl RefFinder {
     }
 }
 
-impl Asked<'_> {
+impl RefQuery<'_> {
     /// `true` if a ref is visible to the client, and not older than it accepts.
     fn may_be_shown(&self, key: &RefKey, found: &Ref, now: u64, is_index: bool) -> bool {
         let viewpoint = Viewpoint {
@@ -386,16 +393,16 @@ mod tests {
             (Some(99), 50, Some(10), false),
         ] {
             let found = found(expire_at, pushed_at);
-            let mut asked = Asked {
+            let mut query = RefQuery {
                 keys: &[],
                 space: Keyspace::SHARED,
                 oldest,
             };
             let key = RefKey::new(RefKind::Blob, "", "urn:a", Vec::new());
-            let shown = asked.may_be_shown(&key, &found, 100, false);
+            let shown = query.may_be_shown(&key, &found, 100, false);
             assert_eq!(shown, expected, "{found:?} {oldest:?}");
-            asked.space = Keyspace::of_namespace(1);
-            assert!(!asked.may_be_shown(&key, &found, 100, false));
+            query.space = Keyspace::of_namespace(1);
+            assert!(!query.may_be_shown(&key, &found, 100, false));
         }
     }
 }

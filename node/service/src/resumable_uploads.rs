@@ -1,9 +1,9 @@
-//! Resumable uploads: interrupted uploads, kept for a short time until their client
-//! comes back.
+//! Resumable uploads: interrupted uploads are held for a short time, so that their client can
+//! continue them.
 //!
-//! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped
-//! first, which leaves nothing behind in the store. The table is local; `uploads` says
-//! how a client goes on through another node. Chunked uploads need no entry.
+//! They are bounded by number, bytes and time ([`ApiConfig`]); the oldest is dropped first, which
+//! leaves nothing behind in the store. The table is local to a node; `uploads` describes how a
+//! client resumes through another node. Chunked uploads need no entry.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use weir_server::config::ApiConfig;
 
 /// The table of interrupted uploads, by full resource name.
 pub(crate) struct ResumableUploads {
-    keep_for: Duration,
+    ttl: Duration,
     max_uploads: usize,
     max_bytes: u64,
     // A blocking mutex: held for map operations only; uploads are dropped outside.
@@ -25,7 +25,7 @@ pub(crate) struct ResumableUploads {
 struct Table {
     uploads: HashMap<String, Entry>,
     bytes: u64,
-    /// Number of the next entry; smaller is older.
+    /// Sequence number of the next entry. Older entries have smaller numbers.
     next: u64,
 }
 
@@ -36,7 +36,7 @@ struct Entry {
     _expiry: Expiry,
 }
 
-/// The task that drops an upload when its time is up; aborted with the entry.
+/// Handle of the task that drops an upload when it expires. Dropping the handle aborts the task.
 struct Expiry(AbortHandle);
 
 impl Drop for Expiry {
@@ -48,32 +48,33 @@ impl Drop for Expiry {
 impl ResumableUploads {
     pub(crate) fn new(config: &ApiConfig) -> Arc<Self> {
         Arc::new(Self {
-            keep_for: config.resume(),
+            ttl: config.resume(),
             max_uploads: config.resume_uploads,
             max_bytes: config.resume_bytes,
             table: Mutex::default(),
         })
     }
 
-    /// Keeps an upload of which `offset` bytes were accepted.
+    /// Holds an interrupted upload, of which `offset` bytes were accepted, so that it can be
+    /// resumed.
     pub(crate) fn keep(self: &Arc<Self>, name: String, upload: Box<dyn Upload>, offset: u64) {
         if offset > self.max_bytes || self.max_uploads == 0 {
             return;
         }
-        let mut given_up = Vec::new();
+        let mut dropped = Vec::new();
         let mut table = self.table.lock();
-        given_up.extend(table.remove(&name));
+        dropped.extend(table.remove(&name));
         while table.uploads.len() >= self.max_uploads || table.bytes + offset > self.max_bytes {
             let oldest = table.uploads.iter().min_by_key(|(_, entry)| entry.number);
             let Some(oldest) = oldest.map(|(name, _)| name.clone()) else {
                 break;
             };
-            given_up.extend(table.remove(&oldest));
+            dropped.extend(table.remove(&oldest));
         }
         let number = table.next;
         table.next += 1;
         table.bytes += offset;
-        let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.keep_for);
+        let (resumable, key, keep) = (Arc::downgrade(self), name.clone(), self.ttl);
         let expiry = tokio::spawn(async move {
             sleep(keep).await;
             if let Some(resumable) = resumable.upgrade() {
@@ -88,7 +89,7 @@ impl ResumableUploads {
         };
         table.uploads.insert(name, entry);
         drop(table);
-        drop(given_up);
+        drop(dropped);
     }
 
     /// Takes an upload out to resume it, if exactly `offset` bytes were accepted.
@@ -100,13 +101,14 @@ impl ResumableUploads {
         table.remove(name).map(|entry| entry.upload)
     }
 
-    /// Drops an upload, as its client begins anew.
+    /// Drops an interrupted upload, because its client is starting over.
     pub(crate) fn forget(&self, name: &str) {
         let entry = self.table.lock().remove(name);
         drop(entry);
     }
 
-    /// Number of accepted bytes of an upload; 0 if it is not here.
+    /// Returns the number of accepted bytes of an interrupted upload, or 0 if this node does not
+    /// hold it.
     pub(crate) fn offset(&self, name: &str) -> u64 {
         self.table
             .lock()

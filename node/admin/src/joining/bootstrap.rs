@@ -1,9 +1,9 @@
-//! Founding of a cluster by machines that start by themselves.
+//! Bootstraps a cluster from machines that start unattended.
 //!
-//! All of them know the same list of peer addresses and the same secret. The first in the
-//! list founds the cluster, but only when all the others have asked it to join: a node with
-//! data never does. So a first node that has lost its volume founds no second cluster beside
-//! the one that there is; it joins that as the others do.
+//! All machines have the same list of peer addresses and the same secret. The first in the list
+//! creates the cluster, but only after all the others have requested to join, which a node with
+//! data never does. So a first node that has lost its volume does not create a second cluster next
+//! to the existing one; it joins that cluster like the others.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,33 +30,33 @@ use super::{
     verify,
 };
 
-/// The peer port of a machine that has no cluster yet.
+/// The server on the peer port of a machine that has no cluster yet.
 pub struct Bootstrap {
     server: RunningServer,
     missing: watch::Receiver<BTreeSet<String>>,
 }
 
-/// Answers to machines that ask to join.
+/// Service that responds to join requests before the cluster exists.
 struct BootstrapService {
     node: NodeId,
-    /// `false` on a machine that joins and founds nothing.
+    /// `true` on the first machine in the list, which creates the cluster.
     is_first: bool,
     key: JoinKey,
     tls: Arc<NodeTls>,
-    /// Peer addresses of those that have not come yet.
+    /// Peer addresses of the machines that have not requested to join yet.
     missing: watch::Sender<BTreeSet<String>>,
 }
 
 impl Bootstrap {
-    /// Serves on the peer port, as the machine that will be `node`. A first node names the peer
-    /// addresses of the others.
+    /// Starts serving on the peer port, as the machine that will become `node`. On the first node,
+    /// `others` are the peer addresses of the other machines.
     pub fn start(
         port: Listener,
         node: NodeId,
         secret: &JoinSecret,
         others: impl IntoIterator<Item = String>,
     ) -> anyhow::Result<Self> {
-        // For these connections alone: the cluster gets a CA of its own.
+        // This CA is only for the bootstrap connections. The cluster gets its own CA.
         let ca = ClusterCa::create()?;
         let ids = (ClusterId::mint(&mut rng()), node);
         let (_, nobody) = watch::channel(Default::default());
@@ -64,14 +64,14 @@ impl Bootstrap {
         let others: BTreeSet<String> = others.into_iter().collect();
         let is_first = !others.is_empty();
         let (missing, watched) = watch::channel(others);
-        let doorkeeper = BootstrapService {
+        let service = BootstrapService {
             node,
             is_first,
             key: secret.key(),
             tls: Arc::clone(&tls),
             missing,
         };
-        let routes = doorkeeper.into_routes();
+        let routes = service.into_routes();
         let everybody = AccessSource::fixed(Access::default());
         Ok(Self {
             server: port.between_nodes(tls).serve(routes, everybody),
@@ -79,19 +79,19 @@ impl Bootstrap {
         })
     }
 
-    /// Peer addresses of those that have not come yet.
+    /// Returns the peer addresses of the machines that have not requested to join yet.
     pub fn missing(&self) -> Vec<String> {
         self.missing.borrow().iter().cloned().collect()
     }
 
-    /// Waits until all have come.
+    /// Waits until all other machines have requested to join.
     pub async fn complete(&self) -> anyhow::Result<()> {
         let mut missing = self.missing.clone();
         let complete = missing.wait_for(BTreeSet::is_empty).await;
         complete.map(drop).context("the peer port is closed")
     }
 
-    /// Frees the port.
+    /// Stops the server and releases the port.
     pub async fn stop(self) {
         self.server.stop().await;
     }
@@ -121,7 +121,7 @@ impl Joining for BootstrapService {
         let request = request.into_inner();
         if verify(&self.key, &self.tls, &request.proof).is_none() {
             return Err(Status::unauthenticated(
-                "the first node has read another join secret",
+                "the first node has a different join secret",
             ));
         }
         self.missing
@@ -154,24 +154,24 @@ mod tests {
         let port = Listener::bind(settings).await.unwrap();
         let address = port.address().unwrap().to_string();
         let bootstrap = Bootstrap::start(port, NodeId(1), &secret, others).unwrap();
-        let ask = async |name: &str, secret: &JoinSecret| {
+        let request_join = async |name: &str, secret: &JoinSecret| {
             let request = JoinRequest {
                 peer_address: name.into(),
                 ..JoinRequest::default()
             };
             join(&address, secret, request).await.err().unwrap()
         };
-        let stranger = ask("b:1", &JoinSecret::mint()).await;
+        let stranger = request_join("b:1", &JoinSecret::mint()).await;
         assert!(matches!(stranger, JoinError::Refused(_)), "{stranger}");
         for name in ["b:1", "b:1", "d:1"] {
-            let wait = ask(name, &secret).await;
+            let wait = request_join(name, &secret).await;
             assert!(matches!(wait, JoinError::Unavailable(_)), "{wait}");
             assert!(wait.to_string().contains("once c:1 have started"), "{wait}");
         }
         let soon = Duration::from_millis(50);
         let early = tokio::time::timeout(soon, bootstrap.complete()).await;
         assert!(early.is_err());
-        ask("c:1", &secret).await;
+        request_join("c:1", &secret).await;
         bootstrap.complete().await.unwrap();
         bootstrap.stop().await;
     }
@@ -180,7 +180,7 @@ mod tests {
     async fn a_stranger_cannot_keep_a_call_open() {
         let (ca, ids) = (ClusterCa::create().unwrap(), (ClusterId(1), NodeId(1)));
         let (_, nobody) = watch::channel(Default::default());
-        let doorkeeper = BootstrapService {
+        let service = BootstrapService {
             node: ids.1,
             is_first: true,
             key: JoinSecret::mint().key(),
@@ -190,7 +190,7 @@ mod tests {
         let endless = futures::stream::pending::<std::io::Result<bytes::Bytes>>();
         let request = http::Request::post("/weir.cluster.v1.Joining/Join");
         let request = request.body(axum::body::Body::from_stream(endless));
-        let response = tower::ServiceExt::oneshot(doorkeeper.into_routes(), request.unwrap());
+        let response = tower::ServiceExt::oneshot(service.into_routes(), request.unwrap());
         let response = tokio::time::timeout(Duration::from_secs(60), response).await;
         assert_eq!(response.unwrap().unwrap().headers()["grpc-status"], "14");
     }

@@ -1,8 +1,8 @@
-//! Reachability check of a node that asks to join.
+//! Checks that a node that requests to join is reachable.
 //!
-//! Without it, a node that no other can connect to would become a member and be down
-//! for everybody from then on. `weir join` serves the node's peer port while it waits for its
-//! response, and says there which node it is; earlier versions only listen.
+//! Without this check, a node that no other can connect to would become a member and then appear
+//! permanently down. `weir join` serves the node's peer port while it waits for its response, and
+//! identifies the node there; earlier versions only listen on the port.
 
 use std::time::Duration;
 
@@ -13,30 +13,31 @@ use weir_proto::cluster::{IdentifyRequest, joining_client::JoiningClient};
 
 use super::client;
 
-/// Connection attempts: one lost packet must not reject a node.
-const TRIES: u32 = 3;
+/// Number of connection attempts. One lost packet must not cause a node to be rejected.
+const MAX_ATTEMPTS: u32 = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// Deadline of one attempt to ask the new node who it is, with the name lookup.
+/// Timeout of one attempt to query the new node's id, including the DNS lookup.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Deadline of the name lookup, apart from that of the connection. The new node waits 30 s.
+/// Timeout of the DNS lookup, separate from that of the connection. The new node waits 30 s in
+/// total.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Connects to the peer address that a new node advertises.
 pub(super) async fn check(address: &str) -> Result<(), Status> {
-    let (mut why, mut found) = (String::new(), Vec::new());
-    for _ in 0..TRIES {
+    let (mut reason, mut found) = (String::new(), Vec::new());
+    for _ in 0..MAX_ATTEMPTS {
         if found.is_empty() {
             let Ok(lookup) = timeout(LOOKUP_TIMEOUT, dial::resolve(address)).await else {
-                why = format!("no response from DNS in {} s", LOOKUP_TIMEOUT.as_secs());
+                reason = format!("no response from DNS in {} s", LOOKUP_TIMEOUT.as_secs());
                 break;
             };
             match lookup {
                 Ok(addresses) => found.extend(addresses),
                 Err(error) => {
-                    why = error.to_string();
+                    reason = error.to_string();
                     sleep(PAUSE).await;
                     continue;
                 }
@@ -44,13 +45,13 @@ pub(super) async fn check(address: &str) -> Result<(), Status> {
         }
         match timeout(ATTEMPT_TIMEOUT, dial::tcp(&found)).await {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) => why = error.to_string(),
-            Err(_) => why = format!("no response in {} s", ATTEMPT_TIMEOUT.as_secs()),
+            Ok(Err(error)) => reason = error.to_string(),
+            Err(_) => reason = format!("no response in {} s", ATTEMPT_TIMEOUT.as_secs()),
         }
         sleep(PAUSE).await;
     }
     Err(Status::failed_precondition(format!(
-        "cannot connect to the new node at its peer address {address:?}: {why}. Set \
+        "cannot connect to the new node at its peer address {address:?}: {reason}. Set \
          advertise.peer in its weir.toml to a name or an address that every node can connect to"
     )))
 }
@@ -95,7 +96,7 @@ mod tests {
         async fn a_node_that_is_not_reached_is_refused_with_what_was_tried() {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            // Nobody accepts: that the port is open is enough.
+            // The listener never accepts a connection. An open port is enough.
             check(&address).await.unwrap();
             drop(listener);
             for wrong in [&*address, "rack1-box3", ""] {

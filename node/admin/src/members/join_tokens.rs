@@ -10,15 +10,16 @@ use crate::{
     members::Members,
 };
 
-/// Limits of a token, so that a lost one is not a door for ever.
+/// Maximum uses and lifetime of a join token, so that a leaked token does not grant access forever.
 const MAX_USES: u32 = 1_000;
 const MAX_SECONDS: u64 = 30 * 86_400;
 
-/// Peer addresses in a token: any of them will do.
-const ADDRESSES: usize = 3;
+/// Number of peer addresses that are printed with a token. A new node can use any of them.
+const MAX_ADDRESSES: usize = 3;
 
 impl Members {
-    /// Creates a join token; returns it with the addresses of this node and some others.
+    /// Creates a join token, and returns it together with the peer addresses of this node and some
+    /// other nodes.
     pub(crate) async fn create_join_token(
         &self,
         uses: u32,
@@ -43,7 +44,9 @@ impl Members {
         let me = self.cluster.me;
         let own = state.members.get(&me).into_iter();
         let others = state.members.iter().filter(|(id, _)| **id != me);
-        let all = own.chain(others.map(|(_, member)| member)).take(ADDRESSES);
+        let all = own
+            .chain(others.map(|(_, member)| member))
+            .take(MAX_ADDRESSES);
         let addresses = all.map(|member| member.peer_address.clone()).collect();
         Ok(Invitation { secret, addresses }.to_string())
     }
@@ -54,7 +57,7 @@ impl Members {
         Ok("all join tokens are revoked; nodes that have joined stay, see `weir node list`".into())
     }
 
-    /// Finds a join token by its name; none if there is none.
+    /// Looks up a join token by its name.
     pub(crate) async fn join_token(&self, name: u64) -> Result<Option<JoinToken>, Status> {
         let known = {
             let state = self.cluster.consensus.state();

@@ -1,4 +1,4 @@
-//! End of an upgrade: the cluster gets the newest version that all its nodes support.
+//! Finalizes an upgrade: raises the cluster version to the newest that all nodes support.
 
 use tonic::Status;
 use weir_state::{ClusterVersion, Command};
@@ -6,22 +6,24 @@ use weir_state::{ClusterVersion, Command};
 use crate::{members::Members, monitor::member_reports::MemberReports};
 
 impl Members {
-    /// Raises the cluster version. Rejected while a node is down: it may run an older weir, and
-    /// could not come back.
+    /// Raises the cluster version. This is rejected while a node is down, because it may run an
+    /// older release and would then be unable to return.
     pub(crate) async fn finalize(&self) -> Result<String, Status> {
         self.cluster.fresh_state().await?;
         let reports = MemberReports::collect(&self.poller).await;
         let version = reports.view.state().version;
-        let silent = reports.members().keys().filter(|id| !reports.is_up(**id));
-        let silent: Vec<_> = silent.map(|id| reports.name(*id)).collect();
-        if !silent.is_empty() {
+        let unresponsive = reports.members().keys().filter(|id| !reports.is_up(**id));
+        let unresponsive: Vec<_> = unresponsive.map(|id| reports.name(*id)).collect();
+        if !unresponsive.is_empty() {
             return Err(Status::failed_precondition(format!(
                 "cannot tell which versions {} would support: no response. Start or remove the \
                  nodes that are down, and try again",
-                silent.join(", ")
+                unresponsive.join(", ")
             )));
         }
-        let newest = reports.answers().map(|(_, report)| report.newest_version);
+        let newest = reports
+            .responding()
+            .map(|(_, report)| report.newest_version);
         let Some(common) = newest.min().filter(|common| *common > version) else {
             return unchanged(&reports, version);
         };
@@ -35,10 +37,11 @@ impl Members {
     }
 }
 
-/// Says why the cluster version stays: an error if some nodes have to be upgraded first.
+/// Explains why the cluster version stays unchanged. Returns an error if some nodes have to be
+/// upgraded first.
 fn unchanged(reports: &MemberReports, version: ClusterVersion) -> Result<String, Status> {
     let (older, newer): (Vec<_>, Vec<_>) = reports
-        .answers()
+        .responding()
         .partition(|(_, report)| report.newest_version <= version);
     if newer.is_empty() {
         return Ok(format!(

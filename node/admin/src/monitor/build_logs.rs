@@ -1,4 +1,4 @@
-//! The logs of builds between nodes: the service on the peer port, and the call to every member.
+//! Exchanges build logs between nodes: the service on the peer port, and the calls to every member.
 
 use std::{
     sync::{Arc, Weak},
@@ -21,16 +21,16 @@ use weir_server::build_log::BuildLog;
 
 use crate::monitor::Monitor;
 
-/// Deadline of a call to one member, including the handshake.
-const CALL_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout of a call to one member, including the handshake.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_RESPONSE_BYTES: usize = 20 << 20;
 
 /// The pause after an announcement, which bounds the calls that clients can cause.
 const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Tells the other members of each build that starts on this node. One that misses it adds the
-/// build's calls to the previous build.
+/// Announces each build that starts on this node to the other members. A member that misses an
+/// announcement adds that build's calls to the previous build.
 pub(crate) async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, task: Task) {
     loop {
         let starts = log.next_starts().await;
@@ -51,7 +51,7 @@ pub(crate) async fn announce_starts(monitor: Weak<Monitor>, log: Arc<BuildLog>, 
                     starts: starts.clone(),
                 },
             );
-            spawn(timeout(CALL_DEADLINE, async move {
+            spawn(timeout(CALL_TIMEOUT, async move {
                 monitor
                     .build_log_at(address)
                     .await?
@@ -111,23 +111,26 @@ impl BuildLogs for Monitor {
                 let call = self.builds_of(*id, &member.peer_address, query);
                 let records = match is_up {
                     _ if *id == self.cluster.me => Some(self.own_builds(query)),
-                    true => timeout(CALL_DEADLINE, call).await.ok().flatten(),
+                    true => timeout(CALL_TIMEOUT, call).await.ok().flatten(),
                     false => None,
                 };
                 records.ok_or(&member.name)
             });
         }
-        let (mut found, mut silent) = (BuildRecords::default(), Vec::new());
+        let (mut found, mut unresponsive) = (BuildRecords::default(), Vec::new());
         for records in join_all(calls).await {
             match records {
                 Ok(records) => {
                     found.builds.extend(records.builds);
                     found.rebuilds.extend(records.rebuilds);
                 }
-                Err(name) => silent.push(name.clone()),
+                Err(name) => unresponsive.push(name.clone()),
             }
         }
-        Gathered { found, silent }
+        Gathered {
+            found,
+            unresponsive,
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! The nodes of which any one may be stopped now: every blob stays readable, and uploads and
-//! pushes go on.
+//! Determines which nodes are safe to stop, one at a time, so that every blob stays readable and
+//! uploads and pushes continue.
 //!
 //! Each node is judged by what the remaining ones can do. A remaining node counts only if all the
 //! others can reach it, since a client may use any of them. When in doubt, a node is not safe.
@@ -14,31 +14,34 @@ use weir_state::placement::failure_impact::last_copies;
 
 use crate::monitor::{capacities::OwnerCapacities, clocks, copies, member_reports::MemberReports};
 
-/// Names of the nodes that are safe to stop, sorted.
+/// Returns the sorted names of the nodes that are safe to stop.
 pub(crate) fn names(reports: &MemberReports) -> Vec<String> {
     if reports.leader().is_none() {
         return Vec::new();
     }
-    let room = OwnerCapacities::of(reports);
+    let capacities = OwnerCapacities::of(reports);
     let is_safe = |id: &NodeId| {
         let remaining = Remaining::without(reports, *id);
-        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&room)
+        remaining.have_majority() && remaining.take_uploads() && remaining.hold_blobs(&capacities)
     };
     // While clients reject one node, they depend on the nodes that they trust. The rejected node
     // itself may stop, since correcting its configuration takes a restart.
     let now = clocks::median_reported_time(reports);
     let has_untrusted = reports
-        .answers()
+        .responding()
         .any(|(_, it)| is_trusted(it, now) == Some(false));
     let is_needed = |report: &Report| has_untrusted && is_trusted(report, now) == Some(true);
-    let spare = reports.answers().filter(|(_, report)| !is_needed(report));
+    let spare = reports
+        .responding()
+        .filter(|(_, report)| !is_needed(report));
     let safe = spare.map(|(id, _)| id).filter(is_safe);
     let mut names: Vec<_> = safe.map(|id| reports.name(id)).collect();
     names.sort_unstable();
     names
 }
 
-/// Whether a node has a valid certificate for all its names; none if it serves without TLS.
+/// Returns whether a node has a valid certificate for all its names, or `None` if it serves without
+/// TLS.
 fn is_trusted(report: &Report, now: u64) -> Option<bool> {
     Some(now < report.certificate?.expires_at && report.untrusted_domains.is_empty())
 }
@@ -47,13 +50,14 @@ fn is_trusted(report: &Report, now: u64) -> Option<bool> {
 struct Remaining<'a> {
     reports: &'a MemberReports,
     stopped: NodeId,
-    /// Those that all others can reach, and whose volume works: Raft writes to it, too.
+    /// The remaining nodes that all others can reach and whose volume works. Raft needs the volume
+    /// too.
     usable: BTreeMap<NodeId, &'a Report>,
 }
 
 impl<'a> Remaining<'a> {
     fn without(reports: &'a MemberReports, stopped: NodeId) -> Self {
-        let others = || reports.answers().filter(|(id, _)| *id != stopped);
+        let others = || reports.responding().filter(|(id, _)| *id != stopped);
         let cut_off: BTreeSet<_> = others()
             .flat_map(|(_, report)| report.unreachable.keys())
             .collect();
@@ -65,8 +69,8 @@ impl<'a> Remaining<'a> {
         }
     }
 
-    /// `true` if a majority of the voters takes part in Raft, and the leader is usable or is
-    /// replaced because it is the one that stops.
+    /// Returns `true` if a majority of the voters participates in Raft, and the leader either is
+    /// usable or is the stopped node and will be replaced.
     fn have_majority(&self) -> bool {
         let roles = &self.reports.roles;
         let votes = |id: &NodeId| {
@@ -80,8 +84,9 @@ impl<'a> Remaining<'a> {
                 .is_some_and(|id| id == self.stopped || votes(&id))
     }
 
-    /// `true` if enough owners accept blobs. A store reports that it rejects them only shortly
-    /// after it did, so one whose repair cannot store what it lacks does not count either.
+    /// Returns `true` if enough owners accept blobs. A store reports rejections only for a short
+    /// time after they happen, so an owner whose repair cannot store its missing blobs does not
+    /// count either.
     fn take_uploads(&self) -> bool {
         let view = &self.reports.view;
         let is_owner = |id| view.current().is_some_and(|current| current.contains(id));
@@ -95,8 +100,9 @@ impl<'a> Remaining<'a> {
         taking.count() >= view.write_quorum()
     }
 
-    /// `true` if each slot of the stopped node has another owner that holds all that it holds.
-    fn hold_blobs(&self, room: &OwnerCapacities) -> bool {
+    /// Returns `true` if each slot of the stopped node has another owner that holds all of its
+    /// blobs.
+    fn hold_blobs(&self, capacities: &OwnerCapacities) -> bool {
         let view = &self.reports.view;
         let is_empty = copies::holds_nothing(self.reports);
         let is_complete = |report: &Report| {
@@ -109,7 +115,7 @@ impl<'a> Remaining<'a> {
             self.usable
                 .get(id)
                 .is_some_and(|report| is_complete(report))
-                && !room.keeps_less(*id, self.stopped)
+                && !capacities.keeps_less(*id, self.stopped)
         };
         let owners = view.placements().iter().flat_map(|p| p.nodes());
         let incomplete = owners.filter(|id| !holds_all(id)).collect();

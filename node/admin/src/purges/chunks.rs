@@ -1,4 +1,4 @@
-//! The search for the chunks of a purge, as an operator sees it.
+//! Converts the results and errors of a purge's chunk search for the operator.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::{
     to_status,
 };
 
-/// Most blobs that a report names in each of its lists.
-const NAMED_BLOBS: usize = 5;
+/// Maximum number of blobs in each list of a report.
+const MAX_LISTED_BLOBS: usize = 5;
 
 impl Purges {
     pub(crate) fn chunk_search(&self) -> ChunkSearch {
@@ -28,14 +28,14 @@ impl Purges {
     }
 }
 
-/// The report for the operator; none if the purge concerns no chunked blob.
+/// Returns the report for the operator, or `None` if the purge affects no chunked blob.
 pub(crate) fn report(survey: &ChunkSurvey) -> Option<PurgedChunks> {
     let blob = |(blob, chunks): &(Digest, u64)| Blob {
         hash: blob.hash_hex(),
         size: blob.size,
         chunks: *chunks,
     };
-    let named = |blobs: &[(Digest, u64)]| blobs.iter().take(NAMED_BLOBS).map(blob).collect();
+    let named = |blobs: &[(Digest, u64)]| blobs.iter().take(MAX_LISTED_BLOBS).map(blob).collect();
     let report = PurgedChunks {
         erased: survey.exclusive_chunks,
         shared: survey.shared_chunks,
@@ -52,7 +52,7 @@ impl From<SearchError> for Status {
         let message = error.to_string();
         match error {
             SearchError::Blobs(_, cause) => Self::new(to_status(cause).code(), message),
-            SearchError::Refused(reason) => Self::failed_precondition(reason),
+            SearchError::Rejected(reason) => Self::failed_precondition(reason),
             SearchError::Raft(cause) => to_status(cause),
         }
     }

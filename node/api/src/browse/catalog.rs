@@ -1,4 +1,4 @@
-//! Projects, elements and artifacts, as the refs of an instance name them.
+//! Lists the projects, elements and artifacts of an instance, derived from the names of its refs.
 
 use std::{
     cmp::Reverse,
@@ -19,15 +19,17 @@ use weir_state::{
 
 use super::{Instance, names::Names};
 
-/// Most refs of one element that are sorted by date.
+/// Maximum number of refs of one element that are read and sorted by date.
 pub(crate) const MAX_ELEMENT_REFS: usize = 50_000;
 
-/// Refs that are read at once. Reads start small, since most elements have few.
-const FIRST_READ: usize = 8;
-const LARGEST_READ: usize = 2_048;
+/// Number of refs in the first read. Reads start small and then grow, since most elements have few
+/// refs.
+const FIRST_READ_REFS: usize = 8;
+const MAX_READ_REFS: usize = 2_048;
 
-/// A search returns what it has found by then, and where to go on.
-const SEARCH_TIME: Duration = Duration::from_millis(120);
+/// Time after which a search returns the matches found so far and the position at which to
+/// continue.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(120);
 
 /// The ref of an artifact.
 #[derive(Clone)]
@@ -36,9 +38,9 @@ pub(crate) struct ArtifactRef {
     pub(crate) found: Ref,
 }
 
-/// An artifact with all its keys: BuildStream pushes it under a strong and a weak one.
-pub struct Listed {
-    /// Each is `PROJECT/ELEMENT/KEY`.
+/// An artifact with all its names. BuildStream pushes each artifact under a strong and a weak key.
+pub struct ListedArtifact {
+    /// Names of the artifact, each in the form `PROJECT/ELEMENT/KEY`.
     pub names: Vec<String>,
     pub target: Target,
     pub(crate) pushed_at: u64,
@@ -50,29 +52,29 @@ pub struct Listed {
 /// Artifacts, newest first.
 #[derive(Default)]
 pub struct Artifacts {
-    pub listed: Vec<Listed>,
-    /// `true` if there are more refs than were read.
+    pub listed: Vec<ListedArtifact>,
+    /// `true` if the list is incomplete, because more refs exist than were read.
     pub is_partial: bool,
 }
 
-/// Some names, and the one behind which the list goes on.
+/// One page of names, and the name after which the next page starts.
 #[derive(Default)]
 pub(crate) struct NamePage {
     pub(crate) names: Vec<String>,
     pub(crate) next: Option<String>,
 }
 
-/// What a person or a command asks for. Empty fields match everything.
+/// Search criteria for artifacts, given by a user or a command. Empty fields match everything.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Selector {
     pub project: String,
     pub element: String,
-    /// Or its start.
+    /// A cache key or a prefix of one.
     pub key: String,
 }
 
 impl Selector {
-    /// Reads the name or URI of an artifact, a key, or the name of an element.
+    /// Parses the name or URI of an artifact, a cache key, or the name of an element.
     pub fn parse(text: &str) -> Self {
         let text = text.trim();
         let is_key = |text: &str| {
@@ -110,20 +112,20 @@ fn target(kind: RefKind, digest: Digest) -> Target {
 }
 
 impl Instance {
-    pub(crate) async fn projects(&self, after: &str, most: usize) -> Result<NamePage, Error> {
-        page(Names::new(self, String::new(), 1, after), most, |_| {
+    pub(crate) async fn projects(&self, after: &str, limit: usize) -> Result<NamePage, Error> {
+        page(Names::new(self, String::new(), 1, after), limit, |_| {
             ready(Ok(true))
         })
         .await
     }
 
-    /// Elements as `PROJECT/ELEMENT`, of which `element` is a part, and which have an artifact with
-    /// the selector's key.
+    /// Returns a page of elements, as `PROJECT/ELEMENT`, whose name contains the selector's
+    /// `element` and that have an artifact with the selector's key.
     pub(crate) async fn elements(
         &self,
         selector: &Selector,
         after: &str,
-        most: usize,
+        limit: usize,
     ) -> Result<NamePage, Error> {
         let wanted = &selector.element.to_lowercase();
         let matches = |name: String| async move {
@@ -131,10 +133,10 @@ impl Instance {
             Ok(element.to_lowercase().contains(wanted)
                 && (selector.key.is_empty() || self.has_key(&name, &selector.key).await?))
         };
-        page(self.elements_of(&selector.project, after), most, matches).await
+        page(self.elements_of(&selector.project, after), limit, matches).await
     }
 
-    /// The artifacts that a selector names exactly, apart from abbreviating their keys.
+    /// Returns the artifacts that match a selector exactly. Only the key may be abbreviated.
     pub async fn select(&self, selector: &Selector) -> Result<Artifacts, Error> {
         let Selector {
             project,
@@ -162,7 +164,8 @@ impl Instance {
         Ok(all.sorted())
     }
 
-    /// The artifacts of the same element that were pushed before this one, newest first.
+    /// Returns the artifacts of the same element that were pushed before the artifact `name`,
+    /// newest first.
     pub(crate) async fn earlier_artifacts(
         &self,
         name: &str,
@@ -178,15 +181,15 @@ impl Instance {
         ))
     }
 
-    /// The artifacts whose names start with this, from up to `most` refs.
-    pub(crate) async fn artifacts(&self, start: &str, most: usize) -> Result<Artifacts, Error> {
+    /// Returns the artifacts whose names start with `start`. Reads at most `limit` refs.
+    pub(crate) async fn artifacts(&self, start: &str, limit: usize) -> Result<Artifacts, Error> {
         let (mut artifacts, mut places) = (Artifacts::default(), HashMap::new());
         let (now, mut count) = (self.browser.now(), 0);
         for format in FORMATS {
             let first = self.key(format, start);
             let exact = self.parts().consensus.applied_ref(&first)?;
             let mut refs = Vec::from_iter(exact.map(|found| (first.clone(), found)));
-            let (mut after, mut size) = (Some(first.clone()), FIRST_READ);
+            let (mut after, mut size) = (Some(first.clone()), FIRST_READ_REFS);
             while let Some(key) = after.take() {
                 let mut page = self
                     .parts()
@@ -200,20 +203,20 @@ impl Instance {
                 after = page.get(size - 1).map(|(key, _)| key.clone());
                 refs.append(&mut page);
                 for (key, found) in refs.drain(..) {
-                    if count == most {
+                    if count == limit {
                         artifacts.is_partial = true;
                         return Ok(artifacts.sorted());
                     }
                     count += 1;
                     artifacts.add(&mut places, &key, found, now);
                 }
-                size = (size * 4).min(LARGEST_READ).min(most - count + 1);
+                size = (size * 4).min(MAX_READ_REFS).min(limit - count + 1);
             }
         }
         Ok(artifacts.sorted())
     }
 
-    /// The ref of the artifact with this name, `PROJECT/ELEMENT/KEY`.
+    /// Returns the ref of the artifact with this name, which has the form `PROJECT/ELEMENT/KEY`.
     pub(crate) fn artifact_ref(&self, name: &str) -> Result<Option<ArtifactRef>, Error> {
         for key in FORMATS.map(|format| self.key(format, name)) {
             let found = self.parts().consensus.applied_ref(&key)?;
@@ -224,8 +227,8 @@ impl Instance {
         Ok(None)
     }
 
-    /// The names and ends of the pins of a ref that have not ended.
-    pub(crate) fn pins_keeping(
+    /// Returns the name and expiry time of each unexpired pin of a ref.
+    pub(crate) fn active_pins(
         &self,
         it: &ArtifactRef,
     ) -> Result<Vec<(String, u64)>, weir_core::Error> {
@@ -239,14 +242,18 @@ impl Instance {
             .collect())
     }
 
-    /// The retention rules that keep a ref.
-    pub(crate) async fn rules_keeping(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
+    /// Returns the names of the retention rules that retain a ref.
+    pub(crate) async fn retaining_rules(&self, it: &ArtifactRef) -> Result<Vec<String>, Error> {
         let parts = self.parts();
         let rules = RulesSource::new(parts.consensus.state()).rules();
-        // Without its pins, which would count as a rule.
+        // Evaluate the ref without its pins, which would otherwise count as a rule.
         let page = [(it.key.clone(), it.found.without_pins())];
-        let kept = (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
-        let by = kept.await?.into_iter().flat_map(|kept| kept.by.iter());
+        let verdict =
+            (parts.retention).evaluate(&*parts.consensus, &rules, &page, self.browser.now());
+        let by = verdict
+            .await?
+            .into_iter()
+            .flat_map(|verdict| verdict.by.iter());
         Ok(by.map(|index| rules.name(index).to_owned()).collect())
     }
 
@@ -269,12 +276,12 @@ fn prefix_of(project: &str) -> String {
 
 async fn page<F: Future<Output = Result<bool, Error>>>(
     mut names: Names<'_>,
-    most: usize,
+    limit: usize,
     matches: impl Fn(String) -> F,
 ) -> Result<NamePage, Error> {
     let (mut page, begun, mut last) = (NamePage::default(), Instant::now(), None);
     while let Some(name) = names.next().await? {
-        if last.is_some() && (page.names.len() == most || begun.elapsed() > SEARCH_TIME) {
+        if last.is_some() && (page.names.len() == limit || begun.elapsed() > SEARCH_TIMEOUT) {
             page.next = last;
             break;
         }
@@ -294,7 +301,7 @@ impl Artifacts {
         let (is_pinned, value) = (found.is_pinned_at(now), found.value);
         let place = *places.entry(value.digest).or_insert(self.listed.len());
         if place == self.listed.len() {
-            self.listed.push(Listed {
+            self.listed.push(ListedArtifact {
                 names: Vec::new(),
                 target: target(key.kind, value.digest),
                 pushed_at: value.pushed_at,

@@ -32,19 +32,19 @@ use super::{
     method::{self, ResponseFuture},
 };
 
-/// Largest lookup.
-pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
+/// Maximum size of a GetActionResult request.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
-/// Room in an update for all but the result.
+/// Bytes allowed in an UpdateActionResult request for the fields other than the result.
 const UPDATE_OVERHEAD_BYTES: u64 = 4 << 10;
 
-/// Largest update, where results may have so many bytes.
-pub(super) fn update_bytes(max_result_bytes: u64) -> usize {
+/// Returns the maximum size of an UpdateActionResult request, given the maximum size of a result.
+pub(super) fn max_update_bytes(max_result_bytes: u64) -> usize {
     usize::try_from(max_result_bytes + UPDATE_OVERHEAD_BYTES).unwrap_or(usize::MAX)
 }
 
-/// Paths of output files that a client may want inside an answer.
-const INLINE_FILES: usize = 1_000;
+/// Maximum number of output files that a client may request to have inlined in a response.
+const MAX_INLINE_FILES: usize = 1_000;
 
 /// The action cache service. It is cloned for each call.
 #[derive(Clone)]
@@ -63,7 +63,7 @@ struct Update {
     digest_function: i32,
 }
 
-/// An ActionResult that is encoded already.
+/// An ActionResult that is already encoded.
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Encoded(Bytes);
 
@@ -79,7 +79,7 @@ impl Message for Encoded {
         buffer: &mut impl Buf,
         context: DecodeContext,
     ) -> Result<(), DecodeError> {
-        // It is only ever sent.
+        // This type is only encoded, never decoded.
         skip_field(wire_type, tag, buffer, context)
     }
 
@@ -100,9 +100,9 @@ async fn get(
     let caller = connection.caller(message.instance_name)?;
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let action = digest::required(message.action_digest.as_ref(), "action_digest")?;
-    if message.inline_output_files.len() > INLINE_FILES {
+    if message.inline_output_files.len() > MAX_INLINE_FILES {
         return Err(Status::invalid_argument(format!(
-            "more than {INLINE_FILES} inline_output_files"
+            "more than {MAX_INLINE_FILES} inline_output_files"
         )));
     }
     let inline = Inline {
@@ -136,7 +136,8 @@ async fn update(
     })
 }
 
-/// Name and version of the client's program; empty if it does not tell.
+/// Returns the name and version of the client's tool, or an empty string if the request metadata
+/// has none.
 fn tool_of(headers: &HeaderMap) -> String {
     let message = metadata::message(metadata::header(headers));
     tool_name(&Metadata::of(&message).tool())
@@ -160,16 +161,19 @@ impl Service<Request<Body>> for ActionCacheService {
         match method::method_name(&request) {
             "GetActionResult" => {
                 let codec = ReservingCodec::<Encoded, GetActionResultRequest>::default();
-                method::unary(codec, MESSAGE_BYTES, request, move |connection, message| {
-                    get(results, connection, message)
-                })
+                method::unary(
+                    codec,
+                    MAX_MESSAGE_BYTES,
+                    request,
+                    move |connection, message| get(results, connection, message),
+                )
             }
             "UpdateActionResult" => {
                 let tool = tool_of(request.headers());
                 let codec = ReservingCodec::<Encoded, Update>::default();
                 method::unary(
                     codec,
-                    update_bytes(results.max_bytes()),
+                    max_update_bytes(results.max_bytes()),
                     request,
                     move |connection, message| update(results, connection, message, tool),
                 )

@@ -1,5 +1,4 @@
-//! Remote Asset API: argument validation for [`fetch`] and [`push`], and the answer to
-//! pushes.
+//! Remote Asset API: argument validation for [`fetch`] and [`push`], and the response to pushes.
 
 use tonic::{Response, Status, metadata::MetadataValue};
 use weir_core::Digest;
@@ -16,28 +15,30 @@ use weir_state::RefKind;
 pub(crate) mod fetch;
 pub(crate) mod push;
 
-/// Limit of URIs in one call. BuildStream sends two, mirrors make a few more.
-const URIS: usize = 64;
+/// Maximum number of URIs in one call. BuildStream sends two, and mirrors add a few more.
+const MAX_URIS: usize = 64;
 
-/// Longest URI. It is part of a ref key, which every node stores.
-const URI_BYTES: usize = 4_096;
+/// Maximum length of a URI. The URI is part of a ref key, which every node stores.
+const MAX_URI_BYTES: usize = 4_096;
 
-/// Limit of qualifiers in one call; they are part of each ref key.
-const QUALIFIERS: usize = 32;
+/// Maximum number of qualifiers in one call. Qualifiers are part of each ref key.
+const MAX_QUALIFIERS: usize = 32;
 
-/// Longest name or value of a qualifier.
-const QUALIFIER_BYTES: usize = 1_024;
+/// Maximum length of a qualifier's name or value.
+const MAX_QUALIFIER_BYTES: usize = 1_024;
 
-/// Limit of header qualifiers in one call: Bazel repeats them for each URI.
-const HEADERS: usize = 4 * URIS;
+/// Maximum number of header qualifiers in one call. Bazel repeats them for each URI.
+const MAX_HEADERS: usize = 4 * MAX_URIS;
 
-/// Limit of their names and values together. One token may have several KiB.
-const HEADER_BYTES: usize = 128 << 10;
+/// Maximum total size of the names and values of header qualifiers. A single token can take several
+/// KiB.
+const MAX_HEADER_BYTES: usize = 128 << 10;
 
-/// Response metadata key with the reason why a push was not kept.
-const NOT_KEPT: &str = "weir-not-kept";
+/// Response metadata key that carries the reason why a push was not stored.
+const NOT_KEPT_KEY: &str = "weir-not-kept";
 
-/// Checks the arguments of a call that name refs. Header qualifiers are no part of the names.
+/// Validates the arguments of a call that identify refs. Header qualifiers are not part of a ref's
+/// name.
 ///
 /// BuildStream probes for this service with a call without URIs, and expects
 /// INVALID_ARGUMENT.
@@ -50,8 +51,10 @@ fn ref_names<'a>(
     if uris.is_empty() {
         return Err(Status::invalid_argument("uris is empty; name at least one"));
     }
-    if uris.len() > URIS {
-        return Err(Status::invalid_argument(format!("more than {URIS} uris")));
+    if uris.len() > MAX_URIS {
+        return Err(Status::invalid_argument(format!(
+            "more than {MAX_URIS} uris"
+        )));
     }
     let scope = InstanceScope::new(instance)?;
     for uri in uris {
@@ -65,7 +68,7 @@ fn ref_names<'a>(
     Ok((scope, names))
 }
 
-/// The hit of a lookup, or NOT_FOUND with this message.
+/// Returns the hit of a lookup, or a NOT_FOUND status with the message `miss`.
 pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     match found {
         RefLookup::Hit(hit) => Ok(hit),
@@ -82,21 +85,21 @@ pub(super) fn hit(found: RefLookup, miss: &'static str) -> Result<Hit, Status> {
     }
 }
 
-/// The answer to a push.
-pub(super) fn answer<T>(published: Published, message: T) -> Response<T> {
+/// Builds the response to a push. If the push was not stored, the metadata gives the reason.
+pub(super) fn push_response<T>(published: Published, message: T) -> Response<T> {
     let mut response = Response::new(message);
-    if let Published::NotKept(why) = published {
-        let why = MetadataValue::from_static(why);
-        response.metadata_mut().insert(NOT_KEPT, why);
+    if let Published::NotKept(reason) = published {
+        let reason = MetadataValue::from_static(reason);
+        response.metadata_mut().insert(NOT_KEPT_KEY, reason);
     }
     response
 }
 
 /// Checks a URI, or a key of BuildStream 1.
 pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
-    if uri.is_empty() || uri.len() > URI_BYTES || uri.chars().any(is_unprintable) {
+    if uri.is_empty() || uri.len() > MAX_URI_BYTES || uri.chars().any(is_unprintable) {
         return Err(Status::invalid_argument(format!(
-            "uri must have 1 to {URI_BYTES} bytes and no control characters"
+            "uri must have 1 to {MAX_URI_BYTES} bytes and no control characters"
         )));
     }
     Ok(())
@@ -109,29 +112,29 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
         .iter()
         .map(|it| it.name.len() + it.value.len())
         .sum();
-    if headers.len() > HEADERS || header_bytes > HEADER_BYTES {
+    if headers.len() > MAX_HEADERS || header_bytes > MAX_HEADER_BYTES {
         return Err(Status::invalid_argument(format!(
-            "more than {HEADERS} header qualifiers, or more than {HEADER_BYTES} bytes in them"
+            "more than {MAX_HEADERS} header qualifiers, or more than {MAX_HEADER_BYTES} bytes in them"
         )));
     }
-    if qualifiers.len() > QUALIFIERS {
+    if qualifiers.len() > MAX_QUALIFIERS {
         return Err(Status::invalid_argument(format!(
-            "more than {QUALIFIERS} qualifiers"
+            "more than {MAX_QUALIFIERS} qualifiers"
         )));
     }
     let mut checked: Vec<(String, String)> = Vec::with_capacity(qualifiers.len());
     for Qualifier { name, value } in qualifiers {
         // Bazel's id lists every mirror of a file.
-        let value = match name == CANONICAL_ID && value.len() > QUALIFIER_BYTES {
+        let value = match name == CANONICAL_ID && value.len() > MAX_QUALIFIER_BYTES {
             true => &format!("sha256:{}", Digest::of(value.as_bytes()).hash_hex()),
             false => value,
         };
         // Backups and exports write `name=value`, and split it at the first '='.
         let is_plain = !name.chars().any(is_unprintable) && !name.contains('=');
-        if name.is_empty() || !is_plain || name.len().max(value.len()) > QUALIFIER_BYTES {
+        if name.is_empty() || !is_plain || name.len().max(value.len()) > MAX_QUALIFIER_BYTES {
             return Err(Status::invalid_argument(format!(
                 "qualifiers must have a printable name without '=', and at most \
-                 {QUALIFIER_BYTES} bytes in name and value each"
+                 {MAX_QUALIFIER_BYTES} bytes in name and value each"
             )));
         }
         if checked.iter().any(|(other, _)| other == name) {
@@ -142,19 +145,19 @@ fn check_qualifiers(qualifiers: &[Qualifier]) -> Result<Vec<(String, String)>, S
     Ok(checked)
 }
 
-/// Converts a timestamp to Unix seconds, rounded up: content that expires within a
-/// second is there until its end.
+/// Converts a timestamp to Unix seconds, rounded up, so that content stays available until the end
+/// of the second in which it expires.
 fn seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
     Ok(whole_seconds(timestamp, field)? + u64::from(timestamp.nanos > 0))
 }
 
-/// Converts a timestamp to Unix seconds, rounded down as the time of a push is.
+/// Converts a timestamp to Unix seconds, rounded down like the recorded time of a push.
 fn whole_seconds(timestamp: &prost_types::Timestamp, field: &str) -> Result<u64, Status> {
-    let refuse = || Status::invalid_argument(format!("{field} is not a time after 1970"));
+    let invalid = || Status::invalid_argument(format!("{field} is not a time after 1970"));
     if !(0..1_000_000_000).contains(&timestamp.nanos) {
-        return Err(refuse());
+        return Err(invalid());
     }
-    u64::try_from(timestamp.seconds).map_err(|_| refuse())
+    u64::try_from(timestamp.seconds).map_err(|_| invalid())
 }
 
 #[cfg(test)]
@@ -170,7 +173,7 @@ mod tests {
 
     #[test]
     fn arguments_are_bounded_and_printable() {
-        let (good, long) = (qualifier("a", "b"), "x".repeat(URI_BYTES + 1));
+        let (good, long) = (qualifier("a", "b"), "x".repeat(MAX_URI_BYTES + 1));
         let header = qualifier("http_header_url:0:Authorization", &long);
         for (instance, uris, qualifiers, expected) in [
             ("", vec!["urn:x"], vec![good.clone()], true),
@@ -180,7 +183,7 @@ mod tests {
             ("", vec!["urn:x", ""], vec![], false),
             ("", vec!["urn:\n"], vec![], false),
             ("", vec![&long], vec![], false),
-            ("", vec!["urn:x"; URIS + 1], vec![], false),
+            ("", vec!["urn:x"; MAX_URIS + 1], vec![], false),
             ("..", vec!["urn:x"], vec![], false),
             ("", vec!["urn:x"], vec![good.clone(), good.clone()], false),
             ("", vec!["urn:x"], vec![qualifier("", "b")], false),
@@ -198,7 +201,7 @@ mod tests {
             (
                 "",
                 vec!["urn:x"],
-                vec![qualifier("http_header:A", ""); HEADERS + 1],
+                vec![qualifier("http_header:A", ""); MAX_HEADERS + 1],
                 false,
             ),
         ] {

@@ -23,10 +23,9 @@ fn reads_what_others_write_and_writes_what_others_read() {
         .iter()
         .map(|digest| digest::to_wire(*digest))
         .collect();
-    let question =
-        FindMissingRequest::decode(&request(wire.clone()).encode_to_vec().into()).unwrap();
-    assert_eq!(question.digests, digests);
-    assert_eq!((&question.instance[..], question.function), ("a/b", 1));
+    let lookup = FindMissingRequest::decode(&request(wire.clone()).encode_to_vec().into()).unwrap();
+    assert_eq!(lookup.digests, digests);
+    assert_eq!((&lookup.instance[..], lookup.function), ("a/b", 1));
     let mut response = Vec::new();
     for digest in &digests {
         put_entry(digest, &mut response);
@@ -69,7 +68,7 @@ fn malformed_messages_are_refused() {
     assert!(FindMissingRequest::decode(&request(vec![negative]).encode_to_vec().into()).is_err());
     let whole = request(vec![good]).encode_to_vec();
     for end in 1..whole.len() {
-        // Cut between fields the message is whole again; the digest is the second.
+        // A message that is cut between two fields is still valid. The digest is the second field.
         let outcome = FindMissingRequest::decode(&Bytes::copy_from_slice(&whole[..end]));
         assert!(
             outcome.is_err() || end == 5 || end == whole.len() - 2,

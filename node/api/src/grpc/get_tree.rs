@@ -27,11 +27,11 @@ use super::{
     method::ResponseFuture,
 };
 
-/// Largest page in bytes, unless it has only one directory; clients take messages up to 4 MiB.
-const PAGE_BYTES: usize = 3 << 20;
+/// Maximum size of a page, unless it holds a single directory. Clients accept messages up to 4 MiB.
+const MAX_PAGE_BYTES: usize = 3 << 20;
 
-/// Limit of directories on a page; a client may ask for fewer.
-const PAGE_DIRECTORIES: usize = 10_000;
+/// Maximum number of directories on a page. A client may request fewer.
+const MAX_PAGE_DIRECTORIES: usize = 10_000;
 
 /// Memory budget of one call: digests seen, directories read ahead, and a page or two
 /// that are being sent.
@@ -46,11 +46,11 @@ pub(crate) struct Page {
     next_page_token: String,
 }
 
-/// The permit of the page that is being encoded, if it has one, on its way to the encoded bytes.
-/// A blocking mutex: held to put it in or take it out.
+/// Passes the memory permit of the page being encoded, if it has one, on to the encoded bytes. The
+/// mutex is a blocking one, as it is held only to insert or take the permit.
 type PagePermit = Arc<Mutex<Option<MemoryPermit>>>;
 
-/// Answers a GetTree call.
+/// Handles a GetTree call.
 pub(crate) fn serve(
     blobs: Arc<Blobs>,
     limits: Arc<Limits>,
@@ -78,7 +78,7 @@ pub(crate) fn serve(
         let codec = ReservingCodec::<Page, GetTreeRequest>::default();
         let mut grpc = Grpc::new(codec).max_decoding_message_size(limit);
         let response = grpc.server_streaming(service, request).await;
-        // tonic sends so large a message at once, in one frame.
+        // tonic sends a message of this size immediately, in one frame.
         let hold = move |frame: Frame<Bytes>| match page_permit.lock().take() {
             Some(permit) => frame.map_data(|data| hold_permit(data, Arc::new(permit))),
             None => frame,
@@ -99,8 +99,8 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
     let caller = caller.hashing_by(digest_function(message.digest_function)?);
     let root = digest::required(message.root_digest.as_ref(), "root_digest")?;
     let directories = match usize::try_from(message.page_size) {
-        Ok(0) => PAGE_DIRECTORIES,
-        Ok(size) => size.min(PAGE_DIRECTORIES),
+        Ok(0) => MAX_PAGE_DIRECTORIES,
+        Ok(size) => size.min(MAX_PAGE_DIRECTORIES),
         Err(_) => return Err(Status::invalid_argument("page_size is negative")),
     };
     let skip = match message.page_token.as_str() {
@@ -113,12 +113,13 @@ fn walk(blobs: &Blobs, caller: Caller, message: &GetTreeRequest) -> Result<TreeW
     };
     let page = PageLimits {
         directories,
-        bytes: PAGE_BYTES,
+        bytes: MAX_PAGE_BYTES,
     };
     Ok(blobs.tree(&caller, root, skip, page)?)
 }
 
-/// The pages of a tree. Reads the first one, so that its error is that of the call.
+/// Returns the pages of a tree as a stream. Reads the first page eagerly, so that an error in it
+/// fails the call itself.
 async fn pages(
     mut tree: TreeWalk,
 ) -> Result<impl Stream<Item = Result<TreePage, Status>> + use<>, Status> {

@@ -11,8 +11,8 @@ use super::admission::Admission;
 /// Protobuf package of the services between nodes.
 const PRIVATE_PACKAGE: &str = "weir.cluster";
 
-/// Largest reflection request; it has a name and little else.
-const REQUEST_BYTES: usize = 64 << 10;
+/// Maximum size of a reflection request, which contains little more than a name.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// Adds the reflection services (v1 and v1alpha) for the named services.
 pub(crate) fn add(
@@ -29,12 +29,16 @@ pub(crate) fn add(
             |builder, name| builder.with_service_name(*name),
         )
     };
-    routes = routes.add_service(Admission::new(builder().build_v1()?, limits, REQUEST_BYTES));
+    routes = routes.add_service(Admission::new(
+        builder().build_v1()?,
+        limits,
+        MAX_REQUEST_BYTES,
+    ));
     let old = builder().build_v1alpha()?;
-    Ok(routes.add_service(Admission::new(old, limits, REQUEST_BYTES)))
+    Ok(routes.add_service(Admission::new(old, limits, MAX_REQUEST_BYTES)))
 }
 
-/// Descriptors of the public protocols, without those between nodes.
+/// Returns the descriptors of the public protocols, without those of the protocols between nodes.
 fn public_files() -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut files = FileDescriptorSet::decode(weir_proto::DESCRIPTORS)?;
     files

@@ -6,37 +6,37 @@
 //! either  {hash}/{size}                                       (BuildStream 1.1)
 //! ```
 //!
-//! `compressed-blobs/zstd` may stand for `blobs`; the digest is that of the uncompressed
-//! bytes all the same. One leading slash is ignored: some clients put it after an empty instance name.
+//! `compressed-blobs/zstd` may replace `blobs`; the digest is still that of the uncompressed bytes.
+//! One leading slash is ignored, because some clients put it after an empty instance name.
 //!
-//! The first reserved word ends the instance name, which may not hold one. The
-//! tempting alternative, counting segments from the right, breaks on the free
-//! text that may follow the size of an upload.
+//! The first reserved word ends the instance name, which must not contain one. The tempting
+//! alternative, counting segments from the right, breaks on the free text that may follow the size
+//! of an upload.
 
 use weir_core::{Digest, DigestFunction};
 use weir_reapi::digest;
 use weir_server::listen::instance::{InstanceError, InstanceScope, RESERVED, is_unprintable};
 
-/// Longest resource name: enough for an instance, a digest and some free text.
-pub(crate) const NAME_BYTES: usize = 2_048;
+/// Maximum length of a resource name, enough for an instance, a digest and some free text.
+pub(crate) const MAX_NAME_BYTES: usize = 2_048;
 
 /// A parsed resource name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResourceName {
     pub scope: InstanceScope,
     pub digest: Digest,
-    /// The digest function that the name has; none if that of the instance is meant.
+    /// Digest function given in the name, or `None` if the instance's default applies.
     pub function: Option<DigestFunction>,
     /// `true` if the bytes of the blob are sent compressed by zstd.
     pub is_compressed: bool,
 }
 
-/// The fault of a resource name. Its message never repeats the name.
+/// Error for an invalid resource name. The message never includes the name itself.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NameError {
     #[error("resource name is empty")]
     Empty,
-    #[error("resource name is longer than {NAME_BYTES} bytes")]
+    #[error("resource name is longer than {MAX_NAME_BYTES} bytes")]
     TooLong,
     #[error("resource name has a control character")]
     Unprintable,
@@ -48,7 +48,7 @@ pub enum NameError {
     Function(&'static str),
     #[error("resource name: compressor is unknown")]
     Compressor,
-    #[error("resource name asks for compression by {0}, which is not offered; use zstd")]
+    #[error("resource name: compressor {0} is not supported; use zstd")]
     Compressed(&'static str),
     #[error("resource name: digest is malformed: {0}")]
     Digest(String),
@@ -59,7 +59,7 @@ const UPLOAD_FORM: &str = "[{instance}/]uploads/{uuid}/blobs/{hash}/{size}";
 
 /// Digest functions that a client may put into a resource name and that are not
 /// supported.
-const FUNCTIONS: [&str; 8] = [
+const UNSUPPORTED_FUNCTIONS: [&str; 8] = [
     "sha1",
     "md5",
     "vso",
@@ -71,7 +71,7 @@ const FUNCTIONS: [&str; 8] = [
 ];
 
 /// Compressors that a client may put into a resource name and that are not supported.
-const COMPRESSORS: [&str; 3] = ["deflate", "brotli", "identity"];
+const UNSUPPORTED_COMPRESSORS: [&str; 3] = ["deflate", "brotli", "identity"];
 
 /// Parses the name of a blob to read.
 pub fn read(name: &str) -> Result<ResourceName, NameError> {
@@ -137,7 +137,7 @@ pub fn upload(name: &str) -> Result<ResourceName, NameError> {
 
 /// The reserved word that ends the instance name.
 enum Keyword {
-    /// There is none: the two-part form.
+    /// No reserved word: the name has the form `{hash}/{size}`.
     None,
     Blobs,
     Compressed,
@@ -152,7 +152,7 @@ fn split<'a>(
     if name.is_empty() {
         return Err(NameError::Empty);
     }
-    if name.len() > NAME_BYTES {
+    if name.len() > MAX_NAME_BYTES {
         return Err(NameError::TooLong);
     }
     if name.chars().any(is_unprintable) {
@@ -188,10 +188,13 @@ fn digest(
     form: &'static str,
 ) -> Result<(Option<DigestFunction>, Digest), NameError> {
     let mut hash = rest.next().ok_or(NameError::Form(form))?;
-    if let Some(function) = FUNCTIONS.iter().find(|function| **function == hash) {
+    if let Some(function) = UNSUPPORTED_FUNCTIONS
+        .iter()
+        .find(|function| **function == hash)
+    {
         return Err(NameError::Function(function));
     }
-    // The specification forbids to name SHA-256, but the meaning is clear.
+    // The specification forbids naming SHA-256 explicitly, but the meaning is clear.
     let mut known = DigestFunction::ALL.into_iter();
     let function = known.find(|function| function.name() == hash);
     if function.is_some() {
@@ -204,7 +207,7 @@ fn digest(
     }
     let size = size
         .parse()
-        .map_err(|_| NameError::Digest("size is beyond 2^63".into()))?;
+        .map_err(|_| NameError::Digest("size is too large for a 64-bit integer".into()))?;
     let digest = Digest::parse(hash, size).map_err(|error| NameError::Digest(error.to_string()))?;
     let digest = digest::check_empty(digest);
     let digest = digest.map_err(|error| NameError::Digest(error.to_string()))?;
@@ -216,7 +219,10 @@ fn check_compressor(rest: &mut Segments<'_>) -> Result<(), NameError> {
     if compressor == Some("zstd") {
         return Ok(());
     }
-    match COMPRESSORS.iter().find(|name| compressor == Some(**name)) {
+    match UNSUPPORTED_COMPRESSORS
+        .iter()
+        .find(|name| compressor == Some(**name))
+    {
         Some(name) => Err(NameError::Compressed(name)),
         None => Err(NameError::Compressor),
     }

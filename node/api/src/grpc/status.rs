@@ -16,7 +16,7 @@ impl From<NameError> for Status {
     }
 }
 
-/// Converts the result of one blob in a batch.
+/// Converts the result for one blob of a batch to its status in the response.
 pub(crate) fn of_blob(outcome: &Result<(), Status>) -> rpc::Status {
     match outcome {
         Ok(()) => rpc::Status::default(),
@@ -59,18 +59,18 @@ pub(crate) fn of_download(failures: &Failures) -> rpc::Status {
     }
 }
 
-/// Limit of full error messages in one batch.
-const EXPLAINED: usize = 100;
+/// Maximum number of full error messages in one batch response.
+const MAX_FULL_MESSAGES: usize = 100;
 
-/// The same as [`from_error`], with messages so short that thousands fit
-/// into one answer.
-pub(crate) fn short(error: &Error, explained: &mut usize) -> Status {
+/// Converts an error like [`from_error`], but shortens the messages so that thousands fit into one
+/// response.
+pub(crate) fn short_status(error: &Error, explained: &mut usize) -> Status {
     if matches!(error, Error::NotFound(_)) {
         return Status::new(Code::NotFound, "not found");
     }
     let status = from_error(error);
     *explained += 1;
-    if *explained > EXPLAINED {
+    if *explained > MAX_FULL_MESSAGES {
         return Status::new(status.code(), "as above");
     }
     status

@@ -7,25 +7,26 @@ use http::{
 
 use super::error_status::Rejection;
 
-/// The name of the coding.
+/// Header value of the zstd content coding.
 pub(super) const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 
-/// Size of the uncompressed blob in an upload, by the name that bazel-remote has given it.
+/// Header with the uncompressed size of a compressed upload. The name comes from bazel-remote.
 const SIZE: HeaderName = HeaderName::from_static("x-digest-sizebytes");
 
-/// `true` if the client names zstd among the codings that it accepts.
+/// Returns `true` if the client lists zstd in `Accept-Encoding`.
 pub(super) fn accepts_zstd(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT_ENCODING).into_iter();
     let codings = values.filter_map(|value| value.to_str().ok());
     codings.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().strip_prefix("q=");
-        let is_refused = weight.is_some_and(|weight| weight.parse() == Ok(0.0));
-        name.trim().eq_ignore_ascii_case("zstd") && !is_refused
+        let is_rejected = weight.is_some_and(|weight| weight.parse() == Ok(0.0));
+        name.trim().eq_ignore_ascii_case("zstd") && !is_rejected
     })
 }
 
-/// The size of the blob in an upload that is compressed by zstd; none if it is sent as it is.
+/// Returns the uncompressed size of a zstd-compressed upload, or `None` if the upload is not
+/// compressed.
 pub(super) fn uncompressed_size(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
     match headers.get(CONTENT_ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"" | b"identity") => return Ok(None),

@@ -20,16 +20,18 @@ use weir_service::{
 };
 
 use super::{
-    HttpCache, blobs::READ_ONLY, error_status::Rejection, program, upload_body::UploadBody, whole,
+    HttpCache, blobs::READ_ONLY, client_tool, error_status::Rejection, upload_body::UploadBody,
+    whole,
 };
 
-/// Largest result that is converted from or to JSON, which takes many times its size in memory.
-const JSON_BYTES: u64 = 4 << 20;
+/// Maximum size of a result that is converted from or to JSON. The conversion takes many times that
+/// size in memory.
+const MAX_JSON_BYTES: u64 = 4 << 20;
 
 const JSON: &str = "application/json";
 
 impl HttpCache {
-    /// Answers GET and HEAD: what GetActionResult answers.
+    /// Handles GET and HEAD, the equivalent of GetActionResult.
     pub(super) async fn get_result(
         &self,
         caller: &Caller,
@@ -52,12 +54,12 @@ impl HttpCache {
             .insert(ResponsePermit::from(permit));
         let headers = response.headers_mut();
         headers.insert(VARY, ACCEPT.into());
-        // It may be replaced, or lose a blob.
+        // Forbid caching: the result may be replaced, or one of its blobs may be evicted.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         Ok(response)
     }
 
-    /// Answers PUT: does what UpdateActionResult does.
+    /// Handles PUT, the equivalent of UpdateActionResult.
     pub(super) async fn put_result(
         &self,
         caller: &Caller,
@@ -66,7 +68,7 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         let checked = self.results.check_update(caller, action);
-        checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))?;
+        checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))?;
         self.check_expectation(caller, headers, body.length().unwrap_or(0))
             .await?;
         let result = match names_json(headers, &CONTENT_TYPE) {
@@ -74,7 +76,7 @@ impl HttpCache {
                 let too_large = || Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, no_json());
                 self.json.read(
                     &body
-                        .read(JSON_BYTES, LIST_WEIGHT)
+                        .read(MAX_JSON_BYTES, LIST_WEIGHT)
                         .await?
                         .ok_or_else(too_large)?,
                 )?
@@ -88,14 +90,14 @@ impl HttpCache {
         };
         check_entries(&result)?;
         ActionResult::decode(result.clone()).map_err(no_result)?;
-        let tool = program(headers);
+        let tool = client_tool(headers);
         self.results.update(caller, action, result, tool).await?;
         Ok(whole(StatusCode::OK, "text/plain", ""))
     }
 }
 
 fn no_json() -> String {
-    format!("an action result in JSON may have {JSON_BYTES} bytes; use Protobuf")
+    format!("an action result in JSON may have at most {MAX_JSON_BYTES} bytes; use Protobuf")
 }
 
 fn no_result(error: impl std::fmt::Display) -> Rejection {
@@ -108,7 +110,7 @@ fn no_result(error: impl std::fmt::Display) -> Rejection {
     )
 }
 
-/// `true` if a header with media types has that of JSON.
+/// Returns `true` if the header `name` lists the JSON media type.
 fn names_json(headers: &HeaderMap, name: &HeaderName) -> bool {
     let values = headers.get_all(name).iter();
     let types = values.filter_map(|value| value.to_str().ok());
@@ -123,7 +125,7 @@ fn names_json(headers: &HeaderMap, name: &HeaderName) -> bool {
 pub struct JsonMapping(MessageDescriptor);
 
 impl JsonMapping {
-    /// Reads the descriptor of the message.
+    /// Loads the Protobuf descriptor of `ActionResult`.
     pub fn new() -> Result<Self, DescriptorError> {
         let pool = DescriptorPool::decode(weir_proto::DESCRIPTORS)?;
         let name = "build.bazel.remote.execution.v2.ActionResult";
@@ -133,7 +135,7 @@ impl JsonMapping {
         ))
     }
 
-    /// The Protobuf encoding of a result in JSON.
+    /// Converts an action result from JSON to Protobuf.
     fn read(&self, json: &[u8]) -> Result<Bytes, Rejection> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         let message = DynamicMessage::deserialize(self.0.clone(), &mut reader);
@@ -141,18 +143,18 @@ impl JsonMapping {
         Ok(message.map_err(no_result)?.encode_to_vec().into())
     }
 
-    /// A result in JSON.
+    /// Converts an action result from Protobuf to JSON.
     fn write(&self, result: Bytes) -> Result<Vec<u8>, Rejection> {
-        if result.len() as u64 > JSON_BYTES {
+        if result.len() as u64 > MAX_JSON_BYTES {
             return Err(Rejection::new(StatusCode::NOT_ACCEPTABLE, no_json()));
         }
-        let unsaid = |error: String| {
+        let unrepresentable = |error: String| {
             let text =
                 format!("this result cannot be represented in JSON: {error}; request Protobuf");
             Rejection::new(StatusCode::NOT_ACCEPTABLE, text)
         };
         let message = DynamicMessage::decode(self.0.clone(), result);
-        let message = message.map_err(|error| unsaid(error.to_string()))?;
-        serde_json::to_vec(&message).map_err(|error| unsaid(error.to_string()))
+        let message = message.map_err(|error| unrepresentable(error.to_string()))?;
+        serde_json::to_vec(&message).map_err(|error| unrepresentable(error.to_string()))
     }
 }

@@ -1,4 +1,4 @@
-//! Paths of HTTP requests: what they ask for, in which instance.
+//! Parses the path of an HTTP request into the requested resource and its instance.
 
 use std::borrow::Cow;
 
@@ -9,44 +9,44 @@ use weir_core::BlobHash;
 
 use super::error_status::Rejection;
 
-/// Resource that a path names.
+/// The resource that the path of an HTTP request refers to.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Target<'a> {
-    /// `/`
+    /// The welcome page at `/`.
     Welcome,
-    /// `/status`
+    /// The node's statistics at `/status`.
     Status,
-    /// `/[INSTANCE/]cas/HASH` or `/[INSTANCE/]ac/HASH`
+    /// A blob at `/[INSTANCE/]cas/HASH`, or an action result at `/[INSTANCE/]ac/HASH`.
     Cache(EntryKind, Cow<'a, str>, BlobHash),
-    /// `/kv/SPACE/KEY`, with the instance `kv/SPACE`.
+    /// A key-value entry at `/kv/SPACE/KEY`, which belongs to the instance `kv/SPACE`.
     Value(String, KeyPath<'a>),
 }
 
-/// All that follows `/kv/SPACE/` in a path, decoded.
+/// The percent-decoded part of a path after `/kv/SPACE/`.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct KeyPath<'a> {
     pub(super) whole: Cow<'a, [u8]>,
-    /// Number of repeated slashes at its start.
+    /// Number of extra slashes at the start of `whole`.
     slashes: usize,
 }
 
 impl KeyPath<'_> {
-    /// The key. One that ends in a slash, or is empty, is a directory.
+    /// Returns the key. A key that is empty or ends in a slash denotes a directory.
     pub(super) fn key(&self) -> &[u8] {
         &self.whole[self.slashes..]
     }
 }
 
-/// A kind of cache entries.
+/// The kind of cache entry that a path refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EntryKind {
     Blobs,
     Results,
 }
 
-/// Reads the path of a request. Instance names and keys may be percent-encoded; whether the names
-/// are good is checked where a caller is made of them. Repeated slashes count as one, except inside
-/// a key: clients append their paths to a URL that may already end in a slash.
+/// Parses the path of a request. Instance names and keys may be percent-encoded; instance names are
+/// validated later, when the caller is created. Repeated slashes count as one, except inside a key,
+/// because clients append their paths to a URL that may already end in a slash.
 pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
     let path = path.trim_start_matches('/');
     match path {
@@ -54,7 +54,8 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         "status" => return Ok(Target::Status),
         _ => {}
     }
-    // First: keys look like anything, those of ccache's layout `bazel` like action results.
+    // Check this prefix first, because keys can look like anything. In ccache's layout `bazel` they
+    // look like action results.
     if let Some(path) = path
         .strip_prefix(SPACES)
         .and_then(|it| it.strip_prefix('/'))
@@ -73,14 +74,15 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
         return Ok(Target::Value(format!("{SPACES}/{space}"), key));
     }
     let (rest, hash) = split_last(path);
-    let (instance, door) = split_last(rest);
-    let door = match door {
+    let (instance, kind) = split_last(rest);
+    let kind = match kind {
         "cas" => EntryKind::Blobs,
         "ac" => EntryKind::Results,
         _ => return Err(unknown()),
     };
-    let hash = BlobHash::parse(hash)
-        .map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, format!("the path: {error}")))?;
+    let hash = BlobHash::parse(hash).map_err(|error| {
+        Rejection::new(StatusCode::BAD_REQUEST, format!("invalid path: {error}"))
+    })?;
     let instance = match instance.contains("//") {
         false => decode(instance)?,
         true => {
@@ -88,7 +90,7 @@ pub(super) fn parse(path: &str) -> Result<Target<'_>, Rejection> {
             decode(&segments.join("/"))?.into_owned().into()
         }
     };
-    Ok(Target::Cache(door, instance, hash))
+    Ok(Target::Cache(kind, instance, hash))
 }
 
 /// Splits a path before its last segment.
@@ -129,7 +131,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a key is made of, and however much of it a client encodes.
+        /// A key is parsed correctly whatever bytes it contains, and however many of them the
+        /// client percent-encodes.
         #[test]
         fn keys_are_read_as_they_were_meant(key: Vec<u8>, space in "[a-z%ü]{1,9}") {
             let encoded = percent_encode(&key, NON_ALPHANUMERIC);
@@ -167,7 +170,7 @@ mod tests {
     fn an_instance_name_may_stand_before_the_door() {
         let digest = Digest::of(b"weir");
         let (hash, blob) = (digest.hash_hex(), BlobHash::from(digest));
-        for (path, door, instance) in [
+        for (path, kind, instance) in [
             ("/cas/", EntryKind::Blobs, ""),
             // moon, without an instance.
             ("//ac/", EntryKind::Results, ""),
@@ -184,7 +187,7 @@ mod tests {
         ] {
             let path = format!("{path}{hash}");
             let target = parse(&path).ok();
-            assert_eq!(target, Some(Target::Cache(door, instance.into(), blob)));
+            assert_eq!(target, Some(Target::Cache(kind, instance.into(), blob)));
         }
         assert_eq!(parse("/").ok(), Some(Target::Welcome));
         assert_eq!(parse("/status").ok(), Some(Target::Status));

@@ -1,10 +1,10 @@
-//! Key-value cache over HTTP: `/kv/SPACE/KEY`, for ccache, sccache, Gradle and others whose keys
-//! are no hashes of their files.
+//! Key-value cache over HTTP: `/kv/SPACE/KEY`, for ccache, sccache, Gradle and other tools whose
+//! keys are not hashes of the content.
 //!
-//! These clients may miss at any time, and go on without a server that fails: Gradle for a whole
-//! build, after one answer. So where the cluster is at fault, a read is a miss (404), and an upload
-//! is answered and not kept (202). Nx fails its build on 202, so it gets 200; the header
-//! `weir-not-stored` marks both.
+//! These clients tolerate misses, but stop using a server that fails; after one error, Gradle does
+//! so for the whole build. So if the cluster is at fault, a read returns a miss (404), and an
+//! upload is acknowledged but not stored (202). Nx fails its build on 202, so it gets 200. In both
+//! cases the response has the header `weir-not-stored`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -27,8 +27,8 @@ use weir_service::values::{FoundValue, ValueKey};
 use super::{
     HttpCache,
     blobs::{READ_ONLY, body_of, tag},
+    client_tool,
     error_status::Rejection,
-    program,
     range::Selection,
     target::KeyPath,
     upload_body::UploadBody,
@@ -39,29 +39,29 @@ use super::{
 /// Response header of an upload that is reported as a success and was not stored.
 const NOT_STORED: HeaderName = HeaderName::from_static("weir-not-stored");
 
-/// Longest `Content-Encoding` of a value.
-const CODING_BYTES: usize = 128;
+/// Maximum length of a value's `Content-Encoding` header.
+const MAX_CODING_BYTES: usize = 128;
 
-/// Start of the keys of Nx.
+/// Prefix of the keys that Nx uses.
 const NX_KEYS: &[u8] = b"v1/cache/";
 
-/// The value that a request is about.
+/// The key-value entry that a request refers to.
 pub(super) struct Entry {
-    /// None for a directory.
+    /// Key of the value, or `None` if the path is a directory.
     pub(super) key: Option<ValueKey>,
     /// Request headers that an upload stores with the value.
     pub(super) headers: Vec<StoredHeader>,
-    /// Status of an upload that the cluster cannot take.
+    /// Status to respond with if the cluster cannot store an upload.
     not_stored: StatusCode,
 }
 
 impl Entry {
     pub(super) fn at(path: &KeyPath<'_>) -> Self {
         let name = path.key();
-        let is_folder = name.is_empty() || name.ends_with(b"/");
-        let key = (!is_folder).then(|| match name == &*path.whole {
+        let is_directory = name.is_empty() || name.ends_with(b"/");
+        let key = (!is_directory).then(|| match name == &*path.whole {
             true => ValueKey::new(name),
-            // Earlier releases stored it with the repeated slashes.
+            // Earlier releases stored the key with its repeated slashes.
             false => ValueKey::new(name).or(ValueKey::new(&path.whole)),
         });
         Self {
@@ -76,7 +76,7 @@ impl Entry {
 }
 
 impl HttpCache {
-    /// Answers a request for the value of a key, or for a directory of keys.
+    /// Handles a request for the value of a key, or for a directory of keys.
     pub(super) async fn respond_value(
         &self,
         caller: &Caller,
@@ -157,15 +157,17 @@ impl HttpCache {
         body: &mut UploadBody,
     ) -> Result<Response<Body>, Rejection> {
         check_push(caller)?;
-        // Until it is stored: a failure of the cluster is acknowledged too.
+        // Record the upload as dropped until it is stored, because it is acknowledged even if the
+        // cluster fails.
         caller.note(Cache::Values, Outcome::Dropped, String::new);
         if headers.contains_key(CONTENT_RANGE) {
-            let text = "a value is not stored in parts; send all of it, without Content-Range";
+            let text =
+                "partial uploads are not supported; send the whole value, without Content-Range";
             return Err(Rejection::new(StatusCode::BAD_REQUEST, text));
         }
         stored_headers.extend(content_coding(headers)?);
         self.values.check_size(body.length().unwrap_or(0))?;
-        if let Some(mut upload) = self.values.upload(caller, key, program(headers))? {
+        if let Some(mut upload) = self.values.upload(caller, key, client_tool(headers))? {
             self.check_expectation(caller, headers, body.length().unwrap_or(0))
                 .await?;
             while let Some(data) = body.next().await? {
@@ -189,22 +191,24 @@ impl HttpCache {
         }
     }
 
-    /// An upload that the cluster could not take is no error for its client.
-    fn skip(&self, refusal: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
-        if !refusal.is_of_cluster() {
-            return Err(refusal);
+    /// Acknowledges an upload that failed through a fault of the cluster. Errors that the client
+    /// caused are passed on.
+    fn skip(&self, rejection: Rejection, status: StatusCode) -> Result<Response<Body>, Rejection> {
+        if !rejection.is_cluster_fault() {
+            return Err(rejection);
         }
         self.unkept.fetch_add(1, Relaxed);
         tracing::warn!(
-            reason = refusal.text(),
+            reason = rejection.text(),
             "a value was acknowledged but dropped"
         );
-        let refusal = refusal.with(NOT_STORED, HeaderValue::from_static("true"));
-        Ok(refusal.with_status(status).into_response())
+        let rejection = rejection.with(NOT_STORED, HeaderValue::from_static("true"));
+        Ok(rejection.with_status(status).into_response())
     }
 }
 
-/// The `Content-Encoding` of an upload. Its bytes are stored as they are, so readers need it.
+/// Returns the `Content-Encoding` of an upload. The body is stored without decoding, so readers
+/// need this header.
 fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection> {
     let codings = headers
         .get_all(CONTENT_ENCODING)
@@ -213,23 +217,23 @@ fn content_coding(headers: &HeaderMap) -> Result<Option<StoredHeader>, Rejection
     let codings: Result<Vec<_>, _> = codings.collect();
     match codings.map(|codings| codings.join(", ")) {
         Ok(value) if value.is_empty() || value.eq_ignore_ascii_case("identity") => Ok(None),
-        Ok(value) if value.len() <= CODING_BYTES => {
+        Ok(value) if value.len() <= MAX_CODING_BYTES => {
             let name = CONTENT_ENCODING.to_string();
             Ok(Some(StoredHeader { name, value }))
         }
         _ => {
             let text =
-                format!("Content-Encoding must have at most {CODING_BYTES} ASCII characters");
+                format!("Content-Encoding must have at most {MAX_CODING_BYTES} ASCII characters");
             Err(Rejection::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
         }
     }
 }
 
 /// Turns a failure of the cluster into a miss.
-fn miss(refusal: Rejection) -> Rejection {
-    match refusal.is_of_cluster() {
-        true => refusal.with_status(StatusCode::NOT_FOUND),
-        false => refusal,
+fn miss(rejection: Rejection) -> Rejection {
+    match rejection.is_cluster_fault() {
+        true => rejection.with_status(StatusCode::NOT_FOUND),
+        false => rejection,
     }
 }
 
@@ -239,15 +243,16 @@ fn no_value() -> Rejection {
 
 fn check_push(caller: &Caller) -> Result<(), Rejection> {
     let checked = caller.check(Permission::Push).map(drop);
-    checked.map_err(|denied| Rejection::from(denied).advising(READ_ONLY))
+    checked.map_err(|denied| Rejection::from(denied).with_advice(READ_ONLY))
 }
 
-/// Folders are a matter of WebDAV clients: each is there, and none is listed.
+/// Handles a request for a directory. Only WebDAV clients use directories: every directory exists,
+/// and none can be listed.
 fn respond_directory(caller: &Caller, head: &Parts) -> Result<Response<Body>, Rejection> {
     match head.method.as_str() {
         "PROPFIND" => {
             caller.check_pull()?;
-            Ok(webdav::describe(head.uri.path(), &Resource::Folder))
+            Ok(webdav::describe(head.uri.path(), &Resource::Directory))
         }
         "MKCOL" => make_directory(caller),
         "GET" | "HEAD" => Err(Rejection::new(
@@ -264,7 +269,8 @@ fn make_directory(caller: &Caller) -> Result<Response<Body>, Rejection> {
     Ok(whole(StatusCode::CREATED, "text/plain", ""))
 }
 
-/// The headers of a value. Nobody may keep it: the next answer may be another one.
+/// Builds the response headers of a value. They forbid caching, because the value can be replaced
+/// at any time.
 fn describe(found: &FoundValue) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
@@ -285,8 +291,8 @@ fn describe(found: &FoundValue) -> Response<Body> {
     response
 }
 
-/// The validator with which a client resumes a download: `Last-Modified` does not tell two writes
-/// of one second apart.
+/// Returns the ETag with which a client resumes a download. `Last-Modified` cannot distinguish two
+/// writes in the same second.
 fn etag(found: &FoundValue) -> Option<ETag> {
     tag(found.fingerprint()?, "").ok()
 }

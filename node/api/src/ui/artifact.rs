@@ -19,7 +19,7 @@ use super::{
 };
 use crate::browse::{Instance, catalog::ArtifactRef};
 
-/// Longest wait for the nodes to say when an artifact was last used, which rules depend on.
+/// Timeout for querying the nodes for an artifact's last use, which retention rules depend on.
 const RULES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page, Failure> {
@@ -41,10 +41,10 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         Some(files::preview(instance, &tree).await)
     };
     let excerpt = async { Some(log::excerpt(instance, artifact.log?).await) };
-    let (files, excerpt, keepers, earlier, warning, history) = tokio::join!(
+    let (files, excerpt, retention_reasons, earlier, warning, history) = tokio::join!(
         files,
         excerpt,
-        keepers(visit, instance, &refs),
+        retention_reasons(visit, instance, &refs),
         instance.earlier_artifacts(name),
         rebuild_warning(instance, &element),
         history::section(visit, instance, &own.key),
@@ -68,7 +68,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         dl {
             dt { "Pushed" } dd { (time(value.pushed_at)) " by " (text(value.pusher())) }
-            dt { "Kept by" } dd { (keepers) }
+            dt { "Retention" } dd { (retention_reasons) }
             dt { "Strong key" } dd { code { (text(&artifact.strong_key)) } }
             dt { "Weak key" } dd { code { (text(&artifact.weak_key)) } }
             @if artifact.is_workspaced { dt { "Sources" } dd { "from an open workspace" } }
@@ -97,7 +97,8 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     Ok(Page::new(&element, content))
 }
 
-/// The refs under both of its keys. A later artifact may have taken over the weak one.
+/// Returns the refs of an artifact under its strong and weak keys. The weak key may point to a
+/// later artifact by now, and is then omitted.
 fn refs_of(
     instance: &Instance,
     element: &str,
@@ -112,32 +113,32 @@ fn refs_of(
     Ok(refs)
 }
 
-async fn keepers(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
+async fn retention_reasons(visit: &Visit<'_>, instance: &Instance, refs: &[ArtifactRef]) -> Markup {
     let (now, state) = (visit.browser().now(), visit.browser().state());
     let (mut rules, mut is_known) = (BTreeSet::new(), true);
     for it in refs {
-        match timeout(RULES_TIMEOUT, instance.rules_keeping(it)).await {
+        match timeout(RULES_TIMEOUT, instance.retaining_rules(it)).await {
             Ok(Ok(names)) => rules.extend(names),
             _ => is_known = false,
         }
     }
-    let pins = Vec::from_iter(refs.iter().map(|it| instance.pins_keeping(it)));
+    let pins = Vec::from_iter(refs.iter().map(|it| instance.active_pins(it)));
     is_known &= pins.iter().all(Result::is_ok);
     let pins = BTreeSet::from_iter(pins.into_iter().flatten().flatten());
     html! {
         @for (name, end) in &pins {
             p {
-                "the pin " (releases::link(instance, name))
+                "Pinned as " (releases::link(instance, name))
                 @if *end == u64::MAX { ", with no expiry" } @else { ", until " (releases::end(*end, now)) }
             }
         }
-        @for rule in &rules { p { "the rule " b { (text(rule)) } } }
+        @for rule in &rules { p { "Retained by the rule " b { (text(rule)) } } }
         @if !is_known {
-            p { "the rules cannot be evaluated now" }
+            p { "The retention rules cannot be evaluated right now" }
         } @else if pins.is_empty() && rules.is_empty() {
-            p { "nothing: it is evicted when it is the least recently used" }
+            p { "No pin or rule: evicted when it becomes the least recently used" }
         }
-        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "it is also in the archive" } }
+        @if refs.iter().any(|it| state.is_archived(&it.found)) { p { "Also stored in the archive" } }
     }
 }
 
@@ -147,11 +148,11 @@ fn other_parts(artifact: &Artifact, own: &ArtifactRef, link: &Link) -> Markup {
     let dropped = Vec::from_iter(own.found.without.names());
     html! {
         @if !parts.is_empty() {
-            dt { "Also has" }
+            dt { "Other parts" }
             dd.tabs {
                 @for part in parts { a href=(link.clone().on("files").with("part", part.name())) { (part.name()) } }
             }
         }
-        @if !dropped.is_empty() { dt { "No longer kept" } dd { (dropped.join(", ")) } }
+        @if !dropped.is_empty() { dt { "Dropped parts" } dd { (dropped.join(", ")) } }
     }
 }

@@ -1,4 +1,4 @@
-//! Recent builds, and what one of them looked up and pushed.
+//! The page of recent builds, and the page that shows what one build looked up and pushed.
 
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
@@ -25,13 +25,13 @@ const CLASSES: [(Class, &str); 4] = [
 /// The number of builds on the home page.
 const RECENT_BUILDS: usize = 5;
 
-/// Builds whose entries are fetched at once.
+/// Maximum number of builds whose entries are fetched concurrently.
 const CONCURRENT_RECOUNTS: usize = 4;
 
 pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
     let mut builds = visit.browser().builds(visit.viewer).await;
     if builds.found.is_empty() && visit.viewer.is_guest() {
-        // Asks for a login if the viewer may see nothing.
+        // Fails with the login page if the viewer may not see any instance.
         visit.instance().await?;
     }
     let wanted = visit.query.q.trim();
@@ -55,14 +55,14 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page, Failure> {
                 placeholder="Invocation id, identity, address, instance, project or tool";
             button { "Filter" }
         }
-        (widgets::silent_nodes(&builds.silent))
+        (widgets::unresponsive_nodes(&builds.unresponsive))
         (table)
         (pager)
     };
     Ok(Page::new("Builds", content))
 }
 
-/// The newest builds that the viewer may see, for the home page.
+/// Renders the newest builds that the viewer may see, for the home page.
 pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
     let mut builds = visit.browser().builds(visit.viewer).await;
     if let Some(instance) = &visit.query.instance {
@@ -72,7 +72,7 @@ pub(super) async fn recent(visit: &Visit<'_>) -> Markup {
     let table = table(visit, &builds.found).await;
     html! {
         .heading { h2 { "Recent builds" } a href="builds" { "All builds" } }
-        (widgets::silent_nodes(&builds.silent))
+        (widgets::unresponsive_nodes(&builds.unresponsive))
         (table)
     }
 }
@@ -93,7 +93,7 @@ async fn table(visit: &Visit<'_>, builds: &[Build]) -> Markup {
                 tr {
                     th { "Started" } th { "Client" }
                     th.number { "Hits" } th.number { "Misses" } th.number.wide { "Pushes" }
-                    th.number.wide { "Down" } th.number.wide { "Up" }
+                    th.number.wide { "Downloaded" } th.number.wide { "Uploaded" }
                 }
                 @for build in &shown { (row(build)) }
             }
@@ -105,7 +105,8 @@ fn client(build: &Build) -> BuildClient {
     build.client.clone().unwrap_or_default()
 }
 
-/// BuildStream calls by the name of its helper, or by none.
+/// Returns the tool name to display for a build. BuildStream's requests carry the name of its
+/// helper program or no name, so it is recognised by its projects and sources.
 fn tool(build: &Build) -> String {
     match &build.projects[..] {
         [] if build.sources == 0 => build.tool.clone(),
@@ -158,7 +159,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         address: query.address.clone(),
     };
     let gathered = instance.build(visit.viewer, client, query.since).await;
-    let missing = || Failure::not_found("the nodes that respond do not remember this build");
+    let missing = || Failure::not_found("no responding node has a record of this build");
     let mut build = gathered.found.ok_or_else(missing)?;
     build.entries.retain(|entry| Class::of(entry) == query.show);
     let (entries, pager) = widgets::paged(visit, &build.entries);
@@ -169,7 +170,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
     let content = html! {
         p.trail { a href="builds" { "Builds" } }
         h1 { "Build by " (text(&query.identity)) }
-        (widgets::silent_nodes(&gathered.silent))
+        (widgets::unresponsive_nodes(&gathered.unresponsive))
         dl {
             dt { "Started" } dd { (time(build.first_ms / 1_000)) ", took " (duration(&build)) }
             dt { "From" } dd { (text(&build.address)) @if !tool.is_empty() { ", with " (text(&tool)) } }
@@ -202,7 +203,7 @@ pub(super) async fn page(visit: &Visit<'_>, instance: &Instance) -> Result<Page,
         }
         (pager)
         @if (NAMES_PER_CLASS..query.show.count(&build)).contains(&(build.entries.len() as u64)) {
-            p.note { "Each node keeps the first " (number(NAMES_PER_CLASS)) " names." }
+            p.note { "Each node records only the first " (number(NAMES_PER_CLASS)) " names." }
         }
     };
     Ok(Page::new("Build", content))
@@ -220,7 +221,8 @@ fn rejections(build: &Build) -> Markup {
     }
 }
 
-/// What was looked up or pushed, linked to the artifact or else to its element, or to the result.
+/// Renders the name of a lookup or push. A ref links to its artifact if that exists and otherwise
+/// to its element; an action links to its result.
 fn name(instance: &Instance, entry: &BuildEntry) -> Result<Markup, Failure> {
     Ok(match (entry.cache(), ArtifactName::of_uri(&entry.name)) {
         (Cache::Refs, Some(name)) if instance.artifact_ref(&name.to_string())?.is_some() => {

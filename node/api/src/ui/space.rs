@@ -1,4 +1,4 @@
-//! Who uses the space.
+//! The Space page, which shows what uses the cache's storage.
 
 use std::cmp::Reverse;
 
@@ -17,7 +17,7 @@ use crate::browse::{
     space::{Dimension, GROWTH_SECONDS, Space, Usage},
 };
 
-/// Seconds after which a page that waits for its first count loads again.
+/// Reload interval of a page that is waiting for its first statistics.
 pub(super) const WAITING_SECONDS: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
@@ -124,8 +124,8 @@ fn table(visit: &Visit<'_>, instance: &Instance, space: &Space) -> Markup {
         }
         (pager)
         p.note {
-            "A shared blob counts in the size of every row that needs it, and is freed by none of them. "
-            @if by == Table::Pin { "Removing a pin frees what no other pin and no rule keeps. " }
+            "A shared blob counts in the size of every row that needs it. Removing only one of them does not free it. "
+            @if by == Table::Pin { "Removing a pin frees only the blobs that no other pin or rule retains. " }
             "Action results and values of the key-value cache are not included."
         }
     }

@@ -1,4 +1,4 @@
-//! The client against a scripted HTTP server.
+//! Tests of the bucket client against a scripted HTTP server.
 
 use std::net::SocketAddr;
 
@@ -23,7 +23,8 @@ struct Fake {
 }
 
 impl Fake {
-    /// `respond` gets the number of earlier requests. Without a response, the server hangs.
+    /// Starts the server. `respond` receives the number of earlier requests; if it returns no
+    /// response, the server hangs.
     async fn start(
         stall_timeout: Duration,
         respond: impl Fn(usize) -> Option<Response> + Clone + Send + Sync + 'static,
@@ -305,7 +306,7 @@ async fn an_endpoint_that_repeats_the_bucket_is_named_as_the_cause() {
     fake.bucket.repeats_name = location.is_end_of("https://id.example/cache/");
     let error = fake.bucket.list("packs").await.unwrap_err().to_string();
     assert!(
-        error.ends_with("the name of the bucket: remove that"),
+        error.ends_with("the name of the bucket: remove that part"),
         "{error}"
     );
 }

@@ -1,8 +1,8 @@
 //! Compares copies with the entries of their upstreams, when a client requests them.
 //!
-//! Ordinarily the client gets the copy at once, and the comparison runs in the background. That
-//! serves an outdated copy once more, however long ago the upstream changed. So if the copy is a
-//! failed build, or the upstream has `--drop-absent`, the client waits for the comparison, for at
+//! Normally the client gets the copy immediately, and the comparison runs in the background. That
+//! serves an outdated copy one more time, however long ago the upstream changed. So if the copy is
+//! a failed build, or the upstream has `--drop-absent`, the client waits for the comparison, for at
 //! most the lookup timeout.
 
 use std::{future::ready, hash::Hash, sync::Arc, time::Duration};
@@ -19,31 +19,34 @@ use crate::{
     sources::{Miss, Reply},
 };
 
-/// The longest refresh interval of a failed build, which fails every build that depends on it.
+/// Maximum refresh interval for the copy of a failed build, which makes every dependent build fail
+/// too.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A stored copy of an upstream's ref or action result.
 #[async_trait]
 pub(super) trait Copied: Send + Sync + 'static {
-    /// An entry of the upstream.
+    /// The upstream's version of the entry, which can replace the copy.
     type Entry: Send;
 
     fn remote(&self) -> &Remote;
 
-    /// The name of the copy, for logs.
+    /// Returns a description of the copy, for logs.
     fn subject(&self) -> String;
 
-    /// The memory that this value and its key take.
+    /// Returns the memory that this value and its key take.
     fn memory_bytes(&self) -> usize;
 
     fn is_failure(&self) -> bool;
 
-    /// Looks the entry up at the upstream. A hit is `None` if it equals the copy or is blocked.
+    /// Looks the entry up at the upstream. Returns a hit with `None` if the entry equals the copy
+    /// or is blocked.
     async fn compare(&self) -> Result<Reply<Option<Self::Entry>>, CopyError>;
 
     async fn replace(&self, entry: Self::Entry) -> Result<(), CopyError>;
 
-    /// Removes the copy, unless it is protected, or it or the upstream's options have changed.
+    /// Removes the copy, unless it is protected or has changed, or the upstream's options have
+    /// changed.
     async fn remove(&self) -> Result<(), CopyError>;
 }
 
@@ -76,7 +79,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         age_seconds >= interval.as_secs() && !self.compared.contains(key, interval)
     }
 
-    /// Starts a comparison. If it returns a future, the caller awaits that and repeats its lookup.
+    /// Starts a comparison with the upstream. If this returns a future, the caller must await it
+    /// and then repeat its lookup.
     pub(super) fn start(&self, key: K, copy: impl Copied) -> Option<BoxFuture<'_, ()>> {
         if copy.is_failure() || copy.remote().upstream.config().drop_absent {
             return Some(self.refresh_now(key, copy).boxed());
@@ -87,7 +91,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         None
     }
 
-    /// Compares a copy outside the queue, where a few long transfers would delay every client.
+    /// Compares a copy immediately. This bypasses the queue, where a few long transfers would delay
+    /// every client.
     async fn refresh_now(&self, key: K, copy: impl Copied) {
         let timeout = Duration::from_millis(copy.remote().upstream.config().timeout_ms.into());
         let deadline = Instant::now() + timeout;
@@ -99,7 +104,7 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
         if matches!(compared, Ok(Ok(Some(_)))) {
             let _ = timeout_at(deadline, self.jobs.attempted(&key)).await;
         }
-        // This comes last, so that concurrent requests do not get the outdated copy.
+        // Record the comparison last, so that concurrent requests do not get the outdated copy.
         self.compared.insert(&key);
     }
 
@@ -128,7 +133,8 @@ impl<K: Hash + Eq + Clone + Send + Sync + 'static> Refresher<K> {
     }
 }
 
-/// Returns the upstream's entry if it differs from the copy, and acts on a confirmed absence.
+/// Returns the upstream's entry if it differs from the copy. With `--drop-absent`, removes the copy
+/// if the upstream confirms that the entry is absent.
 async fn find_replacement<C: Copied>(copy: &C) -> Result<Option<C::Entry>, CopyError> {
     match copy.compare().await? {
         Ok(replacement) => Ok(replacement),

@@ -23,7 +23,7 @@ use crate::{
     directories::{READ_BATCH_BYTES, read_whole},
     downloads::CHECKSUM,
     jobs::{Job, Jobs},
-    mirror::{Remote, in_time, lookups::Lookups, refresh::Refresher},
+    mirror::{Remote, lookups::Lookups, refresh::Refresher, with_check_timeout},
     origin::Checksums,
     publish::Publisher,
     read_through::Sources,
@@ -36,14 +36,14 @@ pub(crate) struct RefMirror {
     sources: Sources,
     consensus: Arc<dyn Consensus>,
     copier: Arc<Copier>,
-    lookups: Lookups<Request, Found>,
-    /// Hits that are served but not published yet.
-    copies: Jobs<(RefKey, Keyspace), Found>,
+    lookups: Lookups<Request, UpstreamHit>,
+    /// Background copies of hits that are already served but not yet published.
+    copies: Jobs<(RefKey, Keyspace), UpstreamHit>,
     refresher: Refresher<RefKey>,
     rules: RulesSource,
 }
 
-/// A fetch: keys that differ only in their URIs.
+/// A ref lookup for the upstreams. Its keys differ only in their URIs.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Request {
     keys: Arc<[RefKey]>,
@@ -51,9 +51,9 @@ struct Request {
     oldest: Option<u64>,
 }
 
-/// A ref of an upstream that passed the checks.
+/// A ref that was found at an upstream and passed validation.
 #[derive(Clone)]
-struct Found {
+struct UpstreamHit {
     remote: Remote,
     key: RefKey,
     digest: Digest,
@@ -87,8 +87,8 @@ impl RefMirror {
         })
     }
 
-    /// Asks the upstreams after a confirmed miss, and queues the copy of a hit. `incomplete` has
-    /// the closures of the local refs that were passed over for their blobs.
+    /// Queries the upstreams after a confirmed miss, and queues a background copy of a hit.
+    /// `incomplete` lists the closures of local refs that were skipped because of missing blobs.
     pub(crate) async fn find(
         &self,
         caller: &Caller,
@@ -117,8 +117,12 @@ impl RefMirror {
             space,
             oldest,
         };
-        let ask = |remote| look_up(Arc::clone(consensus), remote, request.clone()).boxed();
-        let found = self.lookups.find(request.clone(), remotes, ask).await?;
+        let query_upstream =
+            |remote| look_up(Arc::clone(consensus), remote, request.clone()).boxed();
+        let found = self
+            .lookups
+            .find(request.clone(), remotes, query_upstream)
+            .await?;
         let (copier, copied) = (Arc::clone(&self.copier), found.clone());
         let job = Job {
             subject: found.key.uri.clone(),
@@ -131,9 +135,10 @@ impl RefMirror {
         self.hit(keys, &found, incomplete)
     }
 
-    /// `true` if serving a hit would stand in for a different, successful build that this cluster
-    /// retains under a strong key. `incomplete` has the closures that it cannot serve now.
-    fn shadows_retained(&self, found: &Found, incomplete: &[ClosureId]) -> bool {
+    /// Returns `true` if serving a hit would hide a different, successful build that this cluster
+    /// retains under a strong key. `incomplete` lists the closures that the cluster cannot serve
+    /// now.
+    fn shadows_retained(&self, found: &UpstreamHit, incomplete: &[ClosureId]) -> bool {
         let Ok(Some(held)) = self.consensus.applied_ref(&found.key) else {
             return false;
         };
@@ -153,7 +158,7 @@ impl RefMirror {
             && local.is_ok_and(|local| !local.is_some_and(|it| it.is_pinned_at(now)))
     }
 
-    fn hit(&self, keys: &[RefKey], found: &Found, incomplete: &[ClosureId]) -> Reply<Hit> {
+    fn hit(&self, keys: &[RefKey], found: &UpstreamHit, incomplete: &[ClosureId]) -> Reply<Hit> {
         if self.shadows_retained(found, incomplete) {
             return Err(Miss::Unconfirmed);
         }
@@ -176,15 +181,15 @@ impl RefMirror {
     }
 }
 
-/// Asks one upstream for a ref, and checks a file against the checksum in its name.
-async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError> {
+/// Queries one upstream for a ref. If the ref's key has a checksum, verifies the file against it.
+async fn query_upstream(remote: Remote, request: Request) -> Result<Reply<UpstreamHit>, CopyError> {
     let keys = &request.keys;
     let uris: Vec<_> = keys.iter().map(|key| key.uri.clone()).collect();
     let (kind, qualifiers) = (keys[0].kind, &keys[0].qualifiers);
     let upstream = &remote.upstream;
     let found = upstream.find_ref(kind, &uris, qualifiers, request.oldest);
     let found = found.await?.and_then(|found| {
-        Ok(Found {
+        Ok(UpstreamHit {
             key: keys.get(found.index).ok_or(Miss::Unconfirmed)?.clone(),
             digest: found.digest.within(request.space),
             remote: remote.clone(),
@@ -196,19 +201,20 @@ async fn ask(remote: Remote, request: Request) -> Result<Reply<Found>, CopyError
     Ok(found)
 }
 
-/// As [`ask`], and checks the target and what it names directly: refs may outlive their blobs.
-/// A value that is blocked in this cluster is absent, also for those who mirror it.
+/// Queries an upstream like [`query_upstream`], and also checks that the target and its direct
+/// references exist, since refs may outlive their blobs. A value that is blocked in this cluster is
+/// reported as absent, even to clusters that mirror this one.
 async fn look_up(
     consensus: Arc<dyn Consensus>,
     remote: Remote,
     request: Request,
-) -> Result<Reply<Found>, CopyError> {
-    let found = match ask(remote, request).await? {
+) -> Result<Reply<UpstreamHit>, CopyError> {
+    let found = match query_upstream(remote, request).await? {
         Ok(found) if found.is_blocked(&*consensus)? => return Ok(Err(Miss::Absent)),
         Ok(found) => found,
         miss => return Ok(miss),
     };
-    in_time(async {
+    with_check_timeout(async {
         let references = found.references().await?;
         let required = in_parts(&[references.blobs, references.trees].concat(), !OPTIONAL);
         Ok(found.remote.check_present(&required).await?)
@@ -217,14 +223,15 @@ async fn look_up(
     Ok(Ok(found))
 }
 
-impl Found {
+impl UpstreamHit {
     /// `true` if `weir revert` has blocked this value.
     fn is_blocked(&self, consensus: &dyn Consensus) -> Result<bool, CopyError> {
         let block = RecordKey::Block(self.key.clone(), self.digest);
         Ok(consensus.applied_record(&block)?.is_some())
     }
 
-    /// Upstreams verify only the kinds of checksum that they know.
+    /// Verifies the file against the checksum in the ref's key. Upstreams verify only the checksum
+    /// algorithms that they know.
     async fn verify_checksum(&self) -> Result<(), CopyError> {
         let checksum = self
             .key
@@ -234,7 +241,7 @@ impl Found {
         let Some((_, text)) = checksum.filter(|_| self.key.kind == RefKind::Blob) else {
             return Ok(());
         };
-        let rejected = |why: &str| CopyError::Permanent(format!("{CHECKSUM} {why}"));
+        let rejected = |reason: &str| CopyError::Permanent(format!("{CHECKSUM} {reason}"));
         let checksums = Checksums::parse(text).ok_or_else(|| rejected("cannot be verified"))?;
         let (remote, store) = (&self.remote, self.remote.store());
         match remote
@@ -257,7 +264,8 @@ impl Found {
         }
     }
 
-    /// Reads the target, or the beginning of a large one, and returns what it names.
+    /// Returns the references in the target. A target in an unknown format has none, and is only
+    /// checked to be readable.
     async fn references(&self) -> Result<References, CopyError> {
         let (remote, target) = (&self.remote, self.digest);
         let Some(format) = Format::of(self.key.kind, &self.key.uri) else {
@@ -278,7 +286,7 @@ impl Found {
 }
 
 impl Copier {
-    async fn copy(self: Arc<Self>, found: Found) -> Result<(), CopyError> {
+    async fn copy(self: Arc<Self>, found: UpstreamHit) -> Result<(), CopyError> {
         let remote = &found.remote;
         let references = found.references().await?;
         let mut roots = Roots {
@@ -308,7 +316,7 @@ impl Copier {
         let (key, name) = (&found.key, remote.upstream.name());
         let published = self.publisher.mirror(key, target, &roots, name).await;
         match published {
-            // Together, the trees exceed a limit of closures.
+            // The closure exceeds a limit with the optional trees, so publish it without them.
             Err(CopyError::Permanent(_)) if roots.directories.len() > required_directories => {
                 roots.directories.truncate(required_directories);
                 self.publisher.mirror(key, target, &roots, name).await
@@ -317,7 +325,7 @@ impl Copier {
         }
     }
 
-    /// Copies a tree that the ref can do without; `false` if the upstream does not have all of it.
+    /// Copies an optional tree of the ref. Returns `false` if the upstream does not have all of it.
     async fn copy_optional(&self, remote: &Remote, tree: Digest) -> Result<bool, CopyError> {
         let roots = Roots {
             blobs: Vec::new(),

@@ -16,7 +16,7 @@ use weir_proto::cluster::ActionRecord;
 use weir_server::{config::ApiConfig, listen::caller::Caller};
 use weir_state::upstreams::identity;
 
-use super::{Remote, in_time, lookups::Lookups, refresh::Refresher};
+use super::{Remote, lookups::Lookups, refresh::Refresher, with_check_timeout};
 use crate::{
     action_results::check_entries,
     closure_builder::{ClosureBuilder, Roots},
@@ -29,10 +29,10 @@ use crate::{
     sources::{Miss, Reply},
 };
 
-/// Longest wait for the copy of a result that can only be served once it is stored.
-const COPY_WAIT: Duration = Duration::from_secs(30);
+/// Timeout for the copy of a result that can be served only after it has been stored.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An instance and an action.
+/// Key of a result: the instance name and the action's hash.
 type Key = (String, BlobHash);
 
 /// Time and writer of a record, which identify its version.
@@ -44,17 +44,18 @@ pub(crate) struct ResultMirror {
     finder: ResultFinder,
     closures: ClosureBuilder,
     max_bytes: u64,
-    lookups: Lookups<Key, Arc<Found>>,
-    /// Hits that are served but not stored yet.
-    copies: Jobs<Key, Arc<Found>>,
+    lookups: Lookups<Key, Arc<UpstreamResult>>,
+    /// Background copies of hits that are already served but not yet stored.
+    copies: Jobs<Key, Arc<UpstreamResult>>,
     refresher: Refresher<Key>,
 }
 
-/// A result of an upstream that passed the checks.
-struct Found {
+/// A result that was found at an upstream and passed validation.
+struct UpstreamResult {
     remote: Remote,
     action: BlobHash,
-    /// Created at the lookup, so that any later removal of results covers it.
+    /// The record to store. It is created at the time of the lookup, so that any later removal of
+    /// results applies to it.
     record: ActionRecord,
 }
 
@@ -76,11 +77,11 @@ impl ResultMirror {
         })
     }
 
-    /// Asks the upstreams after a miss, and queues the copy of a hit. `incomplete` is the local
-    /// record, if there is one, which the copy may replace.
+    /// Queries the upstreams after a miss, and queues a background copy of a hit. `incomplete` is
+    /// the local record, if there is one, which the copy may replace.
     ///
-    /// A client that knows no sizes (HTTP) cannot read outputs through. It gets a hit only once
-    /// they are stored.
+    /// HTTP clients do not send blob sizes, so their reads cannot fall back to an upstream. They
+    /// get a hit only once the outputs are stored.
     pub(crate) async fn find(
         &self,
         caller: &Caller,
@@ -98,11 +99,13 @@ impl ResultMirror {
             Some(found) => found,
             None => {
                 let record = self.finder.new_record(caller, action, String::new());
-                let ask = |remote| {
+                let query_upstream = |remote| {
                     let (record, max_bytes) = (record.clone(), self.max_bytes);
                     look_up(remote, action, action_size, record, max_bytes).boxed()
                 };
-                self.lookups.find(key.clone(), remotes, ask).await?
+                self.lookups
+                    .find(key.clone(), remotes, query_upstream)
+                    .await?
             }
         };
         if self.finder.is_removed(&found.record) || !found.remote.is_configured() {
@@ -129,7 +132,7 @@ impl ResultMirror {
         if action_size.is_some() {
             return Ok(found.record.result.clone());
         }
-        timeout(COPY_WAIT, self.copies.attempted(&key))
+        timeout(COPY_TIMEOUT, self.copies.attempted(&key))
             .await
             .map_err(|_| Miss::Unconfirmed)?;
         let stored = self.finder.find(caller.instance(), action).await;
@@ -140,14 +143,14 @@ impl ResultMirror {
     }
 }
 
-/// Asks one upstream for a result, and validates it.
+/// Queries one upstream for a result, and validates it.
 async fn look_up(
     remote: Remote,
     action: BlobHash,
     action_size: Option<u64>,
     record: ActionRecord,
     max_bytes: u64,
-) -> Result<Reply<Arc<Found>>, CopyError> {
+) -> Result<Reply<Arc<UpstreamResult>>, CopyError> {
     let result = match remote.upstream.find_result(action, action_size).await? {
         Ok(result) => result.encode_to_vec().into(),
         Err(miss) => return Ok(Err(miss)),
@@ -164,7 +167,7 @@ async fn validate(
     result: Bytes,
     mut record: ActionRecord,
     max_bytes: u64,
-) -> Result<Arc<Found>, CopyError> {
+) -> Result<Arc<UpstreamResult>, CopyError> {
     if result.len() as u64 > max_bytes {
         let problem = format!("the result exceeds {max_bytes} bytes (api.max_result_bytes)");
         return Err(CopyError::Permanent(problem));
@@ -172,17 +175,18 @@ async fn validate(
     check_entries(&result).map_err(|error| CopyError::Permanent(error.to_string()))?;
     let (roots, _) = split_outputs(&result, action)?;
     let named = [roots.blobs, roots.directories].concat();
-    in_time(async { Ok(remote.check_present(&named).await?) }).await?;
+    with_check_timeout(async { Ok(remote.check_present(&named).await?) }).await?;
     record.written_by = identity(remote.upstream.name());
     record.result = result;
-    Ok(Arc::new(Found {
+    Ok(Arc::new(UpstreamResult {
         remote,
         action,
         record,
     }))
 }
 
-/// The outputs that a result names, and those that it contains, verified.
+/// Splits the outputs of a result into those that it references by digest and those that it
+/// contains inline. The inline outputs are verified.
 fn split_outputs(result: &Bytes, action: BlobHash) -> Result<(Roots, Vec<Verified>), CopyError> {
     let (mut roots, mut inline) = (Roots::default(), Vec::new());
     for output in outputs(result, action.space)? {
@@ -205,14 +209,14 @@ fn version(record: &ActionRecord) -> Version {
 struct ResultCopy {
     finder: ResultFinder,
     closures: ClosureBuilder,
-    found: Arc<Found>,
+    found: Arc<UpstreamResult>,
     replaced: Option<Version>,
     is_awaited: bool,
 }
 
 impl ResultCopy {
     async fn run(self: Arc<Self>) -> Result<(), CopyError> {
-        let Found {
+        let UpstreamResult {
             remote,
             action,
             record,

@@ -5,12 +5,12 @@ use std::{fmt, io, time::Duration};
 use http::StatusCode;
 use weir_core::types::units::exact_bytes;
 
-use super::{Location, STALL, guard::MAX_REDIRECTS};
+use super::{Location, STALL_TIMEOUT, guard::MAX_REDIRECTS};
 
-/// Most failures that one message lists.
-const LISTED: usize = 8;
+/// Maximum number of failures that one error message lists.
+const MAX_LISTED_FAILURES: usize = 8;
 
-/// Why one location did not deliver the file.
+/// The reason why a download from one location failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
     #[error("the URL is not in downloads.allow")]
@@ -29,7 +29,7 @@ pub enum Failure {
     Unreachable { origin: String, cause: String },
     #[error("the response is {0}")]
     Status(StatusCode),
-    #[error("the origin sent nothing for {} seconds", STALL.as_secs())]
+    #[error("the origin sent nothing for {} seconds", STALL_TIMEOUT.as_secs())]
     Stalled,
     #[error("the download took longer than its timeout of {0:?}")]
     TimedOut(Duration),
@@ -39,14 +39,15 @@ pub enum Failure {
     NoLength,
     #[error("the file is larger than {} (downloads.max_size)", exact_bytes(*.0))]
     TooLarge(u64),
-    /// Without the actual hash, with which a caller could fetch a file that it does not know.
+    /// The message omits the actual hash, which would let a caller fetch a file whose content it
+    /// does not know.
     #[error("the file does not match checksum.sri")]
     Mismatch,
     #[error("the file is purged from this cache")]
     Purged,
     #[error("cannot use a temporary file: {0}")]
     Spool(String),
-    #[error("the response names the content coding gzip, and is not valid gzip")]
+    #[error("the response has Content-Encoding: gzip, but is not valid gzip")]
     InvalidGzip,
     #[error("it redirects to another origin, which gets no credentials; give a checksum")]
     CredentialsWithheld,
@@ -73,7 +74,7 @@ pub struct Failures(Vec<Attempt>);
 #[derive(Clone, Debug)]
 struct Attempt {
     index: usize,
-    /// Without its secrets.
+    /// The location's URL, without user information and query.
     url: String,
     failure: Failure,
 }
@@ -95,8 +96,9 @@ impl Failures {
         });
     }
 
-    /// The failure that explains the most, with the index of its URI in the request. A list of
-    /// mirrors usually has some that are not allowed, or that do not have the file.
+    /// Returns the most informative failure, with the index of its URI in the request. Locations
+    /// that are not allowed or do not have the file rank last, since a list of mirrors usually has
+    /// some.
     pub fn main(&self) -> Option<(usize, &Failure)> {
         let main = self.0.iter().min_by_key(|attempt| match attempt.failure {
             Failure::NotAllowed => 2,
@@ -110,11 +112,11 @@ impl Failures {
 impl fmt::Display for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
-        for Attempt { url, failure, .. } in self.0.iter().take(LISTED) {
+        for Attempt { url, failure, .. } in self.0.iter().take(MAX_LISTED_FAILURES) {
             write!(f, "{separator}{url}: {failure}")?;
             separator = "; ";
         }
-        match self.0.len().saturating_sub(LISTED) {
+        match self.0.len().saturating_sub(MAX_LISTED_FAILURES) {
             0 => Ok(()),
             more => write!(f, "; and {more} more"),
         }

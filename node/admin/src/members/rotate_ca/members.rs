@@ -18,22 +18,23 @@ use weir_state::{ClusterState, authority::CaId};
 
 use crate::members::Members;
 
-/// Deadline of a call to one member: a handshake, a read barrier and a synced write.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout of a call to one member, which covers a handshake, a read barrier and a synced write.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most members that are called at once.
+/// Maximum number of members that are called concurrently.
 const CONCURRENT_CALLS: usize = 32;
 
-/// The service on the peer port.
+/// The CA rotation service on the peer port.
 pub struct CaRotationService(Arc<Members>);
 
 impl Members {
-    /// The service with which other nodes take this one through a rotation.
+    /// Returns the service through which another node drives this one through a CA rotation.
     pub(crate) fn ca_rotation_service(self: &Arc<Self>) -> CaRotationServer<CaRotationService> {
         CaRotationServer::new(CaRotationService(Arc::clone(self)))
     }
 
-    /// Sends a step to every member, or only inspects them. Fails unless all of them succeed.
+    /// Sends a rotation step to every member, or only inspects them if `step` is `None`. Fails
+    /// unless all calls succeed.
     pub(super) async fn call_members(
         &self,
         state: &ClusterState,
@@ -43,7 +44,7 @@ impl Members {
         for (id, member) in &state.members {
             calls.push(async move {
                 let call = self.call_member(*id, &member.peer_address, step.cloned());
-                let result = timeout(CALL_DEADLINE, call).await;
+                let result = timeout(CALL_TIMEOUT, call).await;
                 (*id, result.context("no response").flatten())
             });
         }
@@ -87,7 +88,8 @@ impl Members {
         Ok(response.into_inner())
     }
 
-    /// Takes a step on this node, if there is one, and reports how the node uses the CA.
+    /// Performs a rotation step on this node, if one is given, and reports how the node uses the
+    /// CA.
     async fn take_step(&self, step: Option<CaStepRequest>) -> anyhow::Result<CaUsage> {
         let ca = &self.ca;
         if let Some(CaStepRequest { ca: id, pem }) = step {

@@ -1,5 +1,5 @@
-//! Who uses the space: the bytes that the refs of each project, element, part, identity and pin
-//! need, and how many of them nothing else needs.
+//! Space usage: the bytes that the refs of each project, element, part, identity and pin need, and
+//! how many of these bytes nothing else needs.
 //!
 //! Sizes are those of one uncompressed copy. A blob that is stored as chunks counts as its chunks,
 //! which other blobs may share. Action results and values have no refs, and are not counted.
@@ -29,20 +29,20 @@ use super::{
 
 const PAGE_REFS: usize = 500;
 
-/// Bytes of chunked blobs whose lists are in memory together.
-const LISTED_BYTES: u64 = 16 << 30;
+/// Maximum total size of the chunked blobs whose chunk lists are loaded in one batch.
+const CHUNK_LIST_BATCH_BYTES: u64 = 16 << 30;
 
 pub(crate) struct Space {
-    /// Largest first.
+    /// Usage of each group of refs, largest first.
     rows: Vec<Usage>,
     /// `false` if the sizes are estimated from a sample.
     pub(crate) is_exact: bool,
-    /// Refs whose manifests could not be read, and which are therefore not counted.
+    /// Number of refs that are not counted because their manifests could not be read.
     pub(crate) unread_refs: u64,
 }
 
 impl Space {
-    /// The groups of an instance in one dimension, largest first.
+    /// Returns the usage of an instance's groups in one dimension, largest first.
     pub(crate) fn of<'a>(
         &'a self,
         instance: &'a Instance,
@@ -66,7 +66,7 @@ struct Count {
     now: u64,
     tally: Tally,
     unread_refs: u64,
-    /// Reads the pins that have not ended.
+    /// Reader of the unexpired pins.
     pins: ReleaseReader<Arc<dyn Consensus>>,
 }
 
@@ -89,13 +89,13 @@ impl Count {
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             page.retain(|(_, found)| !found.value.index_only);
-            let kept = self.kept_by_rules(&page).await?;
+            let retained = self.retained_by_rules(&page).await?;
             let mut done = 0;
             while done < page.len() {
                 let batch = done..done + closure_batch_len(page[done..].iter().map(|it| &it.1));
                 (done, refs) = (batch.end, refs + batch.len() as u64);
-                self.add(&page[batch.clone()], &kept[batch]).await?;
-                pace.rest(refs).await;
+                self.add(&page[batch.clone()], &retained[batch]).await?;
+                pace.pause(refs).await;
             }
         }
         Ok(Space {
@@ -105,29 +105,35 @@ impl Count {
         })
     }
 
-    async fn kept_by_rules(&self, page: &[(RefKey, Ref)]) -> Result<Vec<bool>, Error> {
+    async fn retained_by_rules(&self, page: &[(RefKey, Ref)]) -> Result<Vec<bool>, Error> {
         if self.browser.state().retention.rules.text.trim().is_empty() {
             return Ok(vec![false; page.len()]);
         }
         let parts = &self.browser.parts;
         let rules = RulesSource::new(parts.consensus.state()).rules();
-        let kept = (parts.retention).evaluate(&*parts.consensus, &rules, page, self.now);
+        let retained = (parts.retention).evaluate(&*parts.consensus, &rules, page, self.now);
         Ok(Vec::from_iter(
-            kept.await?.iter().map(|it| it.by.has_rule()),
+            retained.await?.iter().map(|it| it.by.has_rule()),
         ))
     }
 
-    async fn add(&mut self, refs: &[(RefKey, Ref)], kept_by_rule: &[bool]) -> Result<(), Error> {
+    async fn add(
+        &mut self,
+        refs: &[(RefKey, Ref)],
+        retained_by_rule: &[bool],
+    ) -> Result<(), Error> {
         let browser = Arc::clone(&self.browser);
         let closures = browser.parts.retention.closures(refs).await;
-        for (((key, found), is_kept), closure) in refs.iter().zip(kept_by_rule).zip(closures) {
+        for (((key, found), is_retained), closure) in
+            refs.iter().zip(retained_by_rule).zip(closures)
+        {
             let Some(closure) = closure else {
                 self.unread_refs += 1;
                 continue;
             };
             let mut found = found.clone();
             self.pins.expand(key, &mut found)?;
-            let groups = self.groups(key, &found, *is_kept);
+            let groups = self.groups(key, &found, *is_retained);
             tokio::task::yield_now().await;
             let mut part_groups = [None; u8::BITS as usize];
             for (blob, parts) in self.as_stored(closure).await? {
@@ -147,14 +153,14 @@ impl Count {
         Ok(())
     }
 
-    /// A closure with chunks in the place of chunked blobs.
+    /// Returns the closure with each chunked blob replaced by its chunks.
     async fn as_stored(
         &self,
         mut closure: Vec<(Digest, ArtifactParts)>,
     ) -> Result<Vec<(Digest, ArtifactParts)>, Error> {
         let large = closure.iter().map(|(blob, _)| *blob);
         let large = Vec::from_iter(large.filter(|blob| blob.size > SMALL_BLOB_BYTES));
-        for batch in batches_by_size(&large, LISTED_BYTES) {
+        for batch in batches_by_size(&large, CHUNK_LIST_BATCH_BYTES) {
             let lists = self.browser.parts.blobs.stored_as(batch).await?;
             let mut chunks = Vec::new();
             closure.retain(|(blob, parts)| {
@@ -168,8 +174,9 @@ impl Count {
         Ok(closure)
     }
 
-    /// The groups that a whole ref is in. One that is no artifact has the empty project and element.
-    fn groups(&mut self, key: &RefKey, found: &Ref, is_kept_by_rule: bool) -> Vec<GroupId> {
+    /// Returns the groups that a ref belongs to as a whole. A ref that is not an artifact gets the
+    /// empty project and element.
+    fn groups(&mut self, key: &RefKey, found: &Ref, is_retained_by_rule: bool) -> Vec<GroupId> {
         let name = ArtifactName::of(key);
         let element = name.map(|it| format!("{}/{}", it.project, it.element));
         let mut groups = vec![
@@ -183,7 +190,7 @@ impl Count {
         let groups =
             groups.map(|(dimension, name)| self.tally.group(dimension, &key.instance, name));
         groups
-            .chain(is_kept_by_rule.then_some(Tally::RULES))
+            .chain(is_retained_by_rule.then_some(Tally::RULES))
             .collect()
     }
 }

@@ -16,14 +16,14 @@ use weir_service::{
 };
 use weir_state::RefKind;
 
-use super::{answer, ref_names, seconds};
+use super::{push_response, ref_names, seconds};
 use crate::grpc::arguments::{connection, digest_function};
 
-/// Limit of references in one push. More would not fit into the largest request; a
-/// tree needs only its root.
-const REFERENCES: usize = 100_000;
+/// Maximum number of referenced blobs and directories in one push. More would not fit into the
+/// largest allowed request, and a tree needs only its root to be listed.
+const MAX_REFERENCES: usize = 100_000;
 
-/// The Push service.
+/// The Remote Asset Push service, which publishes refs.
 pub(crate) struct Push {
     publisher: Publisher,
 }
@@ -33,10 +33,11 @@ impl Push {
         Self { publisher }
     }
 
-    /// Fails BuildStream's probe, a push without URIs, while the cluster cannot take pushes.
-    /// BuildStream then warns and builds without this remote; a failed push would end the build.
+    /// Fails BuildStream's probe, a push without URIs, while the cluster cannot accept pushes.
+    /// BuildStream then warns and builds without this remote, whereas a failed push would abort the
+    /// build.
     ///
-    /// The code is not UNAVAILABLE, which it would first retry for half a minute.
+    /// The code is not UNAVAILABLE, because BuildStream would first retry that for half a minute.
     async fn check_probe(&self, connection: &Connection, instance: &str) -> Result<(), Status> {
         connection.note(|noted| noted.is_probe = true);
         let probed = self.publisher.probe(&connection.caller(instance)?).await;
@@ -71,7 +72,7 @@ impl push_server::Push for Push {
             .publisher
             .publish(&caller, &names, target, roots, expire_at.transpose()?)
             .await?;
-        Ok(answer(published, PushBlobResponse {}))
+        Ok(push_response(published, PushBlobResponse {}))
     }
 
     async fn push_directory(
@@ -96,14 +97,14 @@ impl push_server::Push for Push {
             .publisher
             .publish(&caller, &names, target, roots, expire_at.transpose()?)
             .await?;
-        Ok(answer(published, PushDirectoryResponse {}))
+        Ok(push_response(published, PushDirectoryResponse {}))
     }
 }
 
 fn roots(blobs: &[reapi::Digest], directories: &[reapi::Digest]) -> Result<Roots, Status> {
-    if blobs.len() + directories.len() > REFERENCES {
+    if blobs.len() + directories.len() > MAX_REFERENCES {
         return Err(Status::invalid_argument(format!(
-            "more than {REFERENCES} references"
+            "more than {MAX_REFERENCES} references"
         )));
     }
     Ok(Roots {

@@ -1,4 +1,4 @@
-//! ByteStream service (`google.bytestream.ByteStream`): one blob a call, of any size.
+//! ByteStream service (`google.bytestream.ByteStream`): transfers one blob of any size per call.
 //!
 //! [`write`] and [`read`] are the calls; [`messages`] reads the messages of an upload, and
 //! [`cursor`] checks them.
@@ -31,15 +31,15 @@ mod messages;
 mod read;
 mod write;
 
-/// Largest message. Clients send 1 or 2 MiB of data in one. The usual limit of gRPC is
-/// 4 MiB, and some clients fill exactly that with data, so the other fields need more.
-pub(crate) const MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
+/// Maximum size of a message. Clients usually send 1 or 2 MiB of data per message. Some fill gRPC's
+/// default limit of 4 MiB with data alone, so this limit adds space for the other fields.
+pub(crate) const MAX_MESSAGE_BYTES: usize = (4 << 20) + (16 << 10);
 
 /// The ByteStream service. It is cloned for each call.
 #[derive(Clone)]
 pub(crate) struct ByteStreamService(pub(crate) Arc<ByteStream>);
 
-/// Dependencies and limits of the methods.
+/// Dependencies and limits shared by the ByteStream methods.
 pub(crate) struct ByteStream {
     blobs: Arc<Blobs>,
     limits: Arc<Limits>,
@@ -55,9 +55,9 @@ impl ByteStream {
         }
     }
 
-    /// Answers QueryWriteStatus: the bytes of the blob that an upload has committed. Never
-    /// NOT_FOUND for a valid name, which clients do not expect. For a compressed upload that
-    /// is 0 until the blob is there, and then its uncompressed size.
+    /// Handles QueryWriteStatus: returns the number of bytes that an upload has committed. For a
+    /// compressed upload this is 0 until the blob is stored, and then its uncompressed size. Never
+    /// returns NOT_FOUND for a valid name, because clients do not expect it.
     async fn query(
         self: Arc<Self>,
         connection: Connection,
@@ -96,7 +96,7 @@ impl Service<Request<Body>> for ByteStreamService {
             "Write" => write::serve(service, request),
             "QueryWriteStatus" => {
                 let codec = FieldLimitCodec::new(8);
-                method::unary(codec, MESSAGE_BYTES, request, |connection, query| {
+                method::unary(codec, MAX_MESSAGE_BYTES, request, |connection, query| {
                     service.query(connection, query)
                 })
             }
