@@ -243,36 +243,38 @@ impl VolumeState {
 }
 
 /// Progress of repair on a node.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairReport {
     /// Blobs that the node owns and lacks, and their bytes, as far as known.
     pub lacking_blobs: u64,
     pub lacking_bytes: u64,
     /// Blobs that the node owns and others hold, but that it does not fetch, because its full
     /// store would evict them again. A lower bound; they do not count as lacking.
+    #[serde(default)]
     pub declined_blobs: u64,
     /// Blobs that the node holds for others, and their bytes.
     pub surplus_blobs: u64,
     pub surplus_bytes: u64,
-    /// Bytes fetched since the start.
-    pub fetched_bytes: u64,
+    /// Blobs fetched since the process started, and their size in bytes.
     pub fetched_blobs: u64,
+    pub fetched_bytes: u64,
     /// Bytes a second while copies are fetched, else 0.
     pub bytes_per_second: u64,
+    /// `true` if the last round reached every member and found nothing to do.
+    pub settled: bool,
     /// Epoch for which everything has been compared and nothing is lacking; 0
     /// before the first.
     pub settled_epoch: u64,
-    /// `true` if the last round reached every member and found nothing to do.
-    pub settled: bool,
     /// Reason why the last round did not end well; empty if it did.
     pub trouble: String,
     /// Milliseconds since the beginning of the last round that has ended: later
     /// changes are in none of these figures. 0 before the first.
+    #[serde(default)]
     pub look_age_ms: u64,
 }
 
 /// Progress of verifying the copies at rest.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubReport {
     /// `true` while a pass runs.
     pub running: bool,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weir_auth::access::{Access, AnonymousAccess, Permission};
 use weir_core::{
     NodeId, background,
-    report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
+    report::{Report, Traffic, VolumeState},
 };
 use weir_state::{
     ClusterState, ClusterVersion, Member, MemberStatus,
@@ -24,8 +24,8 @@ use crate::{
     },
     status::{
         AnonymousStatus, ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus,
-        NodeLoss, NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss,
-        certificates::expiries, guarantees_text,
+        NodeLoss, NodeStatus, Setting, UpstreamStatus, ZoneLoss, certificates::expiries,
+        guarantees_text,
     },
 };
 
@@ -297,8 +297,8 @@ fn row(
             .filter(|placement| placement.contains(id))
             .map(|placement| placement.epoch().0)
             .collect(),
-        repair: repair(report.repair),
-        scrub: scrub(report.scrub),
+        repair: report.repair,
+        scrub: report.scrub,
         withdrawn_refs: report.withdrawn_refs,
         up_seconds: report.up_seconds,
         certificate_seconds: seconds_by_use.values().copied().min(),
@@ -312,32 +312,5 @@ fn away(why: String) -> Report {
         volume: VolumeState::Unknown,
         why,
         ..Report::default()
-    }
-}
-
-fn repair(report: RepairReport) -> RepairStatus {
-    RepairStatus {
-        lacking_blobs: report.lacking_blobs,
-        lacking_bytes: report.lacking_bytes,
-        declined_blobs: report.declined_blobs,
-        surplus_blobs: report.surplus_blobs,
-        surplus_bytes: report.surplus_bytes,
-        fetched_blobs: report.fetched_blobs,
-        fetched_bytes: report.fetched_bytes,
-        bytes_per_second: report.bytes_per_second,
-        settled: report.settled,
-        settled_epoch: report.settled_epoch,
-        trouble: report.trouble,
-        look_age_ms: report.look_age_ms,
-    }
-}
-
-fn scrub(report: ScrubReport) -> ScrubStatus {
-    ScrubStatus {
-        running: report.running,
-        verified_blobs: report.verified_blobs,
-        verified_bytes: report.verified_bytes,
-        damaged: report.damaged,
-        passes: report.passes,
     }
 }

@@ -26,7 +26,10 @@ pub use plan::{Plan, PlanNode};
 pub use retention::{RetentionPlan, StoredEstimate, evicted_text, kept_text, usage_text};
 pub use summary::Health;
 pub use text::{bytes_text, duration_text, forecast_text, share_text, table, time_text, used_text};
-pub use weir_core::background::TaskStatus;
+pub use weir_core::{
+    background::TaskStatus,
+    report::{RepairReport as RepairStatus, ScrubReport as ScrubStatus},
+};
 
 /// The whole status document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,47 +268,6 @@ pub struct NodeStatus {
     pub notices: Vec<String>,
 }
 
-/// Backlog and progress of repair on a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepairStatus {
-    /// Blobs that it owns and lacks, as far as known.
-    pub lacking_blobs: u64,
-    pub lacking_bytes: u64,
-    /// Blobs that it owns and others hold, but that its full store has no room for.
-    #[serde(default)]
-    pub declined_blobs: u64,
-    /// Blobs that it holds for others.
-    pub surplus_blobs: u64,
-    pub surplus_bytes: u64,
-    /// Since its start.
-    pub fetched_blobs: u64,
-    pub fetched_bytes: u64,
-    /// Over the last ten seconds; 0 while nothing is fetched.
-    pub bytes_per_second: u64,
-    /// `true` if its last comparison reached every member and found nothing to do.
-    pub settled: bool,
-    pub settled_epoch: u64,
-    /// The error of the last comparison; empty if there was none.
-    pub trouble: String,
-    /// Age of these figures: milliseconds since the start of the last comparison
-    /// that has ended. 0 before the first.
-    #[serde(default)]
-    pub look_age_ms: u64,
-}
-
-/// Progress of the scrub of copies at rest.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScrubStatus {
-    pub running: bool,
-    /// In the current pass, or else in the last one.
-    pub verified_blobs: u64,
-    pub verified_bytes: u64,
-    /// Damaged copies found since the node's start.
-    pub damaged: u64,
-    /// Finished passes since the node was created.
-    pub passes: u64,
-}
-
 /// An active placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochStatus {
@@ -397,5 +359,32 @@ impl ClusterStatus {
     pub fn node(&self, named: &str) -> Option<&NodeStatus> {
         let by_name = self.nodes.iter().find(|node| node.name == named);
         by_name.or_else(|| self.nodes.iter().find(|node| node.id == named))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repair_and_scrub_keep_their_released_json() {
+        let repair = concat!(
+            r#"{"lacking_blobs":1,"lacking_bytes":2,"declined_blobs":3,"surplus_blobs":4,"#,
+            r#""surplus_bytes":5,"fetched_blobs":6,"fetched_bytes":7,"bytes_per_second":8,"#,
+            r#""settled":true,"settled_epoch":9,"trouble":"timeout","look_age_ms":10}"#
+        );
+        let parsed: RepairStatus = serde_json::from_str(repair).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), repair);
+
+        let older = repair
+            .replace(r#""declined_blobs":3,"#, "")
+            .replace(r#","look_age_ms":10"#, "");
+        let parsed: RepairStatus = serde_json::from_str(&older).unwrap();
+        assert_eq!((parsed.declined_blobs, parsed.look_age_ms), (0, 0));
+
+        let scrub =
+            r#"{"running":true,"verified_blobs":1,"verified_bytes":2,"damaged":3,"passes":4}"#;
+        let parsed: ScrubStatus = serde_json::from_str(scrub).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), scrub);
     }
 }
