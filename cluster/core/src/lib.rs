@@ -10,6 +10,7 @@ pub mod background;
 pub mod blob;
 pub mod blocking;
 pub mod clock;
+mod conversions;
 pub mod disk;
 pub mod entropy;
 pub mod journal;

@@ -5,6 +5,7 @@ use std::{ops::RangeInclusive, path::Path};
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use tonic::Status;
+use weir_core::conversions;
 use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
@@ -197,39 +198,20 @@ fn validate(config: &Upstream) -> anyhow::Result<Vec<Address>> {
 }
 
 pub fn to_message(name: String, upstream: Upstream) -> proto::Upstream {
-    proto::Upstream {
-        name,
-        url: upstream.url,
-        storage_url: upstream.storage_url,
-        instance: upstream.instance,
-        upstream_instance: upstream.upstream_instance,
-        ca: upstream.ca,
-        token_file: upstream.token_file,
-        cert_file: upstream.cert_file,
-        key_file: upstream.key_file,
-        build_trees: upstream.build_trees,
-        refresh_seconds: upstream.refresh_seconds,
-        timeout_ms: upstream.timeout_ms,
-        bytes_per_second: upstream.bytes_per_second,
-        drop_absent: upstream.drop_absent,
-    }
+    upstream_message(upstream, name)
 }
 
 pub fn from_message(message: proto::Upstream) -> (String, Upstream) {
-    let upstream = Upstream {
-        url: message.url,
-        storage_url: message.storage_url,
-        instance: message.instance,
-        upstream_instance: message.upstream_instance,
-        ca: message.ca,
-        token_file: message.token_file,
-        cert_file: message.cert_file,
-        key_file: message.key_file,
-        build_trees: message.build_trees,
-        refresh_seconds: message.refresh_seconds,
-        timeout_ms: message.timeout_ms,
-        bytes_per_second: message.bytes_per_second,
-        drop_absent: message.drop_absent,
-    };
-    (message.name, upstream)
+    (message.name.clone(), upstream_of(message))
+}
+
+conversions! {
+    copied: [
+        url, storage_url, instance, upstream_instance, ca, token_file, cert_file, key_file,
+        build_trees, refresh_seconds, timeout_ms, bytes_per_second, drop_absent,
+    ];
+    fn upstream_message(upstream: Upstream, name: String) -> proto::Upstream {
+        name,
+    }
+    fn upstream_of(message: proto::Upstream) -> Upstream {}
 }
