@@ -9,11 +9,13 @@ use std::{num::NonZeroUsize, time::Duration};
 
 use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use weir_core::{Digest, Keyspace, memory};
 use weir_server::config::ApiConfig;
 
-use super::{completeness::LEASE_DIVISOR, readable::ReadCheck, settings::ClusterSettings};
+use super::{
+    readable::{CheckStart, ReadCheck},
+    settings::ClusterSettings,
+};
 
 /// Limit of cached checks. Each takes about 200 bytes.
 const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
@@ -30,15 +32,14 @@ pub(super) struct CheckedResults {
     trust: Duration,
     /// The start of each check and the latest purge at that time, oldest first. A blocking mutex:
     /// held for map operations only.
-    checks: Mutex<LruCache<Key, (Instant, u64)>>,
+    checks: Mutex<LruCache<Key, CheckStart>>,
 }
 
 /// The check of one result, which may be cached.
 pub(super) struct Check<'a> {
     cache: &'a CheckedResults,
     key: Key,
-    started: Instant,
-    purge: u64,
+    started: CheckStart,
 }
 
 impl CheckedResults {
@@ -62,8 +63,7 @@ impl CheckedResults {
         is_cached.then(|| Check {
             cache: self,
             key: (Digest::of(result).within(space), manifest),
-            started: Instant::now(),
-            purge: self.settings.latest_blob_purge(),
+            started: CheckStart::now(&self.settings),
         })
     }
 }
@@ -74,23 +74,23 @@ impl Check<'_> {
         let cache = self.cache;
         let earlier = cache.checks.lock().peek(&self.key).copied();
         let lease = Duration::from_secs(cache.settings.lease().seconds.into());
-        earlier.is_some_and(|(started, purge)| {
-            purge == self.purge
-                && self.started - started < cache.trust.min(lease / LEASE_DIVISOR)
-                && cache.readable.earlier_checks_hold()
+        earlier.is_some_and(|earlier| {
+            cache
+                .readable
+                .is_still_valid(earlier, self.started, cache.trust, lease)
         })
     }
 
     /// Records that all outputs are on a write quorum, and forgets expired checks.
     pub(super) fn succeed(self) {
         let mut checks = self.cache.checks.lock();
-        let is_expired = |started: Instant| self.started - started >= self.cache.trust;
+        let is_expired = |started: &CheckStart| self.started.at - started.at >= self.cache.trust;
         while checks
             .peek_lru()
-            .is_some_and(|(_, check)| is_expired(check.0))
+            .is_some_and(|(_, started)| is_expired(started))
         {
             checks.pop_lru();
         }
-        checks.put(self.key, (self.started, self.purge));
+        checks.put(self.key, self.started);
     }
 }

@@ -19,7 +19,6 @@ use std::{
 
 use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use weir_core::{
     Digest, Error as BlobError,
     blob::{BlobStore, Lease},
@@ -38,16 +37,12 @@ use weir_state::{
 
 use super::{
     Error, closure_builder, directories,
-    readable::{ReadCheck, Readable},
+    readable::{CheckStart, ReadCheck, Readable},
     settings::ClusterSettings,
 };
 
 /// Limit of cached checks. Each takes about 100 bytes, with its share of the hash table.
 const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
-
-/// A check is cached for at most the lease divided by this, so that at least three quarters of a
-/// lease are left after a fetch.
-pub(super) const LEASE_DIVISOR: u32 = 4;
 
 /// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
 pub(super) const CLOSURE_COPIES: u64 = 3;
@@ -99,19 +94,14 @@ impl CompletenessChecker {
     pub(crate) async fn check(&self, key: &RefKey, found: &Ref) -> Result<Completeness, Error> {
         let granted = self.settings.lease_of_fetch(key, found);
         let lease = Duration::from_secs(granted.seconds.into());
-        let now = Instant::now();
-        let purge = self.settings.latest_blob_purge();
-        if let Some(Check {
-            leased,
-            purge: known,
-            ..
-        }) = self.cached(found)
-            && known == purge
-            && now - leased < self.trust.min(lease / LEASE_DIVISOR)
-            && self.readable.earlier_checks_hold()
+        let now = CheckStart::now(&self.settings);
+        if let Some(Check { started, .. }) = self.cached(found)
+            && self
+                .readable
+                .is_still_valid(started, now, self.trust, lease)
         {
             return Ok(Completeness::Complete {
-                leased_until: system_now() + (lease - (now - leased)),
+                leased_until: system_now() + (lease - (now.at - started.at)),
             });
         }
         let manifest_bytes = found.value.manifest.map_or(0, |digest| digest.size);
@@ -138,9 +128,8 @@ impl CompletenessChecker {
             }
             Ok(Readable::Replicated) => {
                 let check = Check {
-                    leased: now,
+                    started: now,
                     parts: found.parts(),
-                    purge,
                 };
                 self.cache.lock().put(found.closure_id(), check);
                 Ok(Completeness::Complete { leased_until })
@@ -175,7 +164,7 @@ impl CompletenessChecker {
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
         let fetched = self.cached(found);
         push_may_lease(found.value.pushed_at, system_now(), lease)
-            || fetched.is_some_and(|check| check.leased.elapsed() < lease)
+            || fetched.is_some_and(|check| check.started.at.elapsed() < lease)
     }
 
     /// The keys of one push have the same revision, but may cover different parts.
@@ -225,10 +214,8 @@ fn push_may_lease(pushed_at: u64, now: SystemTime, lease: Duration) -> bool {
 /// A check that found a closure complete.
 #[derive(Clone, Copy)]
 struct Check {
-    leased: Instant,
+    started: CheckStart,
     parts: ArtifactParts,
-    /// Number of the latest purge when the check began.
-    purge: u64,
 }
 
 #[cfg(test)]

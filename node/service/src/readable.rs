@@ -6,7 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
 use weir_core::{
     Digest, Error,
     blob::{BlobStore, ByteRange, Lease, SMALL_BLOB_BYTES},
@@ -14,7 +17,7 @@ use weir_core::{
 };
 use weir_reapi::tree::BatchLimits;
 
-use super::read_repair;
+use super::{read_repair, settings::ClusterSettings};
 
 /// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
 const MAX_CONCURRENT_REPAIRS: usize = 4;
@@ -22,6 +25,10 @@ const MAX_CONCURRENT_REPAIRS: usize = 4;
 /// Head start of a repair before the response. Some clients follow a hit with FindMissingBlobs,
 /// which wants a write quorum of copies, and would take the hit for a miss.
 const REPAIR_HEAD_START: Duration = Duration::from_millis(750);
+
+/// A cached check is valid for at most the lease divided by this number, so that at least three
+/// quarters of a lease are left after a fetch.
+const LEASE_DIVISOR: u32 = 4;
 
 /// Checks that blobs are readable. Cheap to clone.
 #[derive(Clone)]
@@ -46,6 +53,23 @@ impl Readable {
         match self {
             Self::Lacks(digest) => Some(digest),
             Self::Replicated | Self::Degraded => None,
+        }
+    }
+}
+
+/// The moment at which a check started. Caches store it to decide how long the result is valid.
+#[derive(Clone, Copy)]
+pub(super) struct CheckStart {
+    pub(super) at: Instant,
+    /// Number of the latest blob purge at that time.
+    purge: u64,
+}
+
+impl CheckStart {
+    pub(super) fn now(settings: &ClusterSettings) -> Self {
+        Self {
+            at: Instant::now(),
+            purge: settings.latest_blob_purge(),
         }
     }
 }
@@ -75,10 +99,22 @@ impl ReadCheck {
         Ok(Readable::Degraded)
     }
 
-    /// `true` if blobs that were [`Readable::Replicated`] earlier, and are still leased, can be
-    /// read through this node now.
-    pub(super) fn earlier_checks_hold(&self) -> bool {
-        self.store.reaches_every_quorum()
+    /// Returns `true` if an earlier check that found [`Readable::Replicated`] is still valid, so
+    /// that the blobs need not be checked again. All of these conditions must hold:
+    ///
+    /// - No blob has been purged since the earlier check started.
+    /// - That check is younger than `max_age`, and than a quarter of the `lease`.
+    /// - This node reaches every write quorum. A node that is cut off may have no copy itself.
+    pub(super) fn is_still_valid(
+        &self,
+        earlier: CheckStart,
+        now: CheckStart,
+        max_age: Duration,
+        lease: Duration,
+    ) -> bool {
+        earlier.purge == now.purge
+            && now.at - earlier.at < max_age.min(lease / LEASE_DIVISOR)
+            && self.store.reaches_every_quorum()
     }
 
     async fn repair_in_background(&self, digests: Vec<Digest>) {
@@ -129,4 +165,33 @@ async fn read_first_byte(store: &dyn BlobStore, digest: Digest) -> Result<(), Er
     };
     let first = store.get(digest, range).await?.next().await;
     first.transpose().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use weir_core::testing::MemoryStore;
+
+    use super::*;
+
+    #[test]
+    fn a_check_is_valid_until_a_purge_its_maximum_age_or_a_quarter_of_the_lease() {
+        let checker = ReadCheck::new(Arc::new(MemoryStore::new()));
+        let (at, seconds) = (Instant::now(), Duration::from_secs);
+        let earlier = CheckStart { at, purge: 1 };
+        for (age, purge, lease, expected) in [
+            (59, 1, 3_600, true),
+            (60, 1, 3_600, false),
+            (9, 1, 40, true),
+            (10, 1, 40, false),
+            (0, 2, 3_600, false),
+        ] {
+            let at = at + seconds(age);
+            let now = CheckStart { at, purge };
+            let is_valid = checker.is_still_valid(earlier, now, seconds(60), seconds(lease));
+            assert_eq!(
+                is_valid, expected,
+                "age {age}, purge {purge}, lease {lease}"
+            );
+        }
+    }
 }
