@@ -96,6 +96,17 @@ impl ByteRate {
     pub fn debt(self, now: Duration) -> Duration {
         self.paid_until.saturating_sub(now)
     }
+
+    /// Returns the time at which all bytes so far are paid for. It may be in the past.
+    #[must_use]
+    pub fn paid_until(self) -> Duration {
+        self.paid_until
+    }
+
+    /// Reduces the debt to `max_debt` if it is larger.
+    pub fn limit_debt(&mut self, now: Duration, max_debt: Duration) {
+        self.paid_until = self.paid_until.min(now + max_debt);
+    }
 }
 
 #[cfg(test)]
@@ -119,5 +130,15 @@ mod tests {
             [pay(10, 10), pay(30, 10), pay(99, 0)],
             [0, 3, 0].map(SECONDS)
         );
+    }
+
+    #[test]
+    fn limiting_the_debt_never_raises_it() {
+        let (mut rate, now) = (ByteRate::default(), SECONDS(60));
+        rate.pay(now, 100, 1, Duration::ZERO);
+        rate.limit_debt(now, SECONDS(200));
+        assert_eq!(rate.debt(now), SECONDS(100));
+        rate.limit_debt(now, SECONDS(30));
+        assert_eq!(rate.paid_until(), SECONDS(90));
     }
 }

@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_auth::access::CallerLimits;
+use weir_core::throttle::ByteRate;
 
 /// Time for which an unused rate is saved up.
 const BURST: Duration = Duration::from_secs(1);
@@ -22,8 +23,11 @@ pub(super) struct Rates(Mutex<Vec<Arc<RuleRates>>>);
 pub(super) struct RuleRates {
     rule: usize,
     limits: CallerLimits,
-    /// The times until which requests and bytes are paid. A blocking mutex: held to change them.
-    paid_at: Mutex<[Instant; 2]>,
+    /// The instant from which the buckets count time. It lies one burst before their creation, so
+    /// that they start full.
+    origin: Instant,
+    /// The token buckets for requests and for bytes. The mutex is never held across an await.
+    buckets: Mutex<[ByteRate; 2]>,
 }
 
 impl Rates {
@@ -38,7 +42,8 @@ impl Rates {
         let rates = Arc::new(RuleRates {
             rule,
             limits,
-            paid_at: Mutex::new([earliest(Instant::now()); 2]),
+            origin: earliest(Instant::now()),
+            buckets: Mutex::default(),
         });
         all.push(Arc::clone(&rates));
         Some(rates)
@@ -53,25 +58,51 @@ impl Rates {
 
 impl RuleRates {
     pub(super) fn charge(&self, requests: u64, bytes: u64) {
-        let (now, limits) = (Instant::now(), self.limits);
+        let (now, limits) = (self.origin.elapsed(), self.limits);
         let costs = [
             (requests, limits.requests_per_second),
             (bytes, limits.bytes_per_second),
         ];
-        for (paid_at, (amount, rate)) in self.paid_at.lock().iter_mut().zip(costs) {
+        for (bucket, (amount, rate)) in self.buckets.lock().iter_mut().zip(costs) {
             if let Some(rate) = rate {
-                let cost = Duration::from_secs_f64(amount as f64 / rate as f64);
-                *paid_at = (earliest(now).max(*paid_at) + cost).min(now + MAX_DEBT);
+                bucket.pay(now, amount, rate, BURST);
+                bucket.limit_debt(now, MAX_DEBT);
             }
         }
     }
 
     pub(super) fn paid_at(&self) -> Instant {
-        let [requests, bytes] = *self.paid_at.lock();
-        requests.max(bytes)
+        let [requests, bytes] = *self.buckets.lock();
+        self.origin + requests.paid_until().max(bytes.paid_until())
     }
 }
 
 fn earliest(now: Instant) -> Instant {
     now.checked_sub(BURST).unwrap_or(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_starts_with_one_burst_and_its_debt_is_limited() {
+        let limits = CallerLimits {
+            requests_per_second: Some(1),
+            bytes_per_second: Some(100),
+            pinned_bytes: None,
+        };
+        let (caller, start) = (Rates::default(), Instant::now());
+        let rates = caller.of_rule(0, limits).unwrap();
+        assert!(!caller.is_in_use());
+        rates.charge(1, 100);
+        assert_eq!(rates.paid_at(), start);
+        rates.charge(1, 300);
+        assert_eq!(rates.paid_at(), start + Duration::from_secs(3));
+        rates.charge(1_000, 0);
+        assert_eq!(rates.paid_at(), start + MAX_DEBT);
+        assert!(caller.is_in_use());
+        tokio::time::sleep(MAX_DEBT + BURST).await;
+        assert!(!caller.is_in_use());
+    }
 }
