@@ -17,6 +17,7 @@ pub mod journal;
 pub mod memory;
 pub mod report;
 pub mod shortage;
+pub mod sized_lru;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

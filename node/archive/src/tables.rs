@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
-use lru::LruCache;
 use parking_lot::Mutex;
-use weir_core::blob::{ClusterBlobs, Verified, put_blob};
+use weir_core::{
+    blob::{ClusterBlobs, Verified, put_blob},
+    sized_lru::SizedLru,
+};
 
 use super::{
     bucket::{Bucket, BucketError},
@@ -20,7 +22,7 @@ pub(super) struct Tables {
     blobs: Arc<dyn ClusterBlobs>,
     limit_bytes: u64,
     /// With their size in memory. A blocking mutex: never held across an await.
-    cache: Mutex<(LruCache<PackFile, Arc<Table>>, u64)>,
+    cache: Mutex<SizedLru<PackFile, Arc<Table>>>,
 }
 
 /// A parsed table takes about one and a half times its stored size.
@@ -33,7 +35,7 @@ impl Tables {
         Self {
             blobs,
             limit_bytes,
-            cache: Mutex::new((LruCache::unbounded(), 0)),
+            cache: Mutex::default(),
         }
     }
 
@@ -43,7 +45,7 @@ impl Tables {
         bucket: &Bucket,
         file: PackFile,
     ) -> Result<Option<Arc<Table>>, BucketError> {
-        if let Some(table) = self.cache.lock().0.get(&file) {
+        if let Some(table) = self.cache.lock().get(&file) {
             return Ok(Some(Arc::clone(table)));
         }
         let bytes = match self.blobs.peek_whole(file.table).await {
@@ -77,13 +79,9 @@ impl Tables {
 
     pub(super) fn remember(&self, file: PackFile, table: Table) -> Arc<Table> {
         let table = Arc::new(table);
-        let (cache, bytes) = &mut *self.cache.lock();
-        if cache.put(file, Arc::clone(&table)).is_none() {
-            *bytes += memory_bytes(&file);
-        }
-        while *bytes > self.limit_bytes && cache.len() > 1 {
-            *bytes -= cache.pop_lru().map_or(0, |(file, _)| memory_bytes(&file));
-        }
+        let mut cache = self.cache.lock();
+        cache.insert(file, Arc::clone(&table), memory_bytes(&file));
+        cache.shrink_to(self.limit_bytes);
         table
     }
 }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::{
     BlobHash, Digest, Error,
     blob::{ByteRange, SMALL_BLOB_BYTES, batches_by_size, collect},
     blocking, memory,
+    sized_lru::SizedLru,
 };
 
 use super::{ChunkList, Chunked, ListRecord};
@@ -33,15 +33,11 @@ pub(super) enum Access {
 }
 
 /// Lists never change, so an entry is never wrong. It does not show that the blob is still stored.
+#[derive(Default)]
 pub(super) struct ListCache(
     // A blocking mutex: held for map operations only.
-    Mutex<Entries>,
+    Mutex<SizedLru<Digest, Entry>>,
 );
-
-struct Entries {
-    lists: LruCache<Digest, Entry>,
-    chunks: usize,
-}
 
 struct Entry {
     list: Arc<ChunkList>,
@@ -49,35 +45,20 @@ struct Entry {
     checked: Option<Instant>,
 }
 
-impl Default for ListCache {
-    fn default() -> Self {
-        let lists = LruCache::unbounded();
-        Self(Mutex::new(Entries { lists, chunks: 0 }))
-    }
-}
-
 impl ListCache {
     pub(super) fn get(&self, blob: Digest) -> Option<Arc<ChunkList>> {
-        Some(Arc::clone(&self.0.lock().lists.get(&blob)?.list))
+        Some(Arc::clone(&self.0.lock().get(&blob)?.list))
     }
 
     pub(super) fn checked(&self, blob: Digest) -> Option<Instant> {
-        self.0.lock().lists.peek(&blob)?.checked
+        self.0.lock().peek(&blob)?.checked
     }
 
     pub(super) fn insert(&self, list: Arc<ChunkList>, checked: Option<Instant>) {
-        let cost = |list: &ChunkList| list.chunks().len() + ENTRY_CHUNKS;
-        let mut entries = self.0.lock();
-        entries.chunks += cost(&list);
-        if let Some(replaced) = entries.lists.put(list.blob(), Entry { list, checked }) {
-            entries.chunks -= cost(&replaced.list);
-        }
-        while entries.chunks > memory::scaled(CACHED_CHUNKS)
-            && entries.lists.len() > 1
-            && let Some((_, oldest)) = entries.lists.pop_lru()
-        {
-            entries.chunks -= cost(&oldest.list);
-        }
+        let chunks = list.chunks().len() + ENTRY_CHUNKS;
+        let mut cache = self.0.lock();
+        cache.insert(list.blob(), Entry { list, checked }, chunks as u64);
+        cache.shrink_to(memory::scaled(CACHED_CHUNKS) as u64);
     }
 }
 

@@ -14,9 +14,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use lru::LruCache;
 use parking_lot::Mutex;
-use weir_core::{Digest, memory};
+use weir_core::{Digest, memory, sized_lru::SizedLru};
 
 use crate::{clock::Clock, headroom::Headroom};
 
@@ -50,12 +49,7 @@ pub(crate) struct DecodedCache {
     /// A fingerprint of the key that was last decompressed in each slot.
     seen: Box<[AtomicU16]>,
     // A blocking mutex: held for map operations.
-    entries: Mutex<Entries>,
-}
-
-struct Entries {
-    by_use: LruCache<Key, Entry, RandomState>,
-    bytes: u64,
+    entries: Mutex<SizedLru<Key, Entry>>,
 }
 
 struct Entry {
@@ -72,7 +66,7 @@ impl DecodedCache {
             headroom,
             hasher: RandomState::new(),
             seen: slots.map(|_| AtomicU16::new(0)).collect(),
-            entries: Mutex::new(Entries::new()),
+            entries: Mutex::default(),
         }
     }
 
@@ -80,7 +74,7 @@ impl DecodedCache {
     pub(super) fn get(&self, key: Key) -> Option<Bytes> {
         let now = self.clock.now();
         let mut entries = self.entries.lock();
-        let entry = entries.by_use.get_mut(&key)?;
+        let entry = entries.get(&key)?;
         entry.last_use = now;
         let (bytes, checksum) = (entry.bytes.clone(), entry.checksum);
         drop(entries);
@@ -100,12 +94,8 @@ impl DecodedCache {
             checksum: crc32c::crc32c(bytes),
             last_use: self.clock.now(),
         };
-        let mut entries = self.entries.lock();
-        entries.bytes += entry.cost();
-        if let Some(replaced) = entries.by_use.put(key, entry) {
-            entries.bytes -= replaced.cost();
-        }
-        drop(entries);
+        let size = bytes.len() as u64 + ENTRY_BYTES;
+        self.entries.lock().insert(key, entry, size);
         self.trim();
     }
 
@@ -114,40 +104,26 @@ impl DecodedCache {
         let limit = MAX_BYTES.min(self.headroom.unused_index_bytes() / UNUSED_DIVISOR);
         let now = self.clock.now();
         // The lock is released after each, so that readers never wait for many.
-        while self.entries.lock().pop_oldest_unless(limit, now).is_some() {}
+        while self.evict_one(limit, now).is_some() {}
+    }
+
+    /// Removes the least recently used entry if it is idle, or if the cache exceeds `limit`.
+    fn evict_one(&self, limit: u64, now: u32) -> Option<Entry> {
+        let mut entries = self.entries.lock();
+        let idle_seconds = now.saturating_sub(entries.peek_lru()?.last_use);
+        if entries.size() <= limit && idle_seconds < IDLE_SECONDS {
+            return None;
+        }
+        entries.pop_lru()
     }
 
     pub(crate) fn clear(&self) {
-        let entries = std::mem::replace(&mut *self.entries.lock(), Entries::new());
+        let entries = std::mem::take(&mut *self.entries.lock());
         drop(entries);
     }
 
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> u64 {
-        self.entries.lock().bytes
-    }
-}
-
-impl Entries {
-    fn new() -> Self {
-        let by_use = LruCache::unbounded_with_hasher(RandomState::new());
-        Self { by_use, bytes: 0 }
-    }
-
-    /// Removes the least recently used entry, unless all fit and it is not idle.
-    fn pop_oldest_unless(&mut self, limit: u64, now: u32) -> Option<Entry> {
-        let (_, oldest) = self.by_use.peek_lru()?;
-        if self.bytes <= limit && now.saturating_sub(oldest.last_use) < IDLE_SECONDS {
-            return None;
-        }
-        let (_, oldest) = self.by_use.pop_lru()?;
-        self.bytes -= oldest.cost();
-        Some(oldest)
-    }
-}
-
-impl Entry {
-    fn cost(&self) -> u64 {
-        self.bytes.len() as u64 + ENTRY_BYTES
+        self.entries.lock().size()
     }
 }
