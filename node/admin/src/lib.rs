@@ -25,6 +25,7 @@ pub mod joining;
 mod members;
 mod monitor;
 mod pages;
+mod progress;
 pub mod public;
 pub mod purges;
 mod refs;

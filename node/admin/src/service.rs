@@ -1,11 +1,10 @@
 //! The gRPC admin service: decodes requests and calls [`Admin`].
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
+use futures::{StreamExt, TryStreamExt, future::ready, stream};
 use http::header::ORIGIN;
 use serde::Serialize;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use weir_api::grpc::arguments::connection;
 use weir_auth::{access::Permission, tls::IssuedNames};
@@ -19,17 +18,19 @@ use weir_proto::cluster::{
     PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow,
     RelabelRequest, RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest,
     RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
-    RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest, SetArchiveRequest,
-    SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest, VerifyArchiveRequest,
-    VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse, admin_server::Admin as AdminApi,
+    RevokeJoinTokensRequest, RotateCaRequest, RotateCaResponse, Rules, ScrubNodesRequest,
+    SetArchiveRequest, SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest,
+    VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse,
+    admin_server::Admin as AdminApi,
 };
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
 use crate::{
     Admin,
     configuration::apply::apply,
+    progress::{Updates, with_progress},
     refs::{Action, pins::Actor},
-    sources::archive::{self, Updates},
+    sources::archive,
 };
 
 pub(crate) struct AdminService {
@@ -42,7 +43,7 @@ impl AdminService {
     }
 }
 
-type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
+type RefRows = Updates<RefRow>;
 
 /// Rejects callers that may call no method, before their message takes memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
@@ -207,7 +208,7 @@ impl AdminApi for AdminService {
         ))
     }
 
-    type TailStream = Pin<Box<dyn Stream<Item = Result<RequestRow, Status>> + Send>>;
+    type TailStream = Updates<RequestRow>;
 
     async fn tail(
         &self,
@@ -242,7 +243,7 @@ impl AdminApi for AdminService {
             .map(done(operator))
     }
 
-    type RotateCaStream = crate::members::rotate_ca::Progress;
+    type RotateCaStream = Updates<RotateCaResponse>;
 
     async fn rotate_ca(
         &self,
@@ -301,10 +302,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
         let run = |_| async move { apply(&sources, request, &operator).await };
-        Ok(Response::new(archive::with_progress(
-            ApplyResponse::default,
-            run,
-        )))
+        Ok(Response::new(with_progress(ApplyResponse::default, run)))
     }
 
     type ListRefsStream = RefRows;
@@ -347,7 +345,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(rows)))
     }
 
-    type ListRemovedStream = Pin<Box<dyn Stream<Item = Result<RemovedRef, Status>> + Send>>;
+    type ListRemovedStream = Updates<RemovedRef>;
 
     async fn list_removed(
         &self,
@@ -360,7 +358,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(removed)))
     }
 
-    type ListResultsStream = Pin<Box<dyn Stream<Item = Result<ResultRow, Status>> + Send>>;
+    type ListResultsStream = Updates<ResultRow>;
 
     async fn list_results(
         &self,
@@ -403,7 +401,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(explained))
     }
 
-    type ReadBlobsStream = Pin<Box<dyn Stream<Item = Result<ReadBlobsResponse, Status>> + Send>>;
+    type ReadBlobsStream = Updates<ReadBlobsResponse>;
 
     async fn read_blobs(
         &self,
@@ -414,7 +412,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(read)))
     }
 
-    type PurgeBlobsStream = ReceiverStream<Result<PurgeBlobsResponse, Status>>;
+    type PurgeBlobsStream = Updates<PurgeBlobsResponse>;
 
     async fn purge_blobs(
         &self,
@@ -550,7 +548,7 @@ impl AdminApi for AdminService {
         changed.map(done(operator))
     }
 
-    type PlanRetentionStream = ReceiverStream<Result<PlanRetentionResponse, Status>>;
+    type PlanRetentionStream = Updates<PlanRetentionResponse>;
 
     async fn plan_retention(
         &self,

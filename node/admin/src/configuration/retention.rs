@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use weir_core::{report::CompressionRatio, task::spawn};
+use weir_core::report::CompressionRatio;
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
 use weir_state::{ClusterState, ClusterVersion};
 
 use crate::{
     configuration::Configuration,
+    progress::{Updates, run_while_connected},
     status::{RetentionPlan, StoredEstimate},
     to_status,
 };
@@ -50,34 +49,26 @@ impl Configuration {
     pub(crate) async fn plan_retention(
         self: &Arc<Self>,
         rules: &str,
-    ) -> Result<ReceiverStream<Result<PlanRetentionResponse, Status>>, Status> {
+    ) -> Result<Updates<PlanRetentionResponse>, Status> {
         let parsed = Rules::parse(rules);
         let parsed = parsed.map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.cluster.fresh_state().await?;
-        let (sender, receiver) = mpsc::channel(MESSAGES);
         let job = Arc::clone(self);
-        spawn(async move {
+        Ok(run_while_connected(MESSAGES, |sender| async move {
             let progress = |refs| {
                 let json = String::new();
-                let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
+                sender.send_unless_full(|| PlanRetentionResponse { refs, json });
                 std::future::ready(())
             };
-            let consensus = &*job.cluster.consensus;
-            let surveyed =
-                job.retention
-                    .survey(consensus, parsed.clone(), job.cluster.now(), progress);
-            let surveyed = tokio::select! {
-                surveyed = surveyed => surveyed,
-                () = sender.closed() => return,
-            };
-            let planned = match surveyed {
-                Ok(survey) => job.retention_plan(&survey, &parsed).await,
-                Err(error) => Err(to_status(error)),
-            };
-            // The caller may have gone.
-            let _ = sender.send(planned).await;
-        });
-        Ok(ReceiverStream::new(receiver))
+            let (consensus, now) = (&*job.cluster.consensus, job.cluster.now());
+            let survey = job
+                .retention
+                .survey(consensus, parsed.clone(), now, progress);
+            let survey = survey.await.map_err(to_status)?;
+            let plan = job.retention_plan(&survey, &parsed).await?;
+            sender.send(plan).await;
+            Ok(())
+        }))
     }
 
     async fn retention_plan(

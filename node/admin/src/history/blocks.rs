@@ -13,9 +13,7 @@ use weir_state::{
 };
 
 use super::ref_name;
-use crate::{
-    cluster_handle::ClusterHandle, refs::REF_BATCH_SIZE, sources::archive::Updates, to_status,
-};
+use crate::{cluster_handle::ClusterHandle, progress::Updates, refs::REF_BATCH_SIZE, to_status};
 
 /// Streams the blocks of the values that a writer pushed. If it `lifts` them, each is reported
 /// after it was lifted.

@@ -21,8 +21,8 @@ use weir_state::{
 };
 
 use crate::{
-    cluster_handle::ClusterHandle, refs::Refs, results::Results, service::operator,
-    sources::archive::Updates, to_status,
+    cluster_handle::ClusterHandle, progress::Updates, refs::Refs, results::Results,
+    service::operator, to_status,
 };
 
 /// The requests for a page of the history that run at once. Others wait.

@@ -11,25 +11,23 @@ pub(crate) mod members;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures::{StreamExt, stream::BoxStream};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep},
-};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use weir_auth::{
     access::{Access, INITIAL_TOKEN},
     tls::ClusterCa,
 };
-use weir_core::{NodeId, task::spawn, types::units::display::names_text};
+use weir_core::{NodeId, types::units::display::names_text};
 use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 use weir_state::{
     ClusterState, ClusterVersion, Command,
     authority::{CaId, Phase, Rotation, RotationStep},
 };
 
-use crate::members::Members;
+use crate::{
+    members::Members,
+    progress::{UpdateSender, Updates, run_while_connected},
+};
 
 /// Time for which a failed phase is retried. An election or a quick restart takes less.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,14 +46,12 @@ Whoever has its key can still pose as a cache to them. To end that:
   2. weir cluster-ca switch ca.pem
   3. repeat step 1, which removes the old CA from the clients";
 
-pub(crate) type Progress = BoxStream<'static, Result<RotateCaResponse, Status>>;
-
 /// One call of an operator.
 struct Run {
     job: Arc<Members>,
     /// Longest wait for the connections of the old CA to close.
     drain_limit: Duration,
-    progress: mpsc::Sender<Result<RotateCaResponse, Status>>,
+    progress: UpdateSender<RotateCaResponse>,
 }
 
 /// Outcome of one attempt to end a phase.
@@ -73,7 +69,7 @@ impl Members {
     pub(crate) async fn rotate_ca(
         self: &Arc<Self>,
         request: RotateCaRequest,
-    ) -> Result<Progress, Status> {
+    ) -> Result<Updates<RotateCaResponse>, Status> {
         let version = self.cluster.fresh_state().await?.version;
         if version < ClusterVersion::CA_ROTATION {
             return Err(Status::failed_precondition(format!(
@@ -82,28 +78,18 @@ impl Members {
                 ClusterVersion::CA_ROTATION
             )));
         }
-        let (progress, messages) = mpsc::channel(MESSAGES_AHEAD);
-        let run = Run {
-            job: Arc::clone(self),
-            drain_limit: Duration::from_secs(request.drain_seconds.into()),
-            progress,
-        };
-        spawn(async move {
-            let work = async {
-                match &request.trusted_by_clients {
-                    None => run.rotate().await,
-                    Some(trusted) => run.switch_clients(trusted).await,
-                }
+        let job = Arc::clone(self);
+        Ok(run_while_connected(MESSAGES_AHEAD, |progress| async move {
+            let run = Run {
+                job,
+                drain_limit: Duration::from_secs(request.drain_seconds.into()),
+                progress,
             };
-            tokio::select! {
-                () = run.progress.closed() => {}
-                result = work => if let Err(status) = result {
-                    // The caller may have gone.
-                    let _ = run.progress.send(Err(status)).await;
-                }
+            match &request.trusted_by_clients {
+                None => run.rotate().await,
+                Some(trusted) => run.switch_clients(trusted).await,
             }
-        });
-        Ok(ReceiverStream::new(messages).boxed())
+        }))
     }
 }
 
@@ -263,8 +249,7 @@ impl Run {
 
     async fn say(&self, message: impl Into<String>) {
         let message = message.into();
-        // If the caller has gone, the run ends anyway.
-        let _ = self.progress.send(Ok(RotateCaResponse { message })).await;
+        self.progress.send(RotateCaResponse { message }).await;
     }
 }
 

@@ -15,12 +15,10 @@ use std::{
 };
 
 use futures::TryStreamExt;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weir_auth::access::Access;
 use weir_core::{
-    BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES, task::spawn,
+    BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES,
     types::hasher::Hasher,
 };
 use weir_proto::cluster::{
@@ -30,6 +28,7 @@ use weir_replication::chunking::purge::ChunkSurvey;
 use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey};
 
 use crate::{
+    progress::{UpdateSender, Updates, run_to_completion},
     purges::{self, Purges, chunks},
     refs::{PAGE_REFS, REF_BATCH_SIZE, row},
     to_status,
@@ -47,7 +46,7 @@ struct Run {
     job: Arc<Purges>,
     operator: String,
     include_pinned: bool,
-    events: mpsc::Sender<Result<PurgeBlobsResponse, Status>>,
+    events: UpdateSender<PurgeBlobsResponse>,
     /// The hashes of all blobs, and of the chunked blobs that have one of them as a chunk.
     hashes: BTreeSet<ContentHash>,
     /// Revisions of refs that contain none of the blobs.
@@ -74,7 +73,7 @@ impl Purges {
         self: &Arc<Self>,
         request: PurgeBlobsRequest,
         operator: String,
-    ) -> Result<ReceiverStream<Result<PurgeBlobsResponse, Status>>, Status> {
+    ) -> Result<Updates<PurgeBlobsResponse>, Status> {
         let blobs = purges::parse(&request.blobs)?;
         self.cluster.consensus.opened().await.map_err(to_status)?;
         let state = self.cluster.fresh_state().await?;
@@ -84,21 +83,18 @@ impl Purges {
             trial.add(hashes, 0).map_err(Status::failed_precondition)?;
         }
         let sizes = request.blobs.iter().map(|blob| blob.size).collect();
-        let (events, receiver) = mpsc::channel(EVENTS_WAITING);
-        let mut run = Run {
-            job: Arc::clone(self),
-            operator,
-            include_pinned: request.include_pinned,
-            events,
-            hashes: BTreeSet::new(),
-            clean: HashSet::new(),
-        };
-        spawn(async move {
-            if let Err(status) = run.run(&state, blobs, sizes, request.confirmed).await {
-                let _ = run.events.send(Err(status)).await;
-            }
-        });
-        Ok(ReceiverStream::new(receiver))
+        let job = Arc::clone(self);
+        Ok(run_to_completion(EVENTS_WAITING, |events| async move {
+            let mut run = Run {
+                job,
+                operator,
+                include_pinned: request.include_pinned,
+                events,
+                hashes: BTreeSet::new(),
+                clean: HashSet::new(),
+            };
+            run.run(&state, blobs, sizes, request.confirmed).await
+        }))
     }
 
     /// Finds a blob with one of these hashes in any keyspace of the cluster.
@@ -291,7 +287,7 @@ impl Run {
             for (key, found) in page.unchecked {
                 self.send(Event::Unchecked(row(key, found))).await;
             }
-            if self.events.is_closed() {
+            if self.events.is_disconnected() {
                 return Err(Status::cancelled("the operator has disconnected"));
             }
         }
@@ -378,7 +374,6 @@ impl Run {
 
     async fn send(&self, event: Event) {
         let event = Some(event);
-        // The operator may have disconnected.
-        let _ = self.events.send(Ok(PurgeBlobsResponse { event })).await;
+        self.events.send(PurgeBlobsResponse { event }).await;
     }
 }

@@ -28,12 +28,12 @@ use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
 use self::copies::{Copies, CopyCounter};
 use crate::{
+    progress::{Updates, with_progress},
     refs::{
         Refs,
         damage::{Checker, unreadable},
         pins::Actor,
     },
-    sources::archive::{Updates, with_progress},
     to_status,
 };
 
@@ -91,7 +91,7 @@ impl Refs {
                     for mut one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
                         let mut verified = run.verify(&one.key, &mut one.found).await;
                         verified.row = Some(one.into_row()?);
-                        let _ = sender.send(Ok(message(Some(verified)))).await;
+                        sender.send(message(Some(verified))).await;
                     }
                 }
                 Ok(message(None))

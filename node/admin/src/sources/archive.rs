@@ -4,54 +4,13 @@ pub(crate) mod backups;
 pub(crate) mod configure;
 mod operations;
 
-use std::time::Duration;
-
-use futures::{StreamExt, stream::BoxStream};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use weir_core::task::spawn;
 use weir_proto::cluster as proto;
 use weir_state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSource};
 
 /// Two of the names in [`CredentialSource::NAMED`].
 pub const ENVIRONMENT: &str = "environment";
 pub const INSTANCE_METADATA: &str = "instance-metadata";
-
-pub(crate) type Updates<T> = BoxStream<'static, Result<T, Status>>;
-
-/// Interval of progress messages.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-
-type Sender<T> = mpsc::Sender<Result<T, Status>>;
-
-/// Runs an operation, and streams `progress` now and then, and at last its result.
-pub(crate) fn with_progress<
-    T: Send + 'static,
-    F: Future<Output = Result<T, Status>> + Send + 'static,
->(
-    progress: impl Fn() -> T + Send + 'static,
-    operation: impl FnOnce(Sender<T>) -> F,
-) -> Updates<T> {
-    let (sender, receiver) = mpsc::channel(1);
-    let mut operation = Box::pin(operation(sender.clone()));
-    spawn(async move {
-        let result = loop {
-            tokio::select! {
-                result = &mut operation => break result,
-                () = sender.closed() => return,
-                () = tokio::time::sleep(HEARTBEAT) => {
-                    if let Ok(slot) = sender.try_reserve() {
-                        slot.send(Ok(progress()));
-                    }
-                }
-            }
-        };
-        // The caller may have disconnected.
-        let _ = sender.send(result).await;
-    });
-    ReceiverStream::new(receiver).boxed()
-}
 
 /// The status of a failure in the bucket or in the cluster's blobs.
 fn failure(error: impl Into<anyhow::Error>) -> Status {

@@ -233,7 +233,8 @@ async fn requests_without_a_valid_blob_are_rejected() {
                 .admin
                 .purges
                 .purge_blobs(request, String::new())
-                .await,
+                .await
+                .map(drop),
             code,
             "",
         );

@@ -24,7 +24,6 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::sync::mpsc;
 use tonic::Status;
 use weir_core::types::units::display::time_text;
 use weir_proto::cluster::{
@@ -49,8 +48,8 @@ use self::{
 };
 use super::HistoryService;
 use crate::{
+    progress::{UpdateSender, Updates, with_progress},
     refs::{PAGE_REFS, REF_BATCH_SIZE},
-    sources::archive::{Updates, with_progress},
     to_status,
 };
 
@@ -113,7 +112,7 @@ struct Run<'a> {
     free_blocks: u64,
     summary: RevertSummary,
     searched: Arc<AtomicU64>,
-    sender: mpsc::Sender<Result<RevertResponse, Status>>,
+    sender: UpdateSender<RevertResponse>,
 }
 
 impl Run<'_> {
@@ -285,8 +284,7 @@ impl Run<'_> {
         summary.restored_pins += step.restored_pins.len() as u64;
         summary.removed_pins += step.removed_pins.len() as u64;
         if let Some(reverted) = step.report() {
-            // If the caller has disconnected, the whole run is about to be dropped.
-            let _ = self.sender.send(Ok(response(Event::Ref(reverted)))).await;
+            self.sender.send(response(Event::Ref(reverted))).await;
         }
     }
 

@@ -21,8 +21,8 @@ use weir_state::{
     releases::{MAX_BATCH_REFS, PinBatch},
 };
 
-use super::{Updates, failure};
-use crate::{refs::Refs, to_status};
+use super::failure;
+use crate::{progress::Updates, refs::Refs, to_status};
 
 /// The maximum size of the part of a backup that one message carries.
 const PART_BYTES: usize = 256 << 10;

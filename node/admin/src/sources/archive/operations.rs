@@ -16,8 +16,12 @@ use weir_state::{
     archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
 };
 
-use super::{Updates, failure, with_progress};
-use crate::{sources::Sources, to_status};
+use super::failure;
+use crate::{
+    progress::{Updates, with_progress},
+    sources::Sources,
+    to_status,
+};
 
 /// Most findings in one message: with the longest keys 2 MiB.
 const FINDINGS: usize = 128;
@@ -141,15 +145,14 @@ impl Sources {
                     let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
                     async move {
                         if let Some(message) = message {
-                            let _ = sender.send(Ok(message)).await;
+                            sender.send(message).await;
                         }
                     }
                 };
                 let damaged = admin.archive.verify(!request.quick, report).await;
                 let repairs = damaged.map_err(failure)?;
                 if request.repair {
-                    let findings = take_findings(&found);
-                    let _ = sender.send(Ok(findings)).await;
+                    sender.send(take_findings(&found)).await;
                     admin.retire_damaged(repairs).await?;
                     admin.full_round().await?;
                     let acknowledged = admin.archive.acknowledge_rejected_backups().await;
