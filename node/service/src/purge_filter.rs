@@ -5,14 +5,11 @@
 //!
 //! An upload of a purged blob succeeds and stores nothing, since clients fail their build on most
 //! errors of an upload (docs/adr/0022).
-//!
-//! The methods are written without `async_trait`, so that they can return the inner store's future:
-//! a request that names no purged blob costs no further allocation.
 
-use std::{future::ready, sync::Arc};
+use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,
     blob::{BlobStore, BlobStream, ByteRange, Copies, Frame, FrameStream, Lease, Put, Verified},
@@ -44,185 +41,123 @@ impl PurgeFilter {
         })
     }
 
-    /// Replaces the purged blobs in the results of a batch read by [`Error::NotFound`].
-    fn hide_purged<'f, T: 'f>(
+    /// Awaits a batch read, and replaces the results of purged blobs with [`Error::NotFound`].
+    async fn hide_purged<T>(
         &self,
-        digests: &'f [Digest],
-        answers: BoxFuture<'f, Vec<Result<T, Error>>>,
-    ) -> BoxFuture<'f, Vec<Result<T, Error>>> {
+        digests: &[Digest],
+        read: impl Future<Output = Vec<Result<T, Error>>>,
+    ) -> Vec<Result<T, Error>> {
         let purged = self.purged(digests.iter().copied());
-        if purged.is_empty() {
-            return answers;
-        }
-        let without_purged = move |mut answers: Vec<_>| {
-            for index in purged.into_iter().map(|index| index as usize) {
-                if let Some(response) = answers.get_mut(index) {
-                    *response = Err(Error::NotFound(digests[index]));
-                }
+        let mut results = read.await;
+        for index in purged.into_iter().map(|index| index as usize) {
+            if let Some(result) = results.get_mut(index) {
+                *result = Err(Error::NotFound(digests[index]));
             }
-            answers
-        };
-        answers.map(without_purged).boxed()
+        }
+        results
+    }
+
+    /// Stores the blobs that are not purged, and reports success for the purged ones.
+    async fn put_unpurged(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        let purged = self.purged(blobs.iter().map(Verified::digest));
+        if purged.is_empty() {
+            return self.inner.put_leased(blobs, lease).await;
+        }
+        let mut results = vec![Ok(()); blobs.len()];
+        let (indices, others): (Vec<u32>, Vec<_>) = (0..)
+            .zip(blobs)
+            .filter(|(index, _)| purged.binary_search(index).is_err())
+            .unzip();
+        if !others.is_empty() {
+            let stored = self.inner.put_leased(others, lease).await;
+            for (index, result) in indices.into_iter().zip(stored) {
+                results[index as usize] = result;
+            }
+        }
+        results
     }
 }
 
-fn union(mut indices: Vec<u32>, more: Vec<u32>) -> Vec<u32> {
+/// Adds the indices in `more` to an ascending list, which stays ascending and free of duplicates.
+fn merge(indices: &mut Vec<u32>, more: Vec<u32>) {
     indices.extend(more);
     indices.sort_unstable();
     indices.dedup();
-    indices
 }
 
+#[deny(clippy::missing_trait_methods)]
+#[async_trait]
 impl BlobStore for PurgeFilter {
-    fn find_missing<'s, 'd, 'f>(
-        &'s self,
-        digests: &'d [Digest],
-        lease: Lease,
-    ) -> BoxFuture<'f, Result<Vec<u32>, Error>>
-    where
-        's: 'f,
-        'd: 'f,
-    {
+    async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         let purged = self.purged(digests.iter().copied());
-        let missing = self.inner.find_missing(digests, lease);
-        match purged.is_empty() {
-            true => missing,
-            false => missing.map_ok(|missing| union(missing, purged)).boxed(),
+        let mut missing = self.inner.find_missing(digests, lease).await?;
+        if !purged.is_empty() {
+            merge(&mut missing, purged);
         }
+        Ok(missing)
     }
 
-    fn find_copies<'s, 'd, 'f>(
-        &'s self,
-        digests: &'d [Digest],
-        lease: Lease,
-    ) -> BoxFuture<'f, Result<Copies, Error>>
-    where
-        's: 'f,
-        'd: 'f,
-    {
+    async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
         let purged = self.purged(digests.iter().copied());
-        let copies = self.inner.find_copies(digests, lease);
-        if purged.is_empty() {
-            return copies;
-        }
-        let without_purged = |mut copies: Copies| {
+        let mut copies = self.inner.find_copies(digests, lease).await?;
+        if !purged.is_empty() {
             copies.repairable.retain(|index| !purged.contains(index));
-            copies.unseen = union(copies.unseen, purged);
-            copies
-        };
-        copies.map_ok(without_purged).boxed()
-    }
-
-    fn size_of<'s, 'f>(&'s self, blob: BlobHash) -> BoxFuture<'f, Result<Option<u64>, Error>>
-    where
-        's: 'f,
-    {
-        match self.is_purged(&blob.hash) {
-            true => ready(Ok(None)).boxed(),
-            false => self.inner.size_of(blob),
+            merge(&mut copies.unseen, purged);
         }
+        Ok(copies)
     }
 
-    fn get<'s, 'f>(
-        &'s self,
-        digest: Digest,
-        range: ByteRange,
-    ) -> BoxFuture<'f, Result<BlobStream, Error>>
-    where
-        's: 'f,
-    {
-        match self.is_purged(&digest.hash) {
-            true => ready(Err(Error::NotFound(digest))).boxed(),
-            false => self.inner.get(digest, range),
+    async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
+        if self.is_purged(&blob.hash) {
+            return Ok(None);
         }
+        self.inner.size_of(blob).await
     }
 
-    fn get_batch<'s, 'd, 'f>(
-        &'s self,
-        digests: &'d [Digest],
-    ) -> BoxFuture<'f, Vec<Result<Bytes, Error>>>
-    where
-        's: 'f,
-        'd: 'f,
-    {
-        self.hide_purged(digests, self.inner.get_batch(digests))
-    }
-
-    fn get_frames<'s, 'f>(&'s self, digest: Digest) -> BoxFuture<'f, Result<FrameStream, Error>>
-    where
-        's: 'f,
-    {
-        match self.is_purged(&digest.hash) {
-            true => ready(Err(Error::NotFound(digest))).boxed(),
-            false => self.inner.get_frames(digest),
+    async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
+        if self.is_purged(&digest.hash) {
+            return Err(Error::NotFound(digest));
         }
+        self.inner.get(digest, range).await
     }
 
-    fn get_frames_batch<'s, 'd, 'f>(
-        &'s self,
-        digests: &'d [Digest],
-    ) -> BoxFuture<'f, Vec<Result<Vec<Frame>, Error>>>
-    where
-        's: 'f,
-        'd: 'f,
-    {
-        self.hide_purged(digests, self.inner.get_frames_batch(digests))
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        let read = self.inner.get_batch(digests);
+        self.hide_purged(digests, read).await
     }
 
-    fn put<'s, 'f>(&'s self, digest: Digest) -> BoxFuture<'f, Result<Put, Error>>
-    where
-        's: 'f,
-    {
-        match self.is_purged(&digest.hash) {
-            true => ready(Ok(Put::Present)).boxed(),
-            false => self.inner.put(digest),
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        if self.is_purged(&digest.hash) {
+            return Err(Error::NotFound(digest));
         }
+        self.inner.get_frames(digest).await
     }
 
-    fn put_batch<'s, 'f>(&'s self, blobs: Vec<Verified>) -> BoxFuture<'f, Vec<Result<(), Error>>>
-    where
-        's: 'f,
-    {
-        self.put_leased(blobs, Lease::WHOLE)
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let read = self.inner.get_frames_batch(digests);
+        self.hide_purged(digests, read).await
     }
 
-    fn put_leased<'s, 'f>(
-        &'s self,
-        blobs: Vec<Verified>,
-        lease: Lease,
-    ) -> BoxFuture<'f, Vec<Result<(), Error>>>
-    where
-        's: 'f,
-    {
-        let purged = self.purged(blobs.iter().map(Verified::digest));
-        if purged.is_empty() {
-            return self.inner.put_leased(blobs, lease);
+    async fn put(&self, digest: Digest) -> Result<Put, Error> {
+        if self.is_purged(&digest.hash) {
+            return Ok(Put::Present);
         }
-        Box::pin(async move {
-            let mut responses = vec![Ok(()); blobs.len()];
-            let others = (0..).zip(blobs);
-            let others = others.filter(|(index, _)| purged.binary_search(index).is_err());
-            let (indices, others): (Vec<u32>, Vec<_>) = others.unzip();
-            if !others.is_empty() {
-                for (index, answer) in indices
-                    .into_iter()
-                    .zip(self.inner.put_leased(others, lease).await)
-                {
-                    responses[index as usize] = answer;
-                }
-            }
-            responses
-        })
+        self.inner.put(digest).await
+    }
+
+    async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.put_unpurged(blobs, Lease::WHOLE).await
+    }
+
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        self.put_unpurged(blobs, lease).await
     }
 
     fn reaches_every_quorum(&self) -> bool {
         self.inner.reaches_every_quorum()
     }
 
-    fn check_writable<'s, 'f>(&'s self, space: Keyspace) -> BoxFuture<'f, Result<(), Error>>
-    where
-        's: 'f,
-    {
-        self.inner.check_writable(space)
+    async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {
+        self.inner.check_writable(space).await
     }
 }

@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{
-    FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::BoxFuture, stream::BoxStream,
-};
+use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use weir_core::{
     BlobHash, Digest, Error, Keyspace,
     blob::{
@@ -38,6 +36,13 @@ impl MeteredStore {
     ) -> BoxStream<'static, Result<T, Error>> {
         let mut read = Read(self.sizes.read.clone(), 0);
         stream.inspect_ok(move |piece| read.add(len(piece))).boxed()
+    }
+
+    async fn store_batch(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        let sizes: Vec<_> = blobs.iter().map(|blob| blob.digest().size).collect();
+        let stored = self.inner.put_leased(blobs, lease).await;
+        observe_ok(&self.sizes.written, sizes, &stored);
+        stored
     }
 }
 
@@ -87,149 +92,69 @@ impl Upload for MeteredUpload {
     }
 }
 
-/// These are no `async` functions, so that a lookup costs no future beside that of the store.
 #[deny(clippy::missing_trait_methods)]
+#[async_trait]
 impl BlobStore for MeteredStore {
-    fn find_missing<'store, 'digests, 'answer>(
-        &'store self,
-        digests: &'digests [Digest],
-        lease: Lease,
-    ) -> BoxFuture<'answer, Result<Vec<u32>, Error>>
-    where
-        'store: 'answer,
-        'digests: 'answer,
-    {
+    async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
         self.sizes.asked.observe(digests.len() as f64);
-        self.inner.find_missing(digests, lease)
+        self.inner.find_missing(digests, lease).await
     }
 
-    fn size_of<'store, 'answer>(
-        &'store self,
-        blob: BlobHash,
-    ) -> BoxFuture<'answer, Result<Option<u64>, Error>>
-    where
-        'store: 'answer,
-    {
-        self.inner.size_of(blob)
+    async fn size_of(&self, blob: BlobHash) -> Result<Option<u64>, Error> {
+        self.inner.size_of(blob).await
     }
 
-    fn get<'store, 'answer>(
-        &'store self,
-        digest: Digest,
-        range: ByteRange,
-    ) -> BoxFuture<'answer, Result<BlobStream, Error>>
-    where
-        'store: 'answer,
-    {
-        let opened = self.inner.get(digest, range);
-        opened
-            .map_ok(|stream| self.metered(stream, Bytes::len))
-            .boxed()
+    async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
+        let stream = self.inner.get(digest, range).await?;
+        Ok(self.metered(stream, Bytes::len))
     }
 
-    fn get_batch<'store, 'digests, 'answer>(
-        &'store self,
-        digests: &'digests [Digest],
-    ) -> BoxFuture<'answer, Vec<Result<Bytes, Error>>>
-    where
-        'store: 'answer,
-        'digests: 'answer,
-    {
-        let sizes = digests.iter().map(|digest| digest.size);
-        let read = self.inner.get_batch(digests);
-        read.inspect(|read| observe_ok(&self.sizes.read, sizes, read))
-            .boxed()
+    async fn get_batch(&self, digests: &[Digest]) -> Vec<Result<Bytes, Error>> {
+        let read = self.inner.get_batch(digests).await;
+        observe_ok(&self.sizes.read, digests.iter().map(|it| it.size), &read);
+        read
     }
 
-    fn get_frames<'store, 'answer>(
-        &'store self,
-        digest: Digest,
-    ) -> BoxFuture<'answer, Result<FrameStream, Error>>
-    where
-        'store: 'answer,
-    {
-        let opened = self.inner.get_frames(digest);
-        opened
-            .map_ok(|stream| self.metered(stream, Frame::plain_len))
-            .boxed()
+    async fn get_frames(&self, digest: Digest) -> Result<FrameStream, Error> {
+        let stream = self.inner.get_frames(digest).await?;
+        Ok(self.metered(stream, Frame::plain_len))
     }
 
-    fn get_frames_batch<'store, 'digests, 'answer>(
-        &'store self,
-        digests: &'digests [Digest],
-    ) -> BoxFuture<'answer, Vec<Result<Vec<Frame>, Error>>>
-    where
-        'store: 'answer,
-        'digests: 'answer,
-    {
-        let sizes = digests.iter().map(|digest| digest.size);
-        let read = self.inner.get_frames_batch(digests);
-        read.inspect(|read| observe_ok(&self.sizes.read, sizes, read))
-            .boxed()
+    async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
+        let read = self.inner.get_frames_batch(digests).await;
+        observe_ok(&self.sizes.read, digests.iter().map(|it| it.size), &read);
+        read
     }
 
-    fn put<'store, 'answer>(&'store self, digest: Digest) -> BoxFuture<'answer, Result<Put, Error>>
-    where
-        'store: 'answer,
-    {
-        let (sizes, size) = (self.sizes.written.clone(), digest.size);
-        let metered = move |put| match put {
-            Put::Upload(inner) => Put::Upload(Box::new(MeteredUpload { inner, sizes, size })),
+    async fn put(&self, digest: Digest) -> Result<Put, Error> {
+        Ok(match self.inner.put(digest).await? {
+            Put::Upload(inner) => {
+                let (sizes, size) = (self.sizes.written.clone(), digest.size);
+                Put::Upload(Box::new(MeteredUpload { inner, sizes, size }))
+            }
             Put::Present => Put::Present,
-        };
-        self.inner.put(digest).map_ok(metered).boxed()
+        })
     }
 
-    fn put_batch<'store, 'answer>(
-        &'store self,
-        blobs: Vec<Verified>,
-    ) -> BoxFuture<'answer, Vec<Result<(), Error>>>
-    where
-        'store: 'answer,
-    {
-        self.put_leased(blobs, Lease::WHOLE)
+    async fn put_batch(&self, blobs: Vec<Verified>) -> Vec<Result<(), Error>> {
+        self.store_batch(blobs, Lease::WHOLE).await
     }
 
-    fn put_leased<'store, 'answer>(
-        &'store self,
-        blobs: Vec<Verified>,
-        lease: Lease,
-    ) -> BoxFuture<'answer, Vec<Result<(), Error>>>
-    where
-        'store: 'answer,
-    {
-        let sizes: Vec<_> = blobs.iter().map(|blob| blob.digest().size).collect();
-        let stored = self.inner.put_leased(blobs, lease);
-        stored
-            .inspect(|stored| observe_ok(&self.sizes.written, sizes, stored))
-            .boxed()
+    async fn put_leased(&self, blobs: Vec<Verified>, lease: Lease) -> Vec<Result<(), Error>> {
+        self.store_batch(blobs, lease).await
     }
 
-    fn find_copies<'store, 'digests, 'answer>(
-        &'store self,
-        digests: &'digests [Digest],
-        lease: Lease,
-    ) -> BoxFuture<'answer, Result<Copies, Error>>
-    where
-        'store: 'answer,
-        'digests: 'answer,
-    {
+    async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
         self.sizes.asked.observe(digests.len() as f64);
-        self.inner.find_copies(digests, lease)
+        self.inner.find_copies(digests, lease).await
     }
 
     fn reaches_every_quorum(&self) -> bool {
         self.inner.reaches_every_quorum()
     }
 
-    fn check_writable<'store, 'answer>(
-        &'store self,
-        space: Keyspace,
-    ) -> BoxFuture<'answer, Result<(), Error>>
-    where
-        'store: 'answer,
-    {
-        self.inner.check_writable(space)
+    async fn check_writable(&self, space: Keyspace) -> Result<(), Error> {
+        self.inner.check_writable(space).await
     }
 }
 
