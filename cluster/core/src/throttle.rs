@@ -1,12 +1,12 @@
-//! Limits on background work: a share of the time ([`DutyCycle`]), or bytes per second
+//! Limits on the pace of work: a share of the time ([`DutyCycle`]), or bytes per second
 //! ([`ByteRate`]). Both are pure, and return the pause that the caller has to take.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Pauses in proportion to the work before them, so a slow disk or network is left to clients for
-/// the same share of the time as a fast one.
+/// Computes pauses in proportion to the work before them, so that clients get the same share of the
+/// time on a slow disk or network as on a fast one.
 #[derive(Clone, Copy, Debug)]
 pub struct DutyCycle {
     factor: f64,
@@ -15,8 +15,9 @@ pub struct DutyCycle {
 }
 
 impl DutyCycle {
-    /// Pauses for `factor` times the work. Work that took very long has usually waited for a stalled
-    /// disk or a silent node, and `max_pause` keeps that delay from multiplying.
+    /// Creates a cycle that pauses for `factor` times the duration of the work. Work that took very
+    /// long has usually waited for a stalled disk or an unresponsive node, and `max_pause` keeps
+    /// that delay from multiplying.
     #[must_use]
     pub const fn new(factor: f64, max_pause: Duration) -> Self {
         Self {
@@ -45,10 +46,10 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// Timers are too coarse for less work.
+    /// Minimum duration of work before a pause. Timers are too coarse for shorter periods.
     const MIN_WORK: Duration = Duration::from_millis(1);
 
-    /// Work before `start` costs no pause.
+    /// Creates a pacer that counts only the work done after `start`.
     #[must_use]
     pub fn new(cycle: DutyCycle, start: Instant) -> Self {
         Self {
@@ -57,7 +58,7 @@ impl Pacer {
         }
     }
 
-    /// Ends a step.
+    /// Ends a step of work, and returns a future that sleeps for the pause that is due.
     pub fn pause(&mut self) -> impl Future<Output = ()> + use<> {
         let worked = self.working_since.elapsed();
         let pause = (worked >= Self::MIN_WORK).then(|| self.cycle.pause(worked));
@@ -72,7 +73,7 @@ impl Pacer {
     }
 }
 
-/// A token bucket that may be overdrawn. Times count from any fixed moment.
+/// A token bucket that may be overdrawn. Times are offsets from an origin that the caller chooses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByteRate {
     /// The time by which all bytes so far are paid for.
@@ -80,8 +81,8 @@ pub struct ByteRate {
 }
 
 impl ByteRate {
-    /// Pays for bytes, and returns the time until they are paid for. Idle time is saved up to
-    /// `burst`. A rate of 0 is no limit.
+    /// Charges `bytes` at `rate` bytes per second, and returns the time until they are paid for.
+    /// Idle time accumulates as credit, up to `burst`. A rate of 0 means no limit.
     pub fn pay(&mut self, now: Duration, bytes: u64, rate: u64, burst: Duration) -> Duration {
         if rate == 0 {
             return Duration::ZERO;
@@ -91,7 +92,7 @@ impl ByteRate {
         self.debt(now)
     }
 
-    /// The time until all bytes so far are paid for.
+    /// Returns the time that remains until all bytes so far are paid for.
     #[must_use]
     pub fn debt(self, now: Duration) -> Duration {
         self.paid_until.saturating_sub(now)

@@ -1,7 +1,7 @@
 //! The admin listener: dashboard, status, metrics, health, and every change that an
 //! operator makes.
 //!
-//! Whoever reaches it may change the cluster, so it listens on loopback unless
+//! Anyone who can connect to it may change the cluster, so it listens on loopback unless
 //! `listen.admin` names another address. Client ports can serve it too ([`public`]). Invariants:
 //!
 //! - a change is decided on state that is as new as the call: each begins with
@@ -100,7 +100,7 @@ pub struct AdminParts {
     pub retention: RetentionAdmin,
     pub chunks: ChunkPurger,
     pub removal_log: RemovalLog,
-    /// Keeps the traffic history through restarts.
+    /// Directory that stores the traffic history across restarts.
     pub history_folder: Arc<dyn Disk>,
     /// Finds the results of the action cache.
     #[doc(hidden)]
@@ -111,7 +111,7 @@ pub struct AdminParts {
     pub archive: Arc<Archive>,
     #[doc(hidden)]
     pub transfers: Transfers,
-    /// Makes this node's own report.
+    /// Builds this node's own report.
     pub report: ReportSource,
     /// Starts a scrub of this node's copies.
     pub scrub: ScrubTrigger,
@@ -122,7 +122,8 @@ pub struct AdminParts {
     pub ca: Arc<NodeCa>,
 }
 
-/// The admin services of a node. Each job holds only what it needs.
+/// The admin services of a node. Each job, such as `Members` or `Refs`, holds only the dependencies
+/// that it needs.
 pub struct Admin {
     cluster: ClusterHandle,
     readiness: Arc<Readiness>,
@@ -141,8 +142,9 @@ pub struct Admin {
 pub(crate) type Admit = fn(Request<()>) -> Result<Request<()>, Status>;
 
 impl Admin {
-    /// Starts to poll all members, to count the bytes of refs and to check damaged ones in the background, for as long as
-    /// the listener is served.
+    /// Creates the services and starts their background tasks, which include polling all members,
+    /// counting the bytes of refs and checking damaged refs. The tasks run as long as the services
+    /// exist.
     #[must_use]
     pub fn start(parts: AdminParts) -> Arc<Self> {
         let (counted, last_census) = watch::channel(None);
@@ -263,9 +265,9 @@ impl Admin {
         })
     }
 
-    /// Routes of the gRPC service and, over HTTP, of `/healthz` (the process
-    /// lives), `/readyz` (it can answer reads), `/readyz/quorum` (and has a quorum),
-    /// the dashboard, `/status`, and `/metrics` for Prometheus.
+    /// Returns the routes of the gRPC services and the HTTP routes: `/healthz` (the process is
+    /// alive), `/readyz` (it can serve reads), `/readyz/quorum` (it also has a quorum), the
+    /// dashboard, `/status`, and `/metrics` for Prometheus.
     #[must_use]
     pub fn routes(self: &Arc<Self>) -> Routes {
         let http = pages::routes().with_state(Arc::clone(self));
@@ -284,7 +286,7 @@ impl Admin {
         Routes::from(routes.into_axum_router().layer(layer_fn(Attributed)))
     }
 
-    /// The one service of operators that client ports have too.
+    /// Returns the Pins service, which client ports serve as well as the admin port.
     #[doc(hidden)]
     pub fn pins_service(
         self: &Arc<Self>,
@@ -295,43 +297,45 @@ impl Admin {
         ))
     }
 
-    /// The service on the peer port that takes the steps of a CA rotation.
+    /// Returns the service on the peer port that executes the steps of a CA rotation.
     #[doc(hidden)]
     pub fn ca_rotation_service(&self) -> CaRotationServer<CaRotationService> {
         self.members.ca_rotation_service()
     }
 
-    /// The service on the peer port that returns this node's build log.
+    /// Returns the service on the peer port that provides this node's build log.
     #[doc(hidden)]
     pub fn build_logs_service(&self) -> BuildLogsServer<BuildLogsService> {
         self.monitor.build_logs_service()
     }
 
-    /// The build logs of all members.
+    /// Returns a handle that reads the build logs of all members.
     #[doc(hidden)]
     #[must_use]
     pub fn build_logs(&self) -> Arc<dyn BuildLogs> {
         self.monitor.clone()
     }
 
-    /// This node's report for its peers: [`AdminParts::report`], and whom the node can reach.
+    /// Returns the source of this node's report for its peers: [`AdminParts::report`], plus which
+    /// members the node can reach.
     #[must_use]
     pub fn peer_report(self: &Arc<Self>) -> ReportSource {
         self.monitor.peer_report()
     }
 
-    /// The cluster as this node sees it now.
+    /// Returns the current status of the cluster, as this node sees it.
     pub async fn status(&self) -> ClusterStatus {
         self.monitor.status().await
     }
 
-    /// Writes the traffic history and the log of builds to disk. Nothing depends on either.
+    /// Writes the traffic history and the build log to disk. Losing either does not affect the
+    /// cluster.
     pub async fn save_history(&self) {
         self.monitor.save_history().await;
     }
 }
 
-/// Converts an error of the cluster for `map_err`.
+/// Converts a cluster error to a gRPC status. It takes the error by value, to suit `map_err`.
 fn to_status(error: Error) -> Status {
     from_error(&error)
 }

@@ -45,14 +45,16 @@ impl AdminService {
 
 type RefRows = Updates<RefRow>;
 
-/// Rejects callers that may call no method, before their message takes memory.
+/// Rejects callers that are not allowed to call any method, before their message is read into
+/// memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     operator(&request, Permission::Pull)?;
     Ok(request)
 }
 
-/// A browser posts any bytes for any page, also to this machine, which needs no credentials.
+/// Rejects requests from browsers. Any web page can make a browser post arbitrary bytes, including
+/// to localhost, where no credentials are needed.
 pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     let headers = request.metadata().as_ref();
     if !is_grpc(headers) || headers.contains_key(ORIGIN) {
@@ -63,14 +65,16 @@ pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     Ok(())
 }
 
-/// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
+/// Returns the connection of a request if its caller has the permission: `pull` to inspect the
+/// cluster, or `admin` to change it.
 pub(crate) fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
     connection.check_operator(right)?;
     Ok(connection)
 }
 
-/// Logs a change and the operator who made it, and answers with its description.
+/// Returns a function that logs the description of a change with the operator who made it, and
+/// wraps the description in a response.
 fn done(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
     move |message| {
         tracing::info!(%operator, message, "an operator changed the cluster");
@@ -430,7 +434,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ListPurgesRequest>,
     ) -> Result<Response<ListPurgesResponse>, Status> {
-        // The hash of a short secret is enough to guess it.
+        // This needs `admin`, because the hash of a short secret is enough to guess the secret.
         operator(&request, Permission::Admin)?;
         Ok(Response::new(self.admin.purges.list_purges().await))
     }
@@ -554,7 +558,8 @@ impl AdminApi for AdminService {
         &self,
         request: Request<PlanRetentionRequest>,
     ) -> Result<Response<Self::PlanRetentionStream>, Status> {
-        // What rules of one's choice match tells the names of refs in every instance.
+        // This needs `admin`: by trying out rules, a caller could learn the names of refs in every
+        // instance.
         operator(&request, Permission::Admin)?;
         let planned = self
             .admin

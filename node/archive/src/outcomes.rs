@@ -12,9 +12,9 @@ use weir_state::{Ref, RefFlags, RefKey};
 use crate::Archive;
 
 impl Archive {
-    /// The flags of a ref of the cluster or of a backup. Its target is read if nobody has done that
-    /// yet. They do not include [`RefFlags::INSPECTED`] if the target is lost, and an outage is an
-    /// error.
+    /// Returns the flags of a ref from the cluster or from a backup, and reads its target if that
+    /// has not been inspected yet. If the target is lost, the flags do not include
+    /// [`RefFlags::INSPECTED`]. An outage is an error.
     pub async fn flags_of(&self, key: &RefKey, found: &Ref) -> Result<RefFlags, Error> {
         if !found.needs_inspection(key) {
             return Ok(found.flags);
@@ -58,7 +58,8 @@ impl Source for UnusedBlobs<'_> {
         let retention = RetentionAdmin::new(parts.blobs.clone(), parts.consensus.state());
         match retention.peek(blob).await {
             Err(_) if self.is_archived => {
-                // A restore may have added the archive just now, or may name packs of later history.
+                // A restore may have just added the archive, or may refer to packs that are newer
+                // than the reader's view.
                 if !reader.current().await.is_ok_and(|it| it.may_have(blob)) {
                     reader
                         .refresh()

@@ -1,7 +1,7 @@
-//! Tables of packs, from the nearest place that has them: memory, the cluster, the bucket.
+//! Loads the table of a pack from the first place that has it: memory, the cluster, or the bucket.
 //!
-//! In the cluster a table is an ordinary blob that may be evicted. It spares each node one request
-//! per pack at every start.
+//! In the cluster, a table is an ordinary blob that may be evicted. Storing it there saves each
+//! node one request to the bucket per pack at every start.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use super::{
     pack::{PackFile, Table},
 };
 
-/// See the [module](self).
+/// Loads and caches pack tables. See the [module](self).
 pub(super) struct Tables {
     blobs: Arc<dyn ClusterBlobs>,
     limit_bytes: u64,
-    /// With their size in memory. A blocking mutex: never held across an await.
+    /// Parsed tables, weighted by their size in memory. The mutex is never held across an await.
     cache: Mutex<SizedLru<PackFile, Arc<Table>>>,
 }
 
-/// A parsed table takes about one and a half times its stored size.
+/// Estimates the memory of a parsed table, which is about one and a half times its stored size.
 fn memory_bytes(file: &PackFile) -> u64 {
     file.table.size * 3 / 2
 }
@@ -39,7 +39,8 @@ impl Tables {
         }
     }
 
-    /// The table of a pack; none if the pack is damaged, or was deleted since it was listed.
+    /// Returns the table of a pack, or `None` if the pack is damaged or was deleted since it was
+    /// listed.
     pub(super) async fn get(
         &self,
         bucket: &Bucket,
@@ -70,7 +71,7 @@ impl Tables {
         }
     }
 
-    /// Stores a table in the cluster, if that is possible now.
+    /// Stores a table in the cluster. A failure is only logged.
     pub(super) async fn share(&self, table: Verified) {
         if let Err(error) = put_blob(&*self.blobs, table).await {
             tracing::debug!(%error, "the table of a pack is not cached in the cluster");

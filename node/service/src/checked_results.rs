@@ -1,9 +1,10 @@
-//! Action results whose outputs were found a moment ago, so that a popular one costs one check.
+//! Cache of action results whose outputs were recently found, so that a popular result costs one
+//! check.
 //!
-//! The rule is that of [`completeness`](super::completeness), with two more conditions, because
-//! Bazel fails a build if it gets the same hit again after it could not read an output. A check
-//! holds for a minute at most, and only where blobs have several copies: no single loss can make it
-//! wrong.
+//! An entry is valid under the same rule as in [`completeness`](super::completeness), with two more
+//! conditions, because Bazel fails a build if it gets the same hit again after it could not read an
+//! output. An entry is valid for at most a minute, and the cache is used only if blobs have several
+//! copies, so that the loss of one copy cannot make an entry wrong.
 
 use std::{num::NonZeroUsize, time::Duration};
 
@@ -17,7 +18,7 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// Limit of cached checks. Each takes about 200 bytes.
+/// Maximum number of cached checks. Each takes about 200 bytes.
 const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
 const LONGEST_TRUST: Duration = Duration::from_secs(60);
@@ -25,13 +26,12 @@ const LONGEST_TRUST: Duration = Duration::from_secs(60);
 /// The digest of a result, and that of the manifest of its directories.
 type Key = (Digest, Option<Digest>);
 
-/// See the [module](self).
+/// Cache of successful output checks. See the [module](self).
 pub(super) struct CheckedResults {
     readable: ReadCheck,
     settings: ClusterSettings,
     trust: Duration,
-    /// The start of each check and the latest purge at that time, oldest first. A blocking mutex:
-    /// held for map operations only.
+    /// The start of each successful check, oldest first. The mutex is held only for map operations.
     checks: Mutex<LruCache<Key, CheckStart>>,
 }
 
@@ -52,7 +52,7 @@ impl CheckedResults {
         }
     }
 
-    /// Begins the check of a result; none if checks are not cached now.
+    /// Begins the check of a result. Returns `None` if the current settings do not allow caching.
     pub(super) fn begin(
         &self,
         result: &[u8],
@@ -69,7 +69,7 @@ impl CheckedResults {
 }
 
 impl Check<'_> {
-    /// `true` if an earlier check still holds.
+    /// Returns `true` if an earlier check of the same result is still valid.
     pub(super) fn is_redundant(&self) -> bool {
         let cache = self.cache;
         let earlier = cache.checks.lock().peek(&self.key).copied();
@@ -81,7 +81,7 @@ impl Check<'_> {
         })
     }
 
-    /// Records that all outputs are on a write quorum, and forgets expired checks.
+    /// Records that all outputs are on a write quorum, and removes expired checks from the cache.
     pub(super) fn succeed(self) {
         let mut checks = self.cache.checks.lock();
         let is_expired = |started: &CheckStart| self.started.at - started.at >= self.cache.trust;

@@ -1,15 +1,15 @@
 //! Completeness check: are all blobs in the closure of a ref present?
 //!
-//! A ref is shown only if every blob of its closure is readable. One call for all digests
-//! of the manifest finds out, and renews their leases. If all are on a write quorum, that is
+//! A ref is served only if every blob of its closure is readable. One call with all digests of the
+//! manifest checks that, and renews their leases. If all blobs are on a write quorum, the result is
 //! cached for a part of the lease, so that popular refs cost one check. The cache is used only
-//! while this node hears from its peers: a node that is cut off may lack the blobs itself.
-//! A purge of any blob invalidates it.
+//! while this node can reach its peers, because a node that is cut off may not have the blobs
+//! itself. A purge of any blob invalidates the cache.
 //!
-//! One blob that is certainly absent makes a miss, even if nodes that may hold the others do not
-//! answer. If no blob is certainly absent, but some cannot be read, the lease decides: a leased
-//! blob still exists, which is an error for [`refs`](super::refs) to handle; an unleased one was
-//! probably evicted, as most blobs of old refs are, and counts as a miss.
+//! One blob that is certainly absent makes the ref a miss, even if nodes that may hold the other
+//! blobs do not respond. If no blob is certainly absent, but some cannot be read, the lease
+//! decides. A leased blob still exists, so that is an error for [`refs`](super::refs) to handle. A
+//! blob without a lease was probably evicted, as most blobs of old refs are, and counts as a miss.
 
 use std::{
     num::NonZeroUsize,
@@ -41,10 +41,12 @@ use super::{
     settings::ClusterSettings,
 };
 
-/// Limit of cached checks. Each takes about 100 bytes, with its share of the hash table.
+/// Maximum number of cached checks. Each takes about 100 bytes, including its share of the hash
+/// table.
 const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
-/// Copies of a closure in memory: as a manifest, as digests, and in calls to owners.
+/// Number of copies of a closure that are in memory during a check: the manifest, the list of
+/// digests, and the requests to the owners.
 pub(super) const CLOSURE_COPIES: u64 = 3;
 
 /// Checks closures, and caches those that are complete.
@@ -67,7 +69,7 @@ pub(crate) enum Completeness {
     },
     /// This blob of the closure is certainly absent.
     Lacks(Digest),
-    /// Too few nodes answer, and no lease proves that the blobs still exist.
+    /// Too few nodes respond, and no lease proves that the blobs still exist.
     Unknown,
 }
 
@@ -89,7 +91,7 @@ impl CompletenessChecker {
         }
     }
 
-    /// Checks the closure of a ref. An error if too few nodes answer although its blobs
+    /// Checks the closure of a ref. Returns an error if too few nodes respond although the blobs
     /// are probably still leased.
     pub(crate) async fn check(&self, key: &RefKey, found: &Ref) -> Result<Completeness, Error> {
         let granted = self.settings.lease_of_fetch(key, found);
@@ -157,26 +159,27 @@ impl CompletenessChecker {
         }
     }
 
-    /// `true` if the closure may still be leased: by the push of the ref, or by the last
-    /// fetch through this node. Fetches through other nodes are not known here, and
-    /// clocks may differ, so this decides no more than the error code of an
-    /// inconclusive check.
+    /// Returns `true` if the closure may still be leased, by the push of the ref or by the last
+    /// fetch through this node. Fetches through other nodes are not known here, and clocks may
+    /// differ, so this decides only the error code of an inconclusive check.
     fn may_be_leased(&self, found: &Ref, lease: Duration) -> bool {
         let fetched = self.cached(found);
         push_may_lease(found.value.pushed_at, system_now(), lease)
             || fetched.is_some_and(|check| check.started.at.elapsed() < lease)
     }
 
-    /// The keys of one push have the same revision, but may cover different parts.
+    /// Returns the cached check of a ref's closure, if it covered all parts of the ref. The keys of
+    /// one push have the same revision, but may cover different parts.
     fn cached(&self, found: &Ref) -> Option<Check> {
-        // A lookup leaves the order alone: the oldest check is the first to expire anyway.
+        // A lookup does not change the eviction order: the oldest check is the first to expire
+        // anyway.
         let check = *self.cache.lock().peek(&found.closure_id())?;
         check.parts.contains(found.parts()).then_some(check)
     }
 }
 
-/// The target, the manifest and the digests in it that the ref still promises; `None` if the
-/// manifest is absent.
+/// Returns the target, the manifest, and the manifest's digests for the parts that the ref still
+/// covers. Returns `None` if the manifest is absent or corrupt.
 pub(super) async fn read_closure(
     store: &dyn BlobStore,
     found: &Ref,
@@ -205,8 +208,8 @@ pub(super) async fn decode_manifest(
     Ok(decoded.ok().map(closure::digests))
 }
 
-/// `true` if the lease that a push granted may still hold. The push may have been up to a
-/// second later than `pushed_at`, which was rounded down to Unix seconds.
+/// Returns `true` if the lease that a push granted may still be valid. The push may have been up to
+/// a second later than `pushed_at`, which was rounded down to Unix seconds.
 fn push_may_lease(pushed_at: u64, now: SystemTime, lease: Duration) -> bool {
     unix_seconds(now).saturating_sub(pushed_at) <= lease.as_secs()
 }

@@ -1,7 +1,8 @@
-//! The blob store as clients see it: without the blobs that are purged.
+//! The blob store as clients see it, with purged blobs hidden.
 //!
-//! Each store rejects them as well, but only once its node knows of the purge. This filter keeps a
-//! gateway from reading the copy of a node that lags behind, and from sending it a new one.
+//! Each store rejects purged blobs as well, but only once its node knows of the purge. This filter
+//! keeps a gateway from reading a copy from a node that lags behind, and from sending that node a
+//! new one.
 //!
 //! An upload of a purged blob succeeds and stores nothing, since clients fail their build on most
 //! errors of an upload (docs/adr/0022).
@@ -28,7 +29,7 @@ impl PurgeFilter {
             .with_blob_purges(|purges| purges.contains(hash))
     }
 
-    /// Ascending indices of the purged digests.
+    /// Returns the indices of the purged digests in ascending order.
     fn purged(&self, digests: impl Iterator<Item = Digest>) -> Vec<u32> {
         self.settings.with_blob_purges(|purges| {
             if purges.is_empty() {

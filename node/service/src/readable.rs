@@ -1,7 +1,7 @@
 //! Readability check: can every one of these blobs be read from some node?
 //!
-//! Refs, action results and values are served if so (promise P8). The response does not
-//! depend on any write; blobs with too few copies are stored again in the background.
+//! Refs, action results and values are served if they pass this check (guarantee P8). The response
+//! does not depend on any write; blobs with too few copies are stored again in the background.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,11 +19,13 @@ use weir_reapi::tree::BatchLimits;
 
 use super::{read_repair, settings::ClusterSettings};
 
-/// Limit of background repairs at once. Others are left to the next read, or to the repair loop.
+/// Maximum number of concurrent background repairs. Further repairs are left to the next read, or
+/// to the repair loop.
 const MAX_CONCURRENT_REPAIRS: usize = 4;
 
-/// Head start of a repair before the response. Some clients follow a hit with FindMissingBlobs,
-/// which wants a write quorum of copies, and would take the hit for a miss.
+/// Maximum time that the response waits for a repair. Some clients follow a hit with
+/// FindMissingBlobs, which requires a write quorum of copies, and would then treat the hit as a
+/// miss.
 const REPAIR_HEAD_START: Duration = Duration::from_millis(750);
 
 /// A cached check is valid for at most the lease divided by this number, so that at least three
@@ -42,7 +44,7 @@ pub(crate) struct ReadCheck {
 pub(super) enum Readable {
     /// Every blob is on a write quorum of nodes.
     Replicated,
-    /// Every blob can be read, but some from fewer nodes.
+    /// Every blob can be read, but some are on fewer nodes than a write quorum.
     Degraded,
     /// This blob is certainly absent.
     Lacks(Digest),
@@ -82,8 +84,8 @@ impl ReadCheck {
         }
     }
 
-    /// Checks the blobs and renews their leases. An error if one can neither be read nor be
-    /// shown to be absent.
+    /// Checks the blobs and renews their leases. Returns an error if a blob can neither be read nor
+    /// be shown to be absent.
     pub(super) async fn check(&self, digests: &[Digest], lease: Lease) -> Result<Readable, Error> {
         let copies = self.store.find_copies(digests, lease).await?;
         if !copies.is_degraded() {
@@ -133,8 +135,9 @@ impl ReadCheck {
     }
 }
 
-/// Reads blobs from wherever they are, until one is absent or in doubt. Within a batch, absence
-/// wins over doubt: it lets the ref be withdrawn.
+/// Reads the blobs from any node that has them, and returns the first one that is absent. Fails if
+/// it cannot be determined whether a blob exists. Within a batch, an absent blob takes precedence
+/// over such an error, because it allows the ref to be removed.
 async fn first_absent(store: &dyn BlobStore, mut rest: &[Digest]) -> Result<Option<Digest>, Error> {
     while !rest.is_empty() {
         let batch = BatchLimits::STORE.first(rest);

@@ -35,13 +35,14 @@ pub(super) struct Reporter {
     retention: Arc<RetentionTask>,
     marks_trouble: tokio::sync::watch::Receiver<String>,
     metrics: Metrics,
-    /// Pushes and values that were acknowledged but dropped.
+    /// Number of pushes and values that were acknowledged but dropped.
     dropped_pushes: Arc<AtomicU64>,
     client_tls: Option<Arc<Tls>>,
     acme: Arc<Acme>,
     notices: tokio::sync::watch::Receiver<Vec<String>>,
     is_private: bool,
-    /// None on a node that has joined its cluster, and so cannot have created one by mistake.
+    /// Claims by other clusters that this node is their member. `None` on a node that has joined
+    /// its cluster, and so cannot have created one by mistake.
     claims: Option<Arc<Claims>>,
     started: Instant,
 }

@@ -1,7 +1,8 @@
 //! The memory limit of the process, and how a node divides it.
 //!
-//! Whatever grows with the load or with the store has a share. The shares add up to the limit, so
-//! no mix of work exceeds it. The index of the store gets what the others leave.
+//! Everything that grows with the load or with the store has a share of the limit. The shares add
+//! up to the limit, so no mix of work exceeds it. The store's index gets the memory that the other
+//! shares leave.
 
 mod cgroup;
 
@@ -12,26 +13,29 @@ use std::{
 
 const MIB: u64 = 1 << 20;
 
-/// Code, threads, Raft, and what the allocator holds back.
+/// Fixed overhead of the process in bytes: code, threads, Raft, and free memory that the allocator
+/// retains.
 const PROGRAM_BYTES: u64 = 64 * MIB;
 
-/// Memory beside the program from which on caches and replication queues have their full size.
+/// Memory in bytes, not counting the fixed overhead, at which caches and replication queues reach
+/// their full size.
 const AMPLE_BYTES: u64 = 3 << 30;
 
-/// The full size of all caches, and of all replication queues.
+/// Total size in bytes of all caches on a large node. The replication queues get the same amount.
 const CACHES_BYTES: u64 = 192 * MIB;
 
 /// The limit that [`install`] has set.
 static INSTALLED: OnceLock<u64> = OnceLock::new();
 
-/// The limit of the process in bytes: the configured one, else that of its control group, else
-/// the memory of the machine.
+/// Returns the memory limit of the process in bytes: the configured limit, or else that of its
+/// control group, or else the memory of the machine.
 #[must_use]
 pub fn limit() -> u64 {
     INSTALLED.get().copied().unwrap_or_else(detected_limit)
 }
 
-/// The limit without a configured one.
+/// Returns the limit in bytes that applies if none is configured: the memory of the machine, or the
+/// limit of the control group if that is lower.
 #[must_use]
 pub fn detected_limit() -> u64 {
     static DETECTED: LazyLock<u64> = LazyLock::new(|| {
@@ -42,20 +46,21 @@ pub fn detected_limit() -> u64 {
     *DETECTED
 }
 
-/// Sets the limit of a node, before any of its parts is created. Later calls do nothing.
+/// Sets the memory limit of a node. Call it before creating any component. Later calls do nothing.
 pub fn install(limit: u64) {
     let _ = INSTALLED.set(limit);
 }
 
-/// The size of a cache or replication queue that has `full` on a large node. Outside a node, as
-/// in a simulation, it does not depend on the machine.
+/// Scales the size of a cache or replication queue to the memory limit; `full` is its size on a
+/// large node. If no limit is installed, as in a simulation, this returns `full`, so that the size
+/// does not depend on the machine.
 #[must_use]
 pub fn scaled(full: usize) -> usize {
     let scale = |limit: &u64| scale(full as u64, *limit) as usize;
     INSTALLED.get().map_or(full, scale)
 }
 
-/// [`scaled`] for a number of entries.
+/// Like [`scaled`], for a number of entries. The result is at least 1.
 #[must_use]
 pub fn scaled_entries(full: NonZeroUsize) -> NonZeroUsize {
     NonZeroUsize::new(scaled(full.get())).unwrap_or(NonZeroUsize::MIN)
@@ -66,12 +71,13 @@ fn scale(full: u64, limit: u64) -> u64 {
     (u128::from(full) * u128::from(part) / u128::from(AMPLE_BYTES)) as u64
 }
 
-/// The part of a limit that the program itself leaves.
+/// Returns the memory limit minus the fixed overhead of the process, but at least a quarter of the
+/// limit.
 fn divisible(limit: u64) -> u64 {
     limit.saturating_sub(PROGRAM_BYTES).max(limit / 4)
 }
 
-/// The default of `api.memory_bytes`.
+/// Returns the default of `api.memory_bytes` for a memory limit.
 #[must_use]
 pub fn default_request_bytes(limit: u64) -> u64 {
     (divisible(limit) / 16).clamp(4 * MIB, 512 * MIB)
@@ -88,14 +94,14 @@ pub struct MemoryShares {
     pub calls: u64,
     pub requests: u64,
     pub responses: u64,
-    /// Bytes that clients have sent by HTTP/2, and that no call has taken yet.
+    /// Bytes that clients have sent over HTTP/2, and that no call has read yet.
     pub unread: u64,
-    /// Wide flow control windows, for distant clients and nodes.
+    /// Large flow control windows, for clients and nodes with a high latency.
     pub windows: u64,
     /// Uploads that are cut into chunks, and chunks that are read ahead.
     pub chunking: u64,
     pub splices: u64,
-    /// Blobs on their way from an upstream, an origin or the archive.
+    /// Blobs that are being downloaded from an upstream, an origin or the archive.
     pub transfers: u64,
     /// The queues of background copies.
     pub jobs: u64,
@@ -103,14 +109,14 @@ pub struct MemoryShares {
     pub archive: u64,
     /// Requests and responses on the admin port.
     pub operators: u64,
-    /// Copies that wait for a slow node.
+    /// Replicas that are queued for a slow node.
     pub replication: u64,
     pub caches: u64,
     pub index: u64,
 }
 
 impl MemoryShares {
-    /// The shares of this process, if `api.memory_bytes` is `requests`.
+    /// Returns the shares of this process, given `api.memory_bytes` as `requests`.
     #[must_use]
     pub fn of_process(requests: u64) -> Self {
         Self::of(limit(), requests)
@@ -143,13 +149,13 @@ impl MemoryShares {
         shares
     }
 
-    /// More than the limit only if `api.memory_bytes` is too large for it.
+    /// Returns the sum of all shares. It exceeds the limit only if `api.memory_bytes` is too large.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.by_name().iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Each share with its name in metrics.
+    /// Returns each share with its label in the metrics.
     #[must_use]
     pub fn by_name(&self) -> [(&'static str, u64); 16] {
         [

@@ -14,69 +14,73 @@ use crate::{NodeId, types::cluster_version::ClusterVersion};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
     pub blobs: u64,
-    /// Bytes of the blobs on disk.
+    /// Size of the blobs on disk, in bytes.
     pub bytes: u64,
-    /// What `bytes` would be without compression; 0 from a release that does not compress.
+    /// Size that the blobs would have without compression; 0 from a release that does not compress.
     pub uncompressed_bytes: u64,
     /// Bytes that the compressor has not examined yet.
     pub uncompressed_backlog_bytes: u64,
-    /// Bytes of the uploads that this node has cut into chunks since the start.
+    /// Bytes of the uploads that this node has split into chunks since it started.
     pub chunked_upload_bytes: u64,
-    /// Of those, the bytes of chunks that were not stored yet.
+    /// The part of `chunked_upload_bytes` that was in chunks which were not stored yet.
     pub chunked_upload_new_bytes: u64,
-    /// The last census that this node has taken as leader.
+    /// The last deduplication statistics that this node computed as leader.
     pub census: Option<Census>,
     pub capacity_bytes: u64,
     pub volume: VolumeState,
     /// Reason why the volume rejects uploads or is out of use; empty if it does
     /// neither.
     pub why: String,
-    /// Age of the oldest write or sync that has not returned; 0 if there is none.
+    /// Age of the oldest write or sync that is still in progress; 0 if there is none.
     pub oldest_write_ms: u64,
     pub usage: StoreUsage,
-    /// Bytes missing from the disk space that is reserved for Raft, so that it can
-    /// go on when the disk is full.
+    /// Shortfall in the disk space that is reserved so that Raft can continue on a full disk, in
+    /// bytes.
     pub raft_lacking_bytes: u64,
-    /// Pushes of refs since the start that were answered OK but not kept, as there
-    /// was no room for their blobs.
+    /// Number of ref pushes since the node started that were acknowledged but dropped, because
+    /// there was no space for their blobs.
     pub unkept_pushes: u64,
-    /// Refs that this node removed since the start because their blobs were gone.
+    /// Number of refs that this node has removed since it started because their blobs were missing.
     pub withdrawn_refs: u64,
-    /// Reason why it takes no part in Raft: it takes no pushes of refs, and may not vote.
-    /// Empty if it does.
+    /// Reason why the node does not participate in Raft, so that it accepts no ref pushes and may
+    /// not vote. Empty if it participates.
     pub raft_trouble: String,
-    /// Reason why it cannot use the archive's bucket; empty if it can, or there is none.
+    /// Reason why the node cannot use the archive's bucket; empty if it can, or if there is no
+    /// archive.
     pub archive_trouble: String,
-    /// Reason why it has not caught up with the retention marks although it has a leader, so that
-    /// it evicts nothing; empty otherwise.
+    /// Reason why the node has not caught up with the retention marks although it has a leader;
+    /// empty otherwise. Until it has caught up, it evicts nothing.
     pub marks_trouble: String,
-    /// The resources that it has lacked for a minute, with the remedies; empty if there are none.
+    /// Description of the resources that the node has been short of for at least a minute, with the
+    /// remedies; empty if there are none.
     pub shortage: String,
-    /// `true` if it has just rejected an upload of an instance that exceeds its share.
+    /// `true` if the node recently rejected an upload to an instance that exceeds its share.
     pub rejects_over_share: bool,
-    /// `true` if it knows no leader that a majority follows.
+    /// `true` if the node knows of no leader that a majority follows.
     pub leaderless: bool,
-    /// Members that did not answer its last poll, each with the error.
+    /// Members that did not respond to the node's last poll, each with the error.
     pub unreachable: BTreeMap<NodeId, String>,
-    /// Times since the start that its applied state was set aside and loaded from the leader.
+    /// Number of times since the node started that it set aside its applied state and reloaded it
+    /// from the leader.
     pub state_reloads: u64,
-    /// Log lines that were dropped since the start, because standard error was blocked.
+    /// Number of log lines that the node has dropped since it started, because standard error was
+    /// blocked.
     pub dropped_log_lines: u64,
     /// Time since the process started.
     pub up_seconds: u64,
-    /// Its wall clock.
+    /// The node's wall clock time.
     pub unix_seconds: u64,
     pub version: String,
-    /// The newest cluster version that its program supports.
+    /// The newest cluster version that the node's release supports.
     pub newest_version: ClusterVersion,
     pub repair: RepairReport,
     pub scrub: ScrubReport,
-    /// Traffic of clients since the start.
+    /// Client traffic since the node started.
     pub traffic: Traffic,
-    /// None if clients connect without TLS.
+    /// State of the certificates for clients; `None` if clients connect without TLS.
     pub certificate: Option<CertificateReport>,
-    /// Reason why its certificate from an ACME CA is missing or not renewed. Empty if all is well,
-    /// and none if it uses no such CA.
+    /// Reason why the node's ACME certificate is missing or was not renewed. Empty if there is no
+    /// problem, and `None` if the node does not use ACME.
     pub acme_trouble: Option<String>,
     /// Facts about the node that an operator should know, and that degrade no guarantee.
     pub notices: Vec<String>,
@@ -91,10 +95,10 @@ pub struct Report {
 }
 
 impl Report {
-    /// Adds the compressor's figures to the report of a store.
+    /// Adds the compressor's statistics to the report of a store.
     ///
-    /// Uploads are written raw and shrink later, so the time until the store is full, which follows
-    /// from the bytes written, grows by the store's compression ratio.
+    /// Uploads are written uncompressed and shrink later. The time until the store is full is
+    /// estimated from the bytes written, so this multiplies it by the store's compression ratio.
     #[must_use]
     pub fn with_compression(mut self, saved_bytes: u64, backlog_bytes: u64) -> Self {
         self.uncompressed_bytes = self.bytes.saturating_add(saved_bytes);
@@ -105,21 +109,22 @@ impl Report {
         self
     }
 
-    /// `true` if it has just rejected an upload because nothing could be evicted for it.
+    /// Returns `true` if the node recently rejected an upload because nothing could be evicted for
+    /// it.
     #[must_use]
     pub fn rejects_uploads(&self) -> bool {
         self.volume == VolumeState::Refusing || self.rejects_over_share
     }
 
-    /// Bytes that compression saves on this node.
+    /// Returns the bytes that compression saves on this node.
     #[must_use]
     pub fn compression_saved_bytes(&self) -> u64 {
         self.uncompressed_bytes.saturating_sub(self.bytes)
     }
 }
 
-/// The mean compression of some stores, for estimates. Blobs that still wait for the compressor
-/// count as incompressible, so an estimate of disk space errs on the high side.
+/// The mean compression ratio of a set of stores, for estimates. Blobs that the compressor has not
+/// examined yet count as incompressible, so an estimate of disk space errs on the high side.
 #[derive(Clone, Copy, Debug)]
 pub struct CompressionRatio {
     stored: u64,
@@ -142,13 +147,13 @@ impl CompressionRatio {
         }
     }
 
-    /// The disk space that so many uncompressed bytes take.
+    /// Estimates the disk space that `bytes` of uncompressed data need.
     #[must_use]
     pub fn shrink(self, bytes: u64) -> u64 {
         scale(bytes, self.stored, self.uncompressed)
     }
 
-    /// The uncompressed bytes that fit into so much disk space.
+    /// Estimates how much uncompressed data fits into `bytes` of disk space.
     #[must_use]
     pub fn expand(self, bytes: u64) -> u64 {
         scale(bytes, self.uncompressed, self.stored)
@@ -160,7 +165,7 @@ fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
     scaled.try_into().unwrap_or(u64::MAX)
 }
 
-/// The certificate that a node shows to clients.
+/// Expiry times and reload failures of the certificates that a node uses with clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CertificateReport {
     /// Unix second at which the first certificate in any served chain expires.
@@ -169,7 +174,7 @@ pub struct CertificateReport {
     pub file_expires_at: Option<u64>,
     /// The earliest expiry in `tls.client_ca`.
     pub client_ca_expires_at: Option<u64>,
-    /// Changes of TLS files since the start that could not be used.
+    /// Number of changes to the TLS files since the node started that could not be loaded.
     pub failed_reloads: u64,
 }
 
@@ -177,29 +182,28 @@ pub struct CertificateReport {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeState {
-    /// It takes blobs, evicting others if it is full.
+    /// The volume accepts blobs, and evicts others if it is full.
     #[default]
     Ok,
-    /// It has just rejected some, since nothing may be evicted for them.
+    /// The volume recently rejected blobs, because nothing could be evicted to make space for them.
     Refusing,
-    /// It failed a write, or has gone, and is out of use.
+    /// The volume is out of use, because a write failed or the volume has disappeared.
     Fenced,
-    /// A write has not returned for a long time. It takes no blobs until that one does.
+    /// A write has been in progress for a long time. The volume accepts no blobs until it returns.
     Stalled,
     /// A state that this version does not know.
     #[serde(other)]
     Unknown,
 }
 
-/// Space and eviction of a store. Being full is the normal state of a cache: what
-/// it evicts per hour, and how long that had been idle, say whether it is large
-/// enough.
+/// Space usage and eviction statistics of a store. A cache is normally full. Whether it is large
+/// enough shows in how much it evicts per hour, and in how long the evicted blobs had been idle.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreUsage {
     /// Bytes in use, overhead included.
     pub used_bytes: u64,
-    /// Bytes above which it evicts.
+    /// Usage in bytes above which the store evicts blobs.
     pub high_water_bytes: u64,
     /// Bytes written in the last hour.
     pub written_bytes_hour: u64,
@@ -208,14 +212,14 @@ pub struct StoreUsage {
     /// Bytes evicted in the last day.
     #[serde(default)]
     pub evicted_bytes_day: u64,
-    /// Bytes evicted since the start.
+    /// Bytes evicted since the node started.
     pub evicted_bytes: u64,
-    /// Blobs evicted since the start.
+    /// Number of blobs evicted since the node started.
     pub evicted_blobs: u64,
     /// Idle time of the blob that was evicted last.
     pub evicted_idle_seconds: Option<u64>,
-    /// Time until the store is full at the rate of the last hour; 0 if it is, none
-    /// while it does not grow.
+    /// Estimated time until the store is full, at the write rate of the last hour; 0 if it is full
+    /// already, and `None` while it is not growing.
     pub full_in_seconds: Option<u64>,
 }
 
@@ -223,13 +227,13 @@ pub struct StoreUsage {
 pub use StoreUsage as Usage;
 
 impl VolumeState {
-    /// `true` unless the volume has failed or hangs. A full volume works.
+    /// Returns `true` unless the volume has failed or is stalled. A full volume counts as working.
     #[must_use]
     pub fn is_working(self) -> bool {
         !matches!(self, Self::Fenced | Self::Stalled)
     }
 
-    /// The state's name in JSON and tables.
+    /// Returns the state's name in JSON and tables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -242,49 +246,50 @@ impl VolumeState {
     }
 }
 
-/// Progress of repair on a node.
+/// Progress of repair on a node. The status document includes it as JSON, in this field order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairReport {
-    /// Blobs that the node owns and lacks, and their bytes, as far as known.
+    /// Number and size of the blobs that the node owns but is missing, as far as it knows.
     pub lacking_blobs: u64,
     pub lacking_bytes: u64,
-    /// Blobs that the node owns and others hold, but that it does not fetch, because its full
-    /// store would evict them again. A lower bound; they do not count as lacking.
+    /// Number of blobs that the node owns and other nodes hold, but that it does not fetch, because
+    /// its full store would evict them again. This is a lower bound. They are not part of
+    /// `lacking_blobs`.
     #[serde(default)]
     pub declined_blobs: u64,
-    /// Blobs that the node holds for others, and their bytes.
+    /// Number and size of the blobs that the node holds but does not own.
     pub surplus_blobs: u64,
     pub surplus_bytes: u64,
     /// Blobs fetched since the process started, and their size in bytes.
     pub fetched_blobs: u64,
     pub fetched_bytes: u64,
-    /// Bytes a second while copies are fetched, else 0.
+    /// Fetch rate over the last ten seconds; 0 while nothing is being fetched.
     pub bytes_per_second: u64,
     /// `true` if the last round reached every member and found nothing to do.
     pub settled: bool,
-    /// Epoch for which everything has been compared and nothing is lacking; 0
-    /// before the first.
+    /// The last epoch for which the node compared all slots and found no blob missing; 0 if there
+    /// has been none.
     pub settled_epoch: u64,
-    /// Reason why the last round did not end well; empty if it did.
+    /// Reason why the last round failed; empty if it succeeded.
     pub trouble: String,
-    /// Milliseconds since the beginning of the last round that has ended: later
-    /// changes are in none of these figures. 0 before the first.
+    /// Milliseconds since the start of the last completed round; 0 if there has been none. The
+    /// other fields do not reflect later changes.
     #[serde(default)]
     pub look_age_ms: u64,
 }
 
-/// Progress of verifying the copies at rest.
+/// Progress of the scrub, which verifies the stored copies on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubReport {
     /// `true` while a pass runs.
     pub running: bool,
-    /// Blobs verified in this pass, or else in the last.
+    /// Number of blobs verified in the current pass, or in the last one if none is running.
     pub verified_blobs: u64,
-    /// Bytes verified in the same.
+    /// Size of those blobs in bytes.
     pub verified_bytes: u64,
-    /// Copies found damaged since the start of the process.
+    /// Number of damaged copies found since the process started.
     pub damaged: u64,
-    /// Passes finished, ever.
+    /// Number of passes completed since the node was created.
     pub passes: u64,
 }
 

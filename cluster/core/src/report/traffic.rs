@@ -4,15 +4,15 @@ use std::{ops::AddAssign, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Requests, lookups and bytes of clients in some time.
+/// Counts of client requests, lookups and bytes over a period of time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// Requests by duration: see [`Self::bucket`].
+    /// Histogram of request durations: see [`Self::bucket`].
     pub durations: [u64; Self::BUCKETS],
-    /// Requests that failed by a fault of the cluster.
+    /// Number of requests that failed through a fault of the cluster.
     pub errors: u64,
-    /// Refs, action results and values that were asked for, and those that were found.
+    /// Number of lookups of refs, action results and values. `hits` counts the successful ones.
     pub lookups: u64,
     pub hits: u64,
     pub read_bytes: u64,
@@ -20,10 +20,12 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Buckets of durations; the last has all from a minute on.
+    /// Number of buckets in `durations`. The last one counts all requests from about a minute
+    /// upwards.
     pub const BUCKETS: usize = 28;
 
-    /// The first bucket whose bound a duration is below. That of bucket `n` is 2ⁿ µs.
+    /// Returns the first bucket whose upper bound exceeds `duration`. The bound of bucket `n` is 2ⁿ
+    /// µs.
     #[must_use]
     pub fn bucket(duration: Duration) -> usize {
         let bits = u128::BITS - duration.as_micros().leading_zeros();
@@ -35,13 +37,14 @@ impl Traffic {
         self.durations.iter().sum()
     }
 
-    /// Share of the lookups that were hits, in percent; none without lookups.
+    /// Returns the percentage of lookups that were hits, or `None` if there were no lookups.
     #[must_use]
     pub fn hit_percent(&self) -> Option<f64> {
         (self.lookups > 0).then(|| 100.0 * self.hits as f64 / self.lookups as f64)
     }
 
-    /// The bound of the bucket that has this percentile of the requests; none without requests.
+    /// Returns the upper bound of the bucket that contains this percentile of the request
+    /// durations, or `None` if there were no requests.
     #[must_use]
     pub fn percentile(&self, percent: u64) -> Option<Duration> {
         let (rank, mut seen) = ((self.requests() * percent).div_ceil(100).max(1), 0);
@@ -52,7 +55,8 @@ impl Traffic {
         bucket.map(|bucket| Duration::from_micros(1 << bucket))
     }
 
-    /// The growth since an earlier reading; none if a counter has fallen, as after a restart.
+    /// Returns the increase since an earlier reading, or `None` if a counter has decreased, as it
+    /// does after a restart.
     #[must_use]
     pub fn since(mut self, mut earlier: Self) -> Option<Self> {
         for (count, earlier) in self.counters().zip(earlier.counters()) {

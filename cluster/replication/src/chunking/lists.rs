@@ -15,14 +15,15 @@ use weir_core::{
 
 use super::{ChunkList, Chunked, ListRecord};
 
-/// Chunks in all cached lists: 12 MB, for about 70 GiB of blobs. The newest list may exceed it.
+/// Maximum number of chunks in all cached lists. That takes 12 MB, and covers about 70 GiB of
+/// blobs. The newest list is cached even if it exceeds the limit.
 const CACHED_CHUNKS: usize = 250_000;
-/// What an entry costs beside its chunks, in chunks.
+/// Fixed memory overhead of a cache entry, expressed as a number of chunks.
 const ENTRY_CHUNKS: usize = 8;
 
-/// Total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
+/// Maximum total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
 const GROUP_BYTES: u64 = 16 << 30;
-/// Lists that one request loads concurrently.
+/// Maximum number of lists that one request loads concurrently.
 const CONCURRENT_LOADS: usize = 16;
 
 /// Whether a read counts as a use of the blob.
@@ -32,7 +33,8 @@ pub(super) enum Access {
     Peek,
 }
 
-/// Lists never change, so an entry is never wrong. It does not show that the blob is still stored.
+/// LRU cache of chunk lists. Lists never change, so an entry is never stale, but it does not prove
+/// that the blob is still stored.
 #[derive(Default)]
 pub(super) struct ListCache(
     // A blocking mutex: held for map operations only.
@@ -68,7 +70,7 @@ pub(super) fn groups(blobs: &[Digest]) -> Vec<&[Digest]> {
 }
 
 impl Chunked {
-    /// The list of a blob. [`Error::NotFound`] names the part that is absent.
+    /// Returns the chunk list of a blob. [`Error::NotFound`] names the part that is absent.
     pub(super) async fn list(&self, blob: Digest, access: Access) -> Result<Arc<ChunkList>, Error> {
         if let Some(list) = self.shared.lists.get(blob) {
             return Ok(list);
@@ -82,7 +84,7 @@ impl Chunked {
         Ok(list)
     }
 
-    /// The lists of one of the [`groups`], each with its blob.
+    /// Loads the lists of one of the [`groups`], and returns each with the digest of its blob.
     pub(super) async fn lists(
         &self,
         blobs: &[Digest],
@@ -121,7 +123,7 @@ impl Chunked {
     }
 }
 
-/// Runs hashing or cutting off the async threads.
+/// Runs hashing or chunking outside the async runtime's threads.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,5 +1,5 @@
-//! Checks of retention rules: whether all nodes can read them, what they would keep, and for how
-//! long the disks suffice.
+//! Checks of retention rules: whether all nodes can read them, what they would retain, and how long
+//! the disk space would last.
 
 use std::sync::Arc;
 
@@ -16,10 +16,12 @@ use crate::{
     to_status,
 };
 
-/// Messages that wait for the caller: with one more, progress is left out.
+/// Maximum number of messages queued for the caller. Progress messages are dropped while the queue
+/// is full.
 const MESSAGES: usize = 4;
 
-/// Fails if a node of the previous release could not read the rules: it would keep everything.
+/// Fails if the rules are invalid, or if a node of the previous release could not read them. Such a
+/// node would retain everything.
 pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), Status> {
     let rules = Rules::parse(text);
     let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -45,7 +47,8 @@ pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), 
 }
 
 impl Configuration {
-    /// Counts what rules would keep. Ends when the stream is dropped.
+    /// Computes what the rules would retain, and streams the progress and then the plan. Dropping
+    /// the stream cancels the work.
     pub(crate) async fn plan_retention(
         self: &Arc<Self>,
         rules: &str,
@@ -100,7 +103,8 @@ fn stored_estimate(
     compression: CompressionRatio,
 ) -> StoredEstimate {
     let logical = survey.kept_bytes();
-    // The two come from different samples.
+    // The two sizes are estimated from different samples, so the deduplicated one can come out
+    // larger.
     let deduplicated = survey.census().kept_deduplicated_bytes.min(logical);
     let stored = compression.shrink(deduplicated);
     let rows = survey.deduplicated_rules(rules).into_iter();

@@ -15,8 +15,8 @@ use weir_state::{
 use super::ref_name;
 use crate::{cluster_handle::ClusterHandle, progress::Updates, refs::REF_BATCH_SIZE, to_status};
 
-/// Streams the blocks of the values that a writer pushed. If it `lifts` them, each is reported
-/// after it was lifted.
+/// Streams the blocks on the values that a writer pushed. If `lifts` is set, each block is lifted
+/// before it is reported.
 pub(super) fn select(
     cluster: ClusterHandle,
     writer: IdentityPattern,

@@ -25,7 +25,7 @@ use crate::{
     service::operator, to_status,
 };
 
-/// The requests for a page of the history that run at once. Others wait.
+/// Maximum number of concurrent requests for a page of the history. Further requests wait.
 const MAX_CONCURRENT_LISTS: usize = 2;
 
 /// The gRPC service. It is cheap to clone.
@@ -49,7 +49,8 @@ impl HistoryService {
         }
     }
 
-    /// Reads the pattern for a writer, and waits until this node's history is current.
+    /// Validates and parses a writer's identity pattern, and waits until this node's history is
+    /// current.
     async fn prepare(&self, by: &str) -> Result<IdentityPattern, Status> {
         if by.is_empty() || by.len() > MAX_STORED_BYTES {
             return Err(Status::invalid_argument(format!(

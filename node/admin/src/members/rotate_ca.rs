@@ -1,4 +1,4 @@
-//! Rotation of the cluster CA, as an operator starts it.
+//! Rotation of the cluster CA, started by an operator.
 //!
 //! The node that the operator calls takes all members through the phases of
 //! [`weir_state::authority`], for as long as the call lasts. It can stop at any point: the
@@ -33,10 +33,11 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Most new CAs in one call. Another one is needed whenever a node leaves during a rotation.
+/// Maximum number of new CAs that one call creates. Another one is needed whenever a node leaves
+/// during a rotation.
 const ROUNDS: usize = 3;
 
-/// Progress messages that wait for the caller.
+/// Maximum number of progress messages queued for the caller.
 const MESSAGES_AHEAD: usize = 16;
 
 const MOVE_CLIENTS: &str = "\
@@ -46,10 +47,10 @@ Whoever has its key can still pose as a cache to them. To end that:
   2. weir cluster-ca switch ca.pem
   3. repeat step 1, which removes the old CA from the clients";
 
-/// One call of an operator.
+/// State of one RotateCa call.
 struct Run {
     job: Arc<Members>,
-    /// Longest wait for the connections of the old CA to close.
+    /// Maximum time to wait for connections that use the old CA to close.
     drain_limit: Duration,
     progress: UpdateSender<RotateCaResponse>,
 }
@@ -58,7 +59,7 @@ struct Run {
 enum Attempt {
     /// The rotation has ended.
     Finished,
-    /// Another rotation has taken its place.
+    /// Another rotation has replaced this one.
     Replaced,
     Confirmed(Phase),
     /// This many connections of the old CA are still in use.
@@ -96,7 +97,8 @@ impl Members {
 impl Run {
     async fn rotate(&self) -> Result<(), Status> {
         let unfinished = self.job.cluster.fresh_state().await?.authority.rotation;
-        // Some nodes may use its CA, so it cannot be replaced. Who has received its key is not known.
+        // An interrupted rotation cannot be replaced, because some nodes may already use its CA.
+        // Finish it, and then rotate again, because it is not known who has received its key.
         if let Some(rotation) = unfinished.filter(|rotation| rotation.phase != Phase::Trust) {
             self.say("Finishing an interrupted rotation first.").await;
             self.complete(rotation.ca, None).await?;
@@ -129,7 +131,8 @@ impl Run {
         ))
     }
 
-    /// Makes the current CA sign the certificates for clients, which trust these certificates (PEM).
+    /// Makes the current CA sign the certificates that nodes present to clients. `trusted` holds
+    /// the CA certificates that the clients trust, in PEM.
     async fn switch_clients(&self, trusted: &str) -> Result<(), Status> {
         let (state, _) = self.inspect().await?;
         let current = self.job.ca.peer_tls().ca();
@@ -163,7 +166,8 @@ impl Run {
         Ok((state, usages))
     }
 
-    /// Takes the rotation to `ca` through its remaining phases. The first one needs the `new` CA.
+    /// Takes the rotation to `ca` through its remaining phases. Only the first phase needs the
+    /// `new` CA.
     async fn complete(&self, ca: CaId, new: Option<&ClusterCa>) -> Result<(), Status> {
         let (mut failing_since, mut draining_since) = (None::<Instant>, None::<Instant>);
         loop {
@@ -201,7 +205,7 @@ impl Run {
         }
     }
 
-    /// Has every member carry out the current phase, and ends it.
+    /// Makes every member execute the current phase, and then confirms the phase.
     async fn attempt(
         &self,
         ca: CaId,
@@ -262,7 +266,7 @@ fn confirmed_text(phase: Phase) -> &'static str {
     }
 }
 
-/// The result of a rotation, and what is left for the operator to do.
+/// Describes the result of a rotation, and what is left for the operator to do.
 fn summary(state: &ClusterState, usages: &BTreeMap<NodeId, CaUsage>) -> String {
     let names = state.members.values().map(|member| member.name.clone());
     let mut lines = vec![

@@ -110,7 +110,8 @@ pub(crate) fn document(
     }
 }
 
-/// The rules decide unless every node is private. A node without readable rules denies everything.
+/// Describes what anonymous clients may do. The access rules decide that, unless every node is
+/// private. A node without readable rules denies everything.
 fn anonymous(reports: &MemberReports) -> AnonymousStatus {
     let state = reports.view.state();
     let follows_rules = reports.by_node.values().flatten().any(|it| !it.private);
@@ -138,7 +139,7 @@ fn purge_pending_on(state: &ClusterState) -> Vec<String> {
     pending.map(|(_, member)| member.name.clone()).collect()
 }
 
-/// The protections that the cluster version does not have.
+/// Lists the protections that are inactive because the cluster version is too old.
 fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
     let (proofs, releases) = (ClusterVersion::DELETION_PROOFS, ClusterVersion::RELEASES);
     let (always, with_archive) = (state.cluster.is_some(), state.archive.is_some());
@@ -174,7 +175,7 @@ fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
     waiting.map(|(.., text)| text.into()).collect()
 }
 
-/// Impact of losing each zone and each single node.
+/// Computes the impact of losing each zone and each single node.
 pub(crate) fn losses(
     state: &ClusterState,
     placement: &Placement,
@@ -209,7 +210,7 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
     plans
         .enumerate()
         .map(|(index, plan)| {
-            // Handoff marks count for the current epoch alone.
+            // Handoff marks apply only to the current epoch.
             let waiting = if index == 0 {
                 reports.owners_not_done()
             } else {
@@ -224,7 +225,7 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
         .collect()
 }
 
-/// The row of a member; `now` is the time of the cluster.
+/// Builds a member's row of the node table. `now` is the cluster time in Unix seconds.
 fn row(
     reports: &MemberReports,
     room: &OwnerCapacities,
@@ -306,7 +307,7 @@ fn row(
     }
 }
 
-/// A placeholder for the report of a member that does not answer.
+/// Returns a placeholder for the report of a member that does not respond.
 fn away(why: String) -> Report {
     Report {
         volume: VolumeState::Unknown,

@@ -34,14 +34,14 @@ use crate::{
     to_status,
 };
 
-/// Events that wait for a slow client.
+/// Maximum number of events queued for a slow client.
 const EVENTS_WAITING: usize = 256;
 
-/// Most revisions that the first search remembers as clean (some 40 MB). The second search reads
-/// the manifests of the others again.
+/// Maximum number of revisions that the first search remembers as clean (about 40 MB). The second
+/// search reads the manifests of all other revisions again.
 const CLEAN_REVISIONS: usize = 2_000_000;
 
-/// One run of the command.
+/// State of one PurgeBlobs call.
 struct Run {
     job: Arc<Purges>,
     operator: String,
@@ -53,7 +53,8 @@ struct Run {
     clean: HashSet<u64>,
 }
 
-/// The refs of one page that contain a blob, or may. They have a pin only if it is in force.
+/// The refs of one page that contain one of the blobs, or that could not be checked. Their expired
+/// pins are left out.
 #[derive(Default)]
 struct Page {
     containing: Vec<(RefKey, Ref)>,
@@ -68,7 +69,8 @@ struct Cursor {
 }
 
 impl Purges {
-    /// Once the blobs are purged, their refs are removed even if the stream is dropped.
+    /// Starts a purge, or a dry run, and streams its events. Once the blobs are purged, their refs
+    /// are removed even if the stream is dropped.
     pub(crate) async fn purge_blobs(
         self: &Arc<Self>,
         request: PurgeBlobsRequest,
@@ -77,7 +79,8 @@ impl Purges {
         let blobs = purges::parse(&request.blobs)?;
         self.cluster.consensus.opened().await.map_err(to_status)?;
         let state = self.cluster.fresh_state().await?;
-        // So that a dry run fails where the purge would, and none is left half done.
+        // Try the purge on a copy first, so that a dry run fails where the purge would, and no
+        // purge is left half done.
         let mut trial = state.blob_purges.clone();
         for hashes in &blobs {
             trial.add(hashes, 0).map_err(Status::failed_precondition)?;
@@ -108,7 +111,7 @@ impl Purges {
                 for function in DigestFunction::ALL {
                     let space = Keyspace::of_namespace(*namespace).hashed_by(function);
                     let blob = BlobHash { hash, space };
-                    // An error only means that a node which may have it is down.
+                    // An error only means that a node which may have the blob is down.
                     if let Ok(Some(size)) = self.finder.store.size_of(blob).await {
                         return Some(blob.with_size(size));
                     }
@@ -118,7 +121,7 @@ impl Purges {
         None
     }
 
-    /// Hashes a stored blob by each digest function.
+    /// Hashes a stored blob with every digest function.
     async fn all_hashes(&self, blob: Digest) -> Result<BTreeSet<ContentHash>, Error> {
         let mut hashers = DigestFunction::ALL.map(Hasher::new);
         let mut chunks = self.retention.read(blob).await?;
@@ -205,8 +208,9 @@ impl Run {
         })
     }
 
-    /// Surveys the chunks. Small blobs have none, so their purge proceeds if that fails: it only
-    /// overlooks the refs of the chunked blobs that it makes incomplete.
+    /// Surveys the chunks that the purge affects. Small blobs have no chunks, so their purge
+    /// proceeds even if the survey fails. It then misses only the refs of chunked blobs that have a
+    /// purged blob as a chunk.
     async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
         match self.job.chunk_search().survey(&self.hashes).await {
             Err(error) if are_all_small => {
@@ -221,8 +225,8 @@ impl Run {
         }
     }
 
-    /// Adds the blobs that the archive has cut so that one piece is a purged blob. If the bucket
-    /// cannot be read, the purge proceeds, and their refs become damaged.
+    /// Adds the hashes of archived blobs that are split into pieces, one of which is a purged blob.
+    /// If the bucket cannot be read, the purge proceeds, and the refs of such blobs become damaged.
     async fn add_archived_wholes(&mut self, state: &ClusterState) {
         if state.archive.is_none() {
             return;
@@ -245,8 +249,9 @@ impl Run {
         }
     }
 
-    /// `true` if an archived ref, whose manifest the nodes lack, contains a blob. None if that cannot
-    /// be determined now.
+    /// Uses the archive to check whether a ref contains one of the blobs, for when the nodes cannot
+    /// supply its manifest. Returns `None` if the ref is not archived, or the archive cannot be
+    /// read now.
     async fn archived_contains(&self, found: &Ref) -> Option<bool> {
         let job = &self.job;
         job.cluster
@@ -274,7 +279,8 @@ impl Run {
         tracing::info!(operator = self.operator, hashes = ?names, "an operator purged a blob");
     }
 
-    /// Sends the selected refs among those that contain a blob, or may; returns their number.
+    /// Sends the selected refs among those that contain one of the blobs or cannot be checked, and
+    /// returns their number.
     async fn list(&mut self, is_selected: fn(&Ref) -> bool) -> Result<usize, Status> {
         let (mut cursor, mut count) = (Cursor::default(), 0);
         while let Some(mut page) = self.next_page(&mut cursor).await? {
@@ -317,7 +323,7 @@ impl Run {
                     had_pins |= found.has_pins();
                     let left = consensus.applied_ref(&key).map_err(to_status)?;
                     let event = match left.filter(|left| left.revision == found.revision) {
-                        // It was pinned after the first search.
+                        // The ref was pinned after the first search.
                         Some(left) => Event::Containing(row(key, left)),
                         None => Event::Removed(row(key, found)),
                     };
@@ -329,13 +335,13 @@ impl Run {
             }
         }
         if had_pins {
-            // Releases the other blobs that the pins kept.
+            // A retention pass releases the other blobs that the removed pins retained.
             self.job.cluster.propose(Command::RequestPass).await?;
         }
         Ok(())
     }
 
-    /// Searches the next page of refs; none at the end.
+    /// Searches the next page of refs. Returns `None` after the last page.
     async fn next_page(&mut self, cursor: &mut Cursor) -> Result<Option<Page>, Status> {
         let job = &self.job;
         let refs = job

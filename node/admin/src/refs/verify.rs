@@ -37,18 +37,18 @@ use crate::{
     to_status,
 };
 
-/// Blobs whose copies are remembered, so that those which refs share are checked once: 12 MB for
-/// the nodes, and as much for the archive.
+/// Maximum number of blobs whose results are cached, so that a blob which several refs share is
+/// checked once. The cache for the nodes takes 12 MB, and so does the one for the archive.
 const REMEMBERED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
-/// Most missing blobs that a result names.
+/// Maximum number of missing blobs that the result of one ref lists.
 const NAMED_BLOBS: usize = 5;
 
-/// The reason for the miss of a ref that only the archive has completely.
+/// The reason reported for a ref that is a miss although the archive has all of its blobs.
 const ARCHIVE_NOT_USED: &str =
     "it is recorded as damaged, so its archived copy is not used; run `weir archive sync`";
 
-/// One run of the command.
+/// State of one VerifyRefs call.
 struct Run<'a> {
     job: &'a Refs,
     checker: Checker<'a>,
@@ -60,7 +60,8 @@ struct Run<'a> {
 }
 
 impl Refs {
-    /// `may_see` selects the instances that the operator may know of.
+    /// Verifies the selected refs, and streams a result for each. `may_see` selects the instances
+    /// that the operator is allowed to see.
     pub(crate) async fn verify_refs(
         self: &Arc<Self>,
         request: VerifyRefsRequest,
@@ -147,7 +148,8 @@ impl Run<'_> {
                 revision: found.revision,
                 blob,
             };
-            // The result stands without a quorum too.
+            // The result is valid even if the damage cannot be recorded, as when there is no
+            // quorum.
             let _ = report_damage(consensus, vec![(key.clone(), damage)]).await;
             if is_archived {
                 result.archive = "damaged".into();
@@ -202,7 +204,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns `None` if the manifest is lost.
+    /// Returns the blobs in the closure of a ref, or `None` if its manifest is lost.
     async fn closure(&self, found: &Ref, is_archived: bool) -> Result<Option<Vec<Digest>>, Status> {
         let job = &self.job;
         if found.value.index_only {
@@ -220,7 +222,8 @@ impl Run<'_> {
         }
     }
 
-    /// Fills in the state of the archive, and returns the blobs that it is missing, if it responds.
+    /// Fills in the state of the archive, and returns the blobs that are missing from it, or `None`
+    /// if it cannot be read.
     async fn check_archive(
         &mut self,
         closure: &[Digest],
@@ -253,7 +256,8 @@ impl Run<'_> {
         Ok(absent)
     }
 
-    /// Fills in the figures of the blobs, and returns those of which no copy was found on the nodes.
+    /// Fills in the counts of blobs, bytes and copies, and returns the blobs of which no copy was
+    /// found on the nodes.
     async fn check_nodes(
         &mut self,
         state: &ClusterState,

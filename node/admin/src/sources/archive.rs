@@ -12,7 +12,7 @@ use weir_state::archive::{ArchiveConfig, ArchiveId, BucketConfig, CredentialSour
 pub const ENVIRONMENT: &str = "environment";
 pub const INSTANCE_METADATA: &str = "instance-metadata";
 
-/// The status of a failure in the bucket or in the cluster's blobs.
+/// Converts a failure of the bucket or of the cluster's blob store to a gRPC status.
 fn failure(error: impl Into<anyhow::Error>) -> Status {
     Status::failed_precondition(format!("{:#}", error.into()))
 }

@@ -20,7 +20,8 @@ use crate::{configuration::change::Change, sources::Sources};
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
 
-/// Below it, a single batch would wait for more than a minute.
+/// Minimum rate limit of an upstream. At a lower rate, a single batch would wait for more than a
+/// minute.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 impl Sources {
@@ -127,7 +128,7 @@ impl Sources {
         } = client;
         let error = match check {
             true => match weir_upstream::check(name, config, self.cluster.id).await {
-                // It may have recovered since the last request.
+                // The upstream may have recovered since the last request.
                 Ok(_) => client.rejection(),
                 Err(error) => Some(error.to_string()),
             },

@@ -1,7 +1,7 @@
 //! The status document of a cluster, as one node sees it (`weir status --json`).
 //!
-//! Keys are only ever added, and one that is absent reads as its default, so that
-//! nodes and commands of two versions understand each other.
+//! Keys are only ever added, and an absent key reads as its default, so that nodes and commands of
+//! different versions are compatible.
 
 mod archive;
 pub(crate) mod certificates;
@@ -36,30 +36,31 @@ pub use weir_core::{
 pub struct ClusterStatus {
     /// Cluster id.
     pub cluster: String,
-    /// Name of the node that answers.
+    /// Name of the responding node.
     pub seen_by: String,
-    /// Name of the node that leads; none while there is no quorum, or the node that answers
-    /// cannot reach the leader.
+    /// Name of the leader; `None` while there is no quorum, or the responding node cannot reach the
+    /// leader.
     pub leader: Option<String>,
-    /// Raft's term at the node that answers: it grows with every election.
+    /// Raft term on the responding node. It increases with every election.
     #[serde(default)]
     pub term: u64,
     /// Number of the current placement; 0 before the first.
     pub epoch: u64,
-    /// Older placements that reads still fall back to.
+    /// Number of older placements that reads still fall back to.
     pub older_epochs: u64,
     pub replicas: u32,
     pub write_quorum: u32,
     /// Cluster version: it decides which formats the nodes write.
     #[serde(default)]
     pub cluster_version: u32,
-    /// Slots (of 16,384) that may lack a copy: an owner is down, its volume does not work, or
-    /// repair has not restored its copies yet. Copies that a full store evicted do not count.
+    /// Number of slots (of 16,384) that may be missing a copy: an owner is down, its volume does
+    /// not work, or repair has not restored its copies yet. Copies that a full store evicted do not
+    /// count.
     pub under_replicated: u64,
-    /// Degraded promises as text: the cause, then numbers and names.
+    /// Degraded guarantees as text: the cause, then the numbers and names of the guarantees.
     pub weaker: Vec<String>,
     pub nodes: Vec<NodeStatus>,
-    /// The same as `weaker`, field by field, with duration and end.
+    /// The same as `weaker` in structured form, with the duration and the condition that ends it.
     #[serde(default)]
     pub promises: Vec<DegradedGuarantee>,
     /// Active placements, the current one first.
@@ -68,10 +69,10 @@ pub struct ClusterStatus {
     /// Bytes that owners still have to fetch, as far as they know.
     #[serde(default)]
     pub bytes_left: u64,
-    /// Bytes a second that all owners fetch together.
+    /// Combined rate at which the owners are fetching blobs.
     #[serde(default)]
     pub bytes_per_second: u64,
-    /// Seconds until that is done at this rate.
+    /// Estimated time to fetch `bytes_left` at that rate.
     #[serde(default)]
     pub eta_seconds: Option<u64>,
     /// Impact of losing each zone.
@@ -82,20 +83,21 @@ pub struct ClusterStatus {
     pub singles: Vec<NodeLoss>,
     #[serde(default)]
     pub settings: Vec<Setting>,
-    /// Slots by their copies on nodes that answer.
+    /// Number of slots by how many copies they have on responding nodes.
     #[serde(default)]
     pub copies: SlotCopies,
-    /// Names of the nodes of which any one may be stopped now: reads, uploads and pushes
-    /// go on.
+    /// Names of the nodes that are safe to stop now, one at a time: reads, uploads and pushes
+    /// continue.
     #[serde(default)]
     pub safe_to_stop: Vec<String>,
-    /// Figures of the last retention pass.
+    /// Statistics of the last retention pass.
     #[serde(default)]
     pub retention: RetentionUsage,
-    /// `true` if rules or pins have changed since, and the next pass has not ended yet.
+    /// `true` if rules or pins have changed since the last pass, and the next one has not ended
+    /// yet.
     #[serde(default)]
     pub retention_pass_pending: bool,
-    /// Traffic of the clients of all nodes.
+    /// Client traffic of all nodes in the last hour.
     #[serde(default)]
     pub last_hour: Traffic,
     /// Phase of an unfinished rotation of the cluster CA: `trust`, `use`, `drop` or `clients`.
@@ -142,26 +144,26 @@ pub struct AnonymousStatus {
 pub struct DamagedRef {
     pub instance: String,
     pub uri: String,
-    /// One of its lost blobs, as `HASH/SIZE`.
+    /// One of the ref's lost blobs, as `HASH/SIZE`.
     pub blob: String,
 }
 
-/// A cache that is asked on a miss.
+/// Another cache that is queried on a miss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpstreamStatus {
     pub name: String,
     pub url: String,
 }
 
-/// Slots (of 16,384) by the copies of their blobs.
+/// Number of slots (of 16,384) by how many copies their blobs have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SlotCopies {
-    /// As many as wanted.
+    /// Slots with the configured number of replicas.
     pub full: u64,
-    /// Fewer, and enough for an upload.
+    /// Slots with fewer copies than that, but at least a write quorum.
     pub quorum: u64,
-    /// Fewer than that, and more than one.
+    /// Slots with fewer copies than a write quorum, but more than one.
     pub few: u64,
     pub one: u64,
     pub none: u64,
@@ -175,17 +177,17 @@ pub struct NodeStatus {
     pub id: String,
     pub zone: String,
     pub host: String,
-    /// `joining`, `active` or `draining`; `down` if it did not answer.
+    /// `joining`, `active` or `draining`; `down` if the node did not respond.
     pub state: String,
-    /// `leader`, `voter`, `learner` or `none`, in Raft.
+    /// Role in Raft: `leader`, `voter`, `learner` or `none`.
     pub role: String,
     pub blobs: u64,
-    /// Bytes of its blobs on disk.
+    /// Size of the node's blobs on disk, in bytes.
     pub bytes: u64,
-    /// What `bytes` would be without compression.
+    /// Size that the node's blobs would have without compression.
     #[serde(default)]
     pub uncompressed_bytes: u64,
-    /// Bytes that its compressor has not examined yet.
+    /// Bytes that the node's compressor has not examined yet.
     #[serde(default)]
     pub uncompressed_backlog_bytes: u64,
     pub capacity_bytes: u64,
@@ -197,7 +199,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub usage: StoreUsage,
     pub version: String,
-    /// The newest cluster version that it supports.
+    /// The newest cluster version that the node supports.
     #[serde(default)]
     pub newest_version: u32,
     pub client: String,
@@ -205,20 +207,21 @@ pub struct NodeStatus {
     pub admin: String,
     #[serde(default)]
     pub weight: u32,
-    /// `joining`, `active` or `draining`, also while it is down.
+    /// Membership status: `joining`, `active` or `draining`. Unlike `state`, it is also shown while
+    /// the node is down.
     #[serde(default)]
     pub status: String,
-    /// Slots that it owns in the current epoch.
+    /// Number of slots that the node owns in the current epoch.
     #[serde(default)]
     pub slots: u64,
-    /// Active epochs in which it owns blobs.
+    /// Active epochs in which the node owns blobs.
     #[serde(default)]
     pub epochs: Vec<u64>,
     #[serde(default)]
     pub repair: RepairStatus,
     #[serde(default)]
     pub scrub: ScrubStatus,
-    /// Refs that it withdrew since its start, as their blobs were gone.
+    /// Number of refs that the node has removed since it started because their blobs were missing.
     #[serde(default)]
     pub withdrawn_refs: u64,
     /// Time until the first certificate expires, in the chains that the node serves and in
@@ -231,36 +234,40 @@ pub struct NodeStatus {
     /// The node's `acme.domains`, sorted.
     #[serde(default)]
     pub acme_domains: Vec<String>,
-    /// The reason why its certificate from an ACME CA is missing or not renewed. Empty if all is
-    /// well, and none if it uses no such CA.
+    /// The reason why the node's ACME certificate is missing or was not renewed. Empty if there is
+    /// no problem, and `None` if the node does not use ACME.
     #[serde(default)]
     pub acme_trouble: Option<String>,
-    /// Time since its process started; 0 if it is down.
+    /// Time since the node's process started; 0 if the node is down.
     #[serde(default)]
     pub up_seconds: u64,
-    /// Names of the members that it reports it cannot reach. The node that answers lists none:
-    /// it shows them as down.
+    /// Names of the members that the node reports as unreachable. The node that builds the status
+    /// lists none, and shows such members as down instead.
     #[serde(default)]
     pub unreachable: Vec<String>,
-    /// The reason why it takes no pushes of refs, and may not vote either; empty if it does both.
+    /// The reason why the node accepts no ref pushes and may not vote; empty if it does both.
     #[serde(default)]
     pub raft_trouble: String,
-    /// The reason why it cannot use the archive's bucket; empty if it can, or there is none.
+    /// The reason why the node cannot use the archive's bucket; empty if it can, or if there is no
+    /// archive.
     #[serde(default)]
     pub archive_trouble: String,
-    /// `true` if it evicts blobs that a node with more room keeps.
+    /// `true` if the node evicts blobs that a node with more space still stores.
     #[serde(default)]
     pub short_of_room: bool,
-    /// Age of its oldest write or sync that has not returned.
+    /// Age of the node's oldest write or sync that is still in progress.
     #[serde(default)]
     pub oldest_write_ms: u64,
-    /// Seconds by which its clock is ahead of the median of all nodes; none if it is down.
+    /// Seconds by which the node's clock is ahead of the median of all nodes; `None` if the node is
+    /// down.
     #[serde(default)]
     pub clock_offset_seconds: Option<i64>,
-    /// Times since its start that it set its state aside and reloaded it from the leader.
+    /// Number of times since the node started that it set aside its state and reloaded it from the
+    /// leader.
     #[serde(default)]
     pub state_reloads: u64,
-    /// Log lines that it dropped since its start, because standard error was blocked.
+    /// Number of log lines that the node has dropped since it started, because standard error was
+    /// blocked.
     #[serde(default)]
     pub dropped_log_lines: u64,
     /// Facts about the node that degrade no guarantee, such as a start option without effect.
@@ -289,15 +296,15 @@ pub use self::{
 /// A guarantee that is degraded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DegradedGuarantee {
-    /// Numbers of the promises, e.g. `P1, P2`.
+    /// Numbers of the affected guarantees, e.g. `P1, P2`.
     pub promise: String,
-    /// Their names, in the same order.
+    /// Names of the affected guarantees, in the same order.
     #[serde(default)]
     pub promise_names: Vec<String>,
     pub what: String,
-    /// Duration so far, as far as this node has seen it.
+    /// Time for which the responding node has observed the degradation.
     pub since_seconds: u64,
-    /// The condition that ends it.
+    /// The condition that ends the degradation.
     pub until: String,
 }
 
@@ -312,14 +319,14 @@ pub struct ZoneLoss {
 /// Impact of losing one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLoss {
-    /// Its name.
+    /// Name of the node.
     pub node: String,
     pub zone: String,
     #[serde(flatten)]
     pub loss: FailureImpact,
 }
 
-/// A setting of the cluster, as `weir settings set` takes it.
+/// A cluster setting, in the form that `weir settings set` accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     pub name: String,
@@ -332,8 +339,8 @@ impl NodeStatus {
         self.state != "down"
     }
 
-    /// `true` if it can leave without loss: it owns nothing in any active epoch, and
-    /// every blob that it held for others is confirmed at its owners.
+    /// Returns `true` if the node can leave without data loss: it owns nothing in any active epoch,
+    /// and the owners have confirmed every blob that it held for them.
     #[must_use]
     pub fn holds_no_sole_copy(&self) -> bool {
         self.is_up()
@@ -344,12 +351,12 @@ impl NodeStatus {
 }
 
 impl ClusterStatus {
-    /// The sum of a figure over all nodes.
+    /// Returns the sum of a value over all nodes.
     pub(crate) fn sum(&self, of: fn(&NodeStatus) -> u64) -> u64 {
         self.nodes.iter().map(of).sum()
     }
 
-    /// The least of a figure over the nodes that have it.
+    /// Returns the minimum of a value over the nodes that report it.
     pub(crate) fn least(&self, of: fn(&NodeStatus) -> Option<u64>) -> Option<u64> {
         self.nodes.iter().filter_map(of).min()
     }

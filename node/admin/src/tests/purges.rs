@@ -64,7 +64,7 @@ async fn pin(cluster: &Cluster, refs: Vec<(RefKey, u64)>, until: Option<u64>) {
         .unwrap();
 }
 
-/// What the command says of refs.
+/// Purges the secret, and returns a line for each event about refs or chunks.
 async fn purge(
     cluster: &Cluster,
     confirmed: bool,

@@ -1,4 +1,5 @@
-//! The refs and blobs of an instance, on the nodes or else in the archive.
+//! Reads the refs and blobs of an instance from the nodes, with the archive as a fallback for
+//! blobs.
 
 use std::collections::HashMap;
 
@@ -11,7 +12,8 @@ use weir_reapi::inspect::{Content, Error, Source, Target};
 use super::Instance;
 
 impl Instance {
-    /// The blob within the instance's keyspace, whichever one the viewer named.
+    /// Returns a digest in the instance's keyspace, whichever keyspace the viewer named. A purged
+    /// blob is reported as missing.
     fn own(&self, blob: Digest) -> Result<Digest, Error> {
         // A node that lags behind may still have a purged blob.
         match self.browser.state().blob_purges.contains(&blob.hash) {
@@ -24,7 +26,8 @@ impl Instance {
         self.browser.state().archive.is_some()
     }
 
-    /// Adds those of the blobs that are small, not yet read, and in the archive.
+    /// Reads from the archive the small blobs that are not in `read` yet, and adds those that match
+    /// their digest.
     async fn read_archived(&self, blobs: &[Digest], read: &mut HashMap<Digest, Bytes>) {
         let mut wanted = blobs.to_vec();
         wanted.retain(|it| (1..=SMALL_BLOB_BYTES).contains(&it.size) && !read.contains_key(it));
@@ -54,7 +57,7 @@ impl Source for Instance {
         for blob in blobs {
             contents.push(match read.get(&blob) {
                 Some(bytes) => bytes.clone(),
-                // A batch asks only the owners, and does not say why it omits a blob.
+                // A batch read queries only the owners, and does not report why it omits a blob.
                 None => {
                     let pieces: Vec<_> = self.open(blob).await?.try_collect().await?;
                     pieces.concat().into()

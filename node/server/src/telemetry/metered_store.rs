@@ -15,8 +15,8 @@ use weir_core::{
 
 use super::blob_sizes::{BlobSizes, SizeHistogram};
 
-/// The cluster's blobs as clients reach them, metered. It wraps [`ClusterBlobs`], so that every
-/// layer below it has to handle retention, too.
+/// The cluster's blob store as clients use it, with metrics. It wraps [`ClusterBlobs`] rather than
+/// any store, so that every layer below it has to handle retention too.
 pub struct MeteredStore {
     inner: Arc<dyn ClusterBlobs>,
     sizes: BlobSizes,
@@ -28,7 +28,7 @@ impl MeteredStore {
         Self { inner, sizes }
     }
 
-    /// Counts the bytes that are taken from a stream, when it is dropped.
+    /// Wraps a stream so that the number of bytes read from it is recorded when it is dropped.
     fn metered<T: 'static>(
         &self,
         stream: BoxStream<'static, Result<T, Error>>,

@@ -1,9 +1,9 @@
-//! Cache of decompressed blobs and frames, for those that several clients read.
+//! Cache of the decompressed blobs and frames that several clients read.
 //!
-//! Bytes enter it when they are decompressed for the second time, so a single pull displaces
-//! nothing. It borrows memory from the share of the index, and gives it back as that grows.
+//! Data is cached when it is decompressed for the second time, so a single pull evicts nothing. The
+//! cache borrows memory from the index's share, and returns it as the index grows.
 //!
-//! It does not know which blobs are stored: readers ask the index first.
+//! The cache does not know which blobs are still stored, so readers query the index first.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -19,29 +19,30 @@ use weir_core::{Digest, memory, sized_lru::SizedLru};
 
 use crate::{clock::Clock, headroom::Headroom};
 
-/// Most bytes of all entries.
+/// Maximum total size of all entries in bytes.
 const MAX_BYTES: u64 = 1 << 30;
 
-/// The cache takes the unused share of the index divided by this. The index may grow at any time,
-/// and entries of all sizes and ages cost the allocator about twice their bytes.
+/// The cache may use the unused part of the index's share divided by this number. The index may
+/// grow at any time, and entries of mixed sizes and ages cost the allocator about twice their size.
 const UNUSED_DIVISOR: u64 = 8;
 
-/// Smaller blobs are decompressed in about the time of a lookup here.
+/// Minimum size of a cached blob in bytes. Decompressing a smaller one takes about as long as a
+/// lookup.
 const MIN_BLOB_BYTES: u64 = 4 << 10;
 
-/// An entry that nobody reads for so long is dropped.
+/// Time after which an entry that nobody reads is evicted.
 const IDLE_SECONDS: u32 = 300;
 
-/// Slots that remember first reads, on a large node.
+/// Number of slots in the table that remembers first reads, on a large node.
 const SLOTS: usize = 1 << 18;
 
-/// Memory of an entry beside its bytes.
+/// Memory overhead of an entry in bytes, not counting its data.
 const ENTRY_BYTES: u64 = 192;
 
-/// A small blob with offset 0, or the frame of a large one that begins at this offset.
+/// Identifies a small blob (offset 0), or the frame of a large blob that begins at the offset.
 pub(super) type Key = (Digest, u64);
 
-/// See the [module](self).
+/// Cache of decompressed data. See the [module](self).
 pub(crate) struct DecodedCache {
     clock: Arc<Clock>,
     headroom: Arc<Headroom>,
@@ -70,7 +71,7 @@ impl DecodedCache {
         }
     }
 
-    /// The bytes, if they are here and match their checksum.
+    /// Returns the cached bytes, if there are any and they match their checksum.
     pub(super) fn get(&self, key: Key) -> Option<Bytes> {
         let now = self.clock.now();
         let mut entries = self.entries.lock();
@@ -81,7 +82,8 @@ impl DecodedCache {
         (crc32c::crc32c(&bytes) == checksum).then_some(bytes)
     }
 
-    /// Notes a read that has to decompress. `true` if its bytes should be [inserted](Self::insert).
+    /// Records a read that has to decompress. Returns `true` if the same key was recently
+    /// decompressed, so that its bytes should be [inserted](Self::insert).
     pub(super) fn is_wanted(&self, key: Key) -> bool {
         let hash = self.hasher.hash_one(key);
         let (slot, fingerprint) = (hash as usize % self.seen.len(), (hash >> 48) as u16 | 1);
@@ -99,11 +101,11 @@ impl DecodedCache {
         self.trim();
     }
 
-    /// Drops the entries that are idle, or no longer fit.
+    /// Evicts the entries that are idle, or that exceed the current size limit.
     pub(crate) fn trim(&self) {
         let limit = MAX_BYTES.min(self.headroom.unused_index_bytes() / UNUSED_DIVISOR);
         let now = self.clock.now();
-        // The lock is released after each, so that readers never wait for many.
+        // The lock is released after each entry, so that readers never wait for many evictions.
         while self.evict_one(limit, now).is_some() {}
     }
 

@@ -53,10 +53,11 @@ use crate::{
     to_status,
 };
 
-/// The refs whose blobs are checked at once. Each holds its list of blobs in memory.
+/// Maximum number of refs whose blobs are checked concurrently. Each check holds the ref's list of
+/// blobs in memory.
 const MAX_CONCURRENT_CHECKS: usize = 16;
 
-/// How often a ref is planned before it is skipped because others keep changing it.
+/// Maximum number of times that a ref is planned. A ref that others keep changing is then skipped.
 const MAX_ATTEMPTS: usize = 3;
 
 /// The lanes that hold the previous values and pins.
@@ -108,7 +109,7 @@ struct Run<'a> {
     blobs: BlobCheck<'a>,
     /// The keys of the next batch.
     queue: Vec<RefKey>,
-    /// How many more blocks the cluster has space for.
+    /// Number of further blocks that the cluster can store.
     free_blocks: u64,
     summary: RevertSummary,
     searched: Arc<AtomicU64>,
@@ -145,7 +146,7 @@ impl Run<'_> {
         Ok(self.summary)
     }
 
-    /// Handles the refs that only the history still knows.
+    /// Reverts the refs that have been removed, and so appear only in the history.
     async fn revert_absent_refs(&mut self) -> Result<(), Status> {
         let (cluster, mut seen) = (&self.job.cluster, HashSet::new());
         let mut reader =
@@ -288,7 +289,8 @@ impl Run<'_> {
         }
     }
 
-    /// Has retention and the archive look at the changed refs now, and not at their daily pass.
+    /// Requests a retention pass and an archive round, so that the changed refs need not wait for
+    /// the daily ones.
     async fn request_background_work(&self) -> Result<(), Status> {
         let (cluster, summary) = (&self.job.cluster, &self.summary);
         let changes = summary.restored_refs + summary.removed_refs + summary.removed_pins;
@@ -320,7 +322,8 @@ impl Run<'_> {
                 None => summary.removed_results += 1,
             }
         }
-        // A purge is stored for good and their number is limited, so none is spent on nothing.
+        // Purges are stored permanently and their number is limited, so skip one that would match
+        // nothing.
         if self.is_confirmed && may_have_any {
             results.purge_results(filter).await?;
         }

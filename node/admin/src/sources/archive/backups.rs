@@ -27,7 +27,8 @@ use crate::{progress::Updates, refs::Refs, to_status};
 /// The maximum size of the part of a backup that one message carries.
 const PART_BYTES: usize = 256 << 10;
 
-/// Targets that are read at once to find out whether they are failed builds.
+/// Maximum number of ref targets that are read concurrently to find out whether they are failed
+/// builds.
 const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 
 /// The maximum length of the identity in a block.
@@ -36,7 +37,8 @@ const MAX_WRITER_BYTES: usize = weir_state::identity::MAX_STORED_BYTES;
 pub(crate) struct BackupsService(pub(crate) Arc<Refs>);
 
 impl BackupsService {
-    /// Returns the message of an administrator, once this node's refs can be read.
+    /// Checks that the caller is an administrator, waits until this node's refs can be read, and
+    /// returns the request's message.
     async fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
         connection(request.extensions())?.check_operator(Permission::Admin)?;
         self.0.cluster.consensus.opened().await.map_err(to_status)?;

@@ -23,7 +23,7 @@ use crate::{
     to_status,
 };
 
-/// Most findings in one message: with the longest keys 2 MiB.
+/// Maximum number of findings in one message. With keys of the maximum length, that is 2 MiB.
 const FINDINGS: usize = 128;
 
 fn update(message: String) -> ArchiveUpdate {
@@ -35,7 +35,7 @@ fn progress_of(state: &ClusterState) -> Result<&ArchiveProgress, Status> {
     progress.ok_or_else(|| Status::failed_precondition(NO_ARCHIVE))
 }
 
-/// The totals so far, and the findings that were not sent yet.
+/// Returns a message with the totals so far, and moves the findings that were not sent yet into it.
 fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse {
     let mut found = found.lock();
     VerifyArchiveResponse {
@@ -45,7 +45,7 @@ fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse 
     }
 }
 
-/// Adds a finding. `true` if a message is full.
+/// Adds a finding to a message. Returns `true` if the message is now full.
 fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
     match finding {
         Finding::Pack { of, bytes } => {
@@ -165,7 +165,8 @@ impl Sources {
 
     async fn retire_damaged(&self, repairs: Repairs) -> Result<(), Status> {
         let state = self.cluster.fresh_state().await?;
-        // Nobody can tell whether a pack without a table has a purged blob.
+        // A pack whose table is unreadable may contain a purged blob, so it is retired while a
+        // purge is pending.
         let is_purging = progress_of(&state)?.erased_purge < state.blob_purges.latest();
         let unreadable = if is_purging {
             repairs.unreadable
@@ -193,7 +194,8 @@ impl Sources {
         let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
         with_progress(progress, |_| async move {
             let mut pass = None;
-            // Marks last only until the next retention pass has ended.
+            // Marks last only until the next retention pass has ended, so copy again if one ended
+            // meanwhile.
             loop {
                 let state = admin.cluster.fresh_state().await?;
                 progress_of(&state)?;

@@ -1,6 +1,6 @@
 //! The rate limits of access rules, for one caller on this node.
 //!
-//! Work is charged when it happens, and calls then pause until the time that it has bought.
+//! Work is charged as it happens. The caller's calls then pause until the rate has paid for it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,14 +9,15 @@ use tokio::time::Instant;
 use weir_auth::access::CallerLimits;
 use weir_core::throttle::ByteRate;
 
-/// Time for which an unused rate is saved up.
+/// Maximum idle time that accumulates as credit.
 const BURST: Duration = Duration::from_secs(1);
 
-/// Most time that a caller can owe. It gets that far only with calls that cannot pause for long enough.
+/// Maximum time that a caller can owe. The debt grows this far only through calls that cannot be
+/// paused for long enough.
 const MAX_DEBT: Duration = Duration::from_secs(60);
 
-/// The rates of a caller, for each rule that has limited it.
-// A blocking mutex: held to find or add one.
+/// The token buckets of one caller, for each access rule that has limited its rate.
+// A blocking mutex: held only to find or add an entry.
 #[derive(Default)]
 pub(super) struct Rates(Mutex<Vec<Arc<RuleRates>>>);
 
@@ -31,7 +32,8 @@ pub(super) struct RuleRates {
 }
 
 impl Rates {
-    /// None if the rule limits no rate.
+    /// Returns the caller's buckets for a rule, or `None` if the rule has no rate limit. The
+    /// buckets are reset when the rule's limits have changed.
     pub(super) fn of_rule(&self, rule: usize, limits: CallerLimits) -> Option<Arc<RuleRates>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut all = self.0.lock();
@@ -49,7 +51,8 @@ impl Rates {
         Some(rates)
     }
 
-    /// `true` if a new account would allow more.
+    /// Returns `true` if any bucket is not full, so that dropping this state would give the caller
+    /// extra credit.
     pub(super) fn is_in_use(&self) -> bool {
         let earliest = earliest(Instant::now());
         self.0.lock().iter().any(|it| it.paid_at() > earliest)
