@@ -67,15 +67,18 @@ pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
 
 /// Returns the connection of a request if its caller has the permission: `pull` to inspect the
 /// cluster, or `admin` to change it.
-pub(crate) fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
+pub(crate) fn operator<T>(
+    request: &Request<T>,
+    permission: Permission,
+) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
-    connection.check_operator(right)?;
+    connection.check_operator(permission)?;
     Ok(connection)
 }
 
 /// Returns a function that logs the description of a change with the operator who made it, and
 /// wraps the description in a response.
-fn done(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
+fn change_response(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
     move |message| {
         tracing::info!(%operator, message, "an operator changed the cluster");
         Response::new(ChangeResponse { message })
@@ -129,7 +132,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let added = self.admin.sources.add_upstream(request.into_inner()).await;
-        added.map(done(operator))
+        added.map(change_response(operator))
     }
 
     async fn remove_upstream(
@@ -142,7 +145,7 @@ impl AdminApi for AdminService {
             .sources
             .remove_upstream(request.into_inner().name)
             .await;
-        removed.map(done(operator))
+        removed.map(change_response(operator))
     }
 
     async fn list_upstreams(
@@ -175,7 +178,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let set = self.admin.sources.set_archive(request.into_inner()).await;
-        set.map(done(operator))
+        set.map(change_response(operator))
     }
 
     type RemoveArchiveStream = Updates<ArchiveUpdate>;
@@ -244,7 +247,7 @@ impl AdminApi for AdminService {
             .members
             .revoke_join_tokens()
             .await
-            .map(done(operator))
+            .map(change_response(operator))
     }
 
     type RotateCaStream = Updates<RotateCaResponse>;
@@ -266,7 +269,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let DrainRequest { node, cancel } = request.into_inner();
         let drained = self.admin.members.drain(&node, cancel).await;
-        drained.map(done(operator))
+        drained.map(change_response(operator))
     }
 
     async fn remove(
@@ -275,7 +278,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let removed = self.admin.members.remove(request.get_ref()).await;
-        removed.map(done(operator))
+        removed.map(change_response(operator))
     }
 
     async fn relabel(
@@ -284,7 +287,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let relabelled = self.admin.members.relabel(request.into_inner()).await;
-        relabelled.map(done(operator))
+        relabelled.map(change_response(operator))
     }
 
     async fn settle(
@@ -294,7 +297,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let settings = &request.get_ref().settings;
         let changed = self.admin.configuration.change_settings(settings).await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
     type ApplyStream = Updates<ApplyResponse>;
@@ -385,7 +388,7 @@ impl AdminApi for AdminService {
             .results
             .purge_results(filter)
             .await
-            .map(done(operator))
+            .map(change_response(operator))
     }
 
     async fn explain_result(
@@ -449,7 +452,7 @@ impl AdminApi for AdminService {
             .purges
             .lift_purges(&request.get_ref().blobs)
             .await;
-        lifted.map(done(operator))
+        lifted.map(change_response(operator))
     }
 
     type PinRefsStream = RefRows;
@@ -526,7 +529,7 @@ impl AdminApi for AdminService {
             .configuration
             .set_access(request.into_inner())
             .await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
     async fn get_retention(
@@ -549,7 +552,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
         let changed = self.admin.configuration.set_retention(rules).await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
     type PlanRetentionStream = Updates<PlanRetentionResponse>;
@@ -580,7 +583,11 @@ impl AdminApi for AdminService {
         request: Request<FinalizeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        self.admin.members.finalize().await.map(done(operator))
+        self.admin
+            .members
+            .finalize()
+            .await
+            .map(change_response(operator))
     }
 
     async fn scrub(
@@ -589,6 +596,6 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let begun = self.admin.monitor.scrub(&request.get_ref().node).await;
-        begun.map(done(operator))
+        begun.map(change_response(operator))
     }
 }

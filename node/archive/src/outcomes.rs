@@ -19,7 +19,7 @@ impl Archive {
         if !found.needs_inspection(key) {
             return Ok(found.flags);
         }
-        let blobs = UnusedBlobs {
+        let blobs = PeekSource {
             archive: self,
             is_archived: self.state().is_archived(found),
         };
@@ -32,13 +32,13 @@ impl Archive {
 }
 
 /// Reads blobs from the nodes or the archive, without counting that as a use.
-struct UnusedBlobs<'a> {
+struct PeekSource<'a> {
     archive: &'a Archive,
     is_archived: bool,
 }
 
 #[async_trait]
-impl Source for UnusedBlobs<'_> {
+impl Source for PeekSource<'_> {
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
         let mut contents = Vec::with_capacity(blobs.len());
         for blob in blobs {

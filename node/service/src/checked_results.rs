@@ -19,9 +19,9 @@ use super::{
 };
 
 /// Maximum number of cached checks. Each takes about 200 bytes.
-const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
+const MAX_CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
-const LONGEST_TRUST: Duration = Duration::from_secs(60);
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The digest of a result, and that of the manifest of its directories.
 type Key = (Digest, Option<Digest>);
@@ -30,7 +30,7 @@ type Key = (Digest, Option<Digest>);
 pub(super) struct CheckedResults {
     readable: ReadCheck,
     settings: ClusterSettings,
-    trust: Duration,
+    max_age: Duration,
     /// The start of each successful check, oldest first. The mutex is held only for map operations.
     checks: Mutex<LruCache<Key, CheckStart>>,
 }
@@ -47,8 +47,8 @@ impl CheckedResults {
         Self {
             readable,
             settings,
-            trust: config.closure_trust().min(LONGEST_TRUST),
-            checks: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_CHECKS))),
+            max_age: config.closure_trust().min(MAX_AGE),
+            checks: Mutex::new(LruCache::sparse(memory::scaled_entries(MAX_CACHED_CHECKS))),
         }
     }
 
@@ -59,7 +59,7 @@ impl CheckedResults {
         space: Keyspace,
         manifest: Option<Digest>,
     ) -> Option<Check<'_>> {
-        let is_cached = !self.trust.is_zero() && self.settings.has_redundant_writes();
+        let is_cached = !self.max_age.is_zero() && self.settings.has_redundant_writes();
         is_cached.then(|| Check {
             cache: self,
             key: (Digest::of(result).within(space), manifest),
@@ -77,14 +77,14 @@ impl Check<'_> {
         earlier.is_some_and(|earlier| {
             cache
                 .readable
-                .is_still_valid(earlier, self.started, cache.trust, lease)
+                .is_still_valid(earlier, self.started, cache.max_age, lease)
         })
     }
 
     /// Records that all outputs are on a write quorum, and removes expired checks from the cache.
     pub(super) fn succeed(self) {
         let mut checks = self.cache.checks.lock();
-        let is_expired = |started: &CheckStart| self.started.at - started.at >= self.cache.trust;
+        let is_expired = |started: &CheckStart| self.started.at - started.at >= self.cache.max_age;
         while checks
             .peek_lru()
             .is_some_and(|(_, started)| is_expired(started))

@@ -43,7 +43,7 @@ use super::{
 
 /// Maximum number of cached checks. Each takes about 100 bytes, including its share of the hash
 /// table.
-const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+const MAX_CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// Number of copies of a closure that are in memory during a check: the manifest, the list of
 /// digests, and the requests to the owners.
@@ -55,7 +55,7 @@ pub(crate) struct CompletenessChecker {
     readable: ReadCheck,
     settings: ClusterSettings,
     limits: Arc<Limits>,
-    trust: Duration,
+    max_age: Duration,
     /// The last successful check of each closure. A blocking mutex: held for single map
     /// operations, never across an await.
     cache: Mutex<LruCache<ClosureId, Check>>,
@@ -86,8 +86,8 @@ impl CompletenessChecker {
             readable,
             settings,
             limits,
-            trust: config.closure_trust(),
-            cache: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_CHECKS))),
+            max_age: config.closure_trust(),
+            cache: Mutex::new(LruCache::sparse(memory::scaled_entries(MAX_CACHED_CHECKS))),
         }
     }
 
@@ -100,7 +100,7 @@ impl CompletenessChecker {
         if let Some(Check { started, .. }) = self.cached(found)
             && self
                 .readable
-                .is_still_valid(started, now, self.trust, lease)
+                .is_still_valid(started, now, self.max_age, lease)
         {
             return Ok(Completeness::Complete {
                 leased_until: system_now() + (lease - (now.at - started.at)),
@@ -141,7 +141,7 @@ impl CompletenessChecker {
 
     /// Checks the blobs of a closure, and renews their leases.
     async fn check_blobs(&self, found: &Ref, lease: Lease) -> Result<Readable, BlobError> {
-        let (closure, doubt) = match read_closure(&*self.store, found).await {
+        let (closure, indeterminate) = match read_closure(&*self.store, found).await {
             Ok(Some(closure)) => (closure, None),
             Ok(None) => {
                 let manifest = found.value.manifest.unwrap_or(found.value.digest);
@@ -154,8 +154,8 @@ impl CompletenessChecker {
             Err(error) => return Err(error),
         };
         match self.readable.check(&closure, lease).await? {
-            lacks @ Readable::Lacks(_) => Ok(lacks),
-            readable => doubt.map_or(Ok(readable), Err),
+            missing @ Readable::Lacks(_) => Ok(missing),
+            readable => indeterminate.map_or(Ok(readable), Err),
         }
     }
 

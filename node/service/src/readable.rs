@@ -92,12 +92,12 @@ impl ReadCheck {
             return Ok(Readable::Replicated);
         }
         let digest_at = |index: &u32| digests[*index as usize];
-        let mut scarce: Vec<_> = copies.unseen.iter().map(digest_at).collect();
-        if let Some(absent) = first_absent(&*self.store, &scarce).await? {
+        let mut under_replicated: Vec<_> = copies.unseen.iter().map(digest_at).collect();
+        if let Some(absent) = first_absent(&*self.store, &under_replicated).await? {
             return Ok(Readable::Lacks(absent));
         }
-        scarce.extend(copies.repairable.iter().map(digest_at));
-        self.repair_in_background(scarce).await;
+        under_replicated.extend(copies.repairable.iter().map(digest_at));
+        self.repair_in_background(under_replicated).await;
         Ok(Readable::Degraded)
     }
 
@@ -123,13 +123,13 @@ impl ReadCheck {
         if digests.is_empty() {
             return;
         }
-        let Ok(turn) = Arc::clone(&self.repairs).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.repairs).try_acquire_owned() else {
             return;
         };
         let store = Arc::clone(&self.store);
         let repair = spawn(async move {
             read_repair::restore(&*store, digests).await;
-            drop(turn);
+            drop(permit);
         });
         let _ = timeout(REPAIR_HEAD_START, repair).await;
     }
@@ -138,10 +138,13 @@ impl ReadCheck {
 /// Reads the blobs from any node that has them, and returns the first one that is absent. Fails if
 /// it cannot be determined whether a blob exists. Within a batch, an absent blob takes precedence
 /// over such an error, because it allows the ref to be removed.
-async fn first_absent(store: &dyn BlobStore, mut rest: &[Digest]) -> Result<Option<Digest>, Error> {
-    while !rest.is_empty() {
-        let batch = BatchLimits::STORE.first(rest);
-        rest = &rest[batch.len()..];
+async fn first_absent(
+    store: &dyn BlobStore,
+    mut remaining: &[Digest],
+) -> Result<Option<Digest>, Error> {
+    while !remaining.is_empty() {
+        let batch = BatchLimits::STORE.first(remaining);
+        remaining = &remaining[batch.len()..];
         let is_small = |digest: &Digest| digest.size <= SMALL_BLOB_BYTES;
         let (small, large): (Vec<_>, Vec<_>) = batch.iter().copied().partition(is_small);
         let reads = store.get_batch(&small).await.into_iter();
@@ -149,14 +152,14 @@ async fn first_absent(store: &dyn BlobStore, mut rest: &[Digest]) -> Result<Opti
         for digest in &large {
             outcomes.push(read_first_byte(store, *digest).await);
         }
-        let mut doubt = Ok(());
+        let mut indeterminate = Ok(());
         for (digest, outcome) in small.iter().chain(&large).zip(outcomes) {
             match outcome {
                 Err(Error::NotFound(_) | Error::Corrupt(_)) => return Ok(Some(*digest)),
-                outcome => doubt = doubt.and(outcome),
+                outcome => indeterminate = indeterminate.and(outcome),
             }
         }
-        doubt?;
+        indeterminate?;
     }
     Ok(None)
 }

@@ -15,11 +15,11 @@ const MIB: u64 = 1 << 20;
 
 /// Fixed overhead of the process in bytes: code, threads, Raft, and free memory that the allocator
 /// retains.
-const PROGRAM_BYTES: u64 = 64 * MIB;
+const OVERHEAD_BYTES: u64 = 64 * MIB;
 
 /// Memory in bytes, not counting the fixed overhead, at which caches and replication queues reach
 /// their full size.
-const AMPLE_BYTES: u64 = 3 << 30;
+const FULL_SCALE_BYTES: u64 = 3 << 30;
 
 /// Total size in bytes of all caches on a large node. The replication queues get the same amount.
 const CACHES_BYTES: u64 = 192 * MIB;
@@ -67,20 +67,20 @@ pub fn scaled_entries(full: NonZeroUsize) -> NonZeroUsize {
 }
 
 fn scale(full: u64, limit: u64) -> u64 {
-    let part = divisible(limit).min(AMPLE_BYTES);
-    (u128::from(full) * u128::from(part) / u128::from(AMPLE_BYTES)) as u64
+    let part = usable(limit).min(FULL_SCALE_BYTES);
+    (u128::from(full) * u128::from(part) / u128::from(FULL_SCALE_BYTES)) as u64
 }
 
 /// Returns the memory limit minus the fixed overhead of the process, but at least a quarter of the
 /// limit.
-fn divisible(limit: u64) -> u64 {
-    limit.saturating_sub(PROGRAM_BYTES).max(limit / 4)
+fn usable(limit: u64) -> u64 {
+    limit.saturating_sub(OVERHEAD_BYTES).max(limit / 4)
 }
 
 /// Returns the default of `api.memory_bytes` for a memory limit.
 #[must_use]
 pub fn default_request_bytes(limit: u64) -> u64 {
-    (divisible(limit) / 16).clamp(4 * MIB, 512 * MIB)
+    (usable(limit) / 16).clamp(4 * MIB, 512 * MIB)
 }
 
 /// The shares of the memory limit, in bytes.
@@ -124,12 +124,12 @@ impl MemoryShares {
 
     #[must_use]
     pub fn of(limit: u64, requests: u64) -> Self {
-        let divisible = divisible(limit);
+        let usable = usable(limit);
         let mut shares = Self {
             limit,
-            program: limit - divisible,
-            connections: (divisible / 16 * 3).min(4 << 30),
-            calls: (divisible / 8).min(2 << 30),
+            program: limit - usable,
+            connections: (usable / 16 * 3).min(4 << 30),
+            calls: (usable / 8).min(2 << 30),
             requests,
             responses: requests,
             unread: requests / 2,
@@ -145,7 +145,7 @@ impl MemoryShares {
             index: 0,
         };
         // A large `api.memory_bytes` is honoured, and must not leave the store without blobs.
-        shares.index = limit.saturating_sub(shares.total()).max(divisible / 5);
+        shares.index = limit.saturating_sub(shares.total()).max(usable / 5);
         shares
     }
 
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn default_shares_add_up_to_the_limit_and_large_nodes_give_most_to_the_index() {
-        for (limit_mib, requests_mib, least_index_percent) in [
+        for (limit_mib, requests_mib, min_index_percent) in [
             (128, 4, 12),
             (256, 12, 18),
             (1_024, 60, 22),
@@ -196,7 +196,7 @@ mod tests {
             assert_eq!(shares.total(), limit);
             assert_eq!(shares.requests, requests_mib * MIB);
             assert!(
-                shares.index >= limit / 100 * least_index_percent,
+                shares.index >= limit / 100 * min_index_percent,
                 "{shares:?}"
             );
         }

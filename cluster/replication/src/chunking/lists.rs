@@ -17,14 +17,14 @@ use super::{ChunkList, Chunked, ListRecord};
 
 /// Maximum number of chunks in all cached lists. That takes 12 MB, and covers about 70 GiB of
 /// blobs. The newest list is cached even if it exceeds the limit.
-const CACHED_CHUNKS: usize = 250_000;
+const MAX_CACHED_CHUNKS: usize = 250_000;
 /// Fixed memory overhead of a cache entry, expressed as a number of chunks.
-const ENTRY_CHUNKS: usize = 8;
+const ENTRY_OVERHEAD_CHUNKS: usize = 8;
 
 /// Maximum total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
-const GROUP_BYTES: u64 = 16 << 30;
+const MAX_GROUP_BYTES: u64 = 16 << 30;
 /// Maximum number of lists that one request loads concurrently.
-const CONCURRENT_LOADS: usize = 16;
+const MAX_CONCURRENT_LOADS: usize = 16;
 
 /// Whether a read counts as a use of the blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,16 +57,16 @@ impl ListCache {
     }
 
     pub(super) fn insert(&self, list: Arc<ChunkList>, checked: Option<Instant>) {
-        let chunks = list.chunks().len() + ENTRY_CHUNKS;
+        let chunks = list.chunks().len() + ENTRY_OVERHEAD_CHUNKS;
         let mut cache = self.0.lock();
         cache.insert(list.blob(), Entry { list, checked }, chunks as u64);
-        cache.shrink_to(memory::scaled(CACHED_CHUNKS) as u64);
+        cache.shrink_to(memory::scaled(MAX_CACHED_CHUNKS) as u64);
     }
 }
 
 /// Splits blobs into groups whose lists may be in memory together.
 pub(super) fn groups(blobs: &[Digest]) -> Vec<&[Digest]> {
-    batches_by_size(blobs, GROUP_BYTES)
+    batches_by_size(blobs, MAX_GROUP_BYTES)
 }
 
 impl Chunked {
@@ -92,7 +92,7 @@ impl Chunked {
     ) -> Vec<(Digest, Result<Arc<ChunkList>, Error>)> {
         let load = |blob| async move { (blob, self.list(blob, access).await) };
         let loads = stream::iter(blobs.to_vec()).map(load);
-        loads.buffered(CONCURRENT_LOADS).collect().await
+        loads.buffered(MAX_CONCURRENT_LOADS).collect().await
     }
 
     pub(super) async fn record(&self, blob: BlobHash, access: Access) -> Result<ListRecord, Error> {

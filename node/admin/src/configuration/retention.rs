@@ -18,7 +18,7 @@ use crate::{
 
 /// Maximum number of messages queued for the caller. Progress messages are dropped while the queue
 /// is full.
-const MESSAGES: usize = 4;
+const MAX_QUEUED_MESSAGES: usize = 4;
 
 /// Fails if the rules are invalid, or if a node of the previous release could not read them. Such a
 /// node would retain everything.
@@ -57,21 +57,24 @@ impl Configuration {
         let parsed = parsed.map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.cluster.fresh_state().await?;
         let job = Arc::clone(self);
-        Ok(run_while_connected(MESSAGES, |sender| async move {
-            let progress = |refs| {
-                let json = String::new();
-                sender.send_unless_full(|| PlanRetentionResponse { refs, json });
-                std::future::ready(())
-            };
-            let (consensus, now) = (&*job.cluster.consensus, job.cluster.now());
-            let survey = job
-                .retention
-                .survey(consensus, parsed.clone(), now, progress);
-            let survey = survey.await.map_err(to_status)?;
-            let plan = job.retention_plan(&survey, &parsed).await?;
-            sender.send(plan).await;
-            Ok(())
-        }))
+        Ok(run_while_connected(
+            MAX_QUEUED_MESSAGES,
+            |sender| async move {
+                let progress = |refs| {
+                    let json = String::new();
+                    sender.send_unless_full(|| PlanRetentionResponse { refs, json });
+                    std::future::ready(())
+                };
+                let (consensus, now) = (&*job.cluster.consensus, job.cluster.now());
+                let survey = job
+                    .retention
+                    .survey(consensus, parsed.clone(), now, progress);
+                let survey = survey.await.map_err(to_status)?;
+                let plan = job.retention_plan(&survey, &parsed).await?;
+                sender.send(plan).await;
+                Ok(())
+            },
+        ))
     }
 
     async fn retention_plan(

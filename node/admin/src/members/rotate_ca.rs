@@ -30,15 +30,15 @@ use crate::{
 };
 
 /// Time for which a failed phase is retried. An election or a quick restart takes less.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Maximum number of new CAs that one call creates. Another one is needed whenever a node leaves
 /// during a rotation.
-const ROUNDS: usize = 3;
+const MAX_ROUNDS: usize = 3;
 
 /// Maximum number of progress messages queued for the caller.
-const MESSAGES_AHEAD: usize = 16;
+const MAX_QUEUED_MESSAGES: usize = 16;
 
 const MOVE_CLIENTS: &str = "\
 Clients keep working: the CA that they trust still signs the certificates of tls.names.
@@ -51,7 +51,7 @@ Whoever has its key can still pose as a cache to them. To end that:
 struct Run {
     job: Arc<Members>,
     /// Maximum time to wait for connections that use the old CA to close.
-    drain_limit: Duration,
+    drain_timeout: Duration,
     progress: UpdateSender<RotateCaResponse>,
 }
 
@@ -80,17 +80,20 @@ impl Members {
             )));
         }
         let job = Arc::clone(self);
-        Ok(run_while_connected(MESSAGES_AHEAD, |progress| async move {
-            let run = Run {
-                job,
-                drain_limit: Duration::from_secs(request.drain_seconds.into()),
-                progress,
-            };
-            match &request.trusted_by_clients {
-                None => run.rotate().await,
-                Some(trusted) => run.switch_clients(trusted).await,
-            }
-        }))
+        Ok(run_while_connected(
+            MAX_QUEUED_MESSAGES,
+            |progress| async move {
+                let run = Run {
+                    job,
+                    drain_timeout: Duration::from_secs(request.drain_seconds.into()),
+                    progress,
+                };
+                match &request.trusted_by_clients {
+                    None => run.rotate().await,
+                    Some(trusted) => run.switch_clients(trusted).await,
+                }
+            },
+        ))
     }
 }
 
@@ -100,10 +103,11 @@ impl Run {
         // An interrupted rotation cannot be replaced, because some nodes may already use its CA.
         // Finish it, and then rotate again, because it is not known who has received its key.
         if let Some(rotation) = unfinished.filter(|rotation| rotation.phase != Phase::Trust) {
-            self.say("Finishing an interrupted rotation first.").await;
+            self.report("Finishing an interrupted rotation first.")
+                .await;
             self.complete(rotation.ca, None).await?;
         }
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let (before, usages) = self.inspect().await?;
             let keeps_client_ca = usages.values().any(|usage| usage.has_client_certificate);
             let internal = |error| Status::internal(format!("cannot create a CA: {error:#}"));
@@ -116,14 +120,14 @@ impl Run {
                 keeps_client_ca,
             })
             .await?;
-            self.say(format!("Rotating to the new CA {ca}.")).await;
+            self.report(format!("Rotating to the new CA {ca}.")).await;
             self.complete(ca, Some(&new)).await?;
             let after = self.job.cluster.fresh_state().await?;
             if after.removed == before.removed {
-                self.say(summary(&after, &usages)).await;
+                self.report(summary(&after, &usages)).await;
                 return Ok(());
             }
-            self.say("A node was removed meanwhile, and its volume may have that CA.")
+            self.report("A node was removed meanwhile, and its volume may have that CA.")
                 .await;
         }
         Err(Status::aborted(
@@ -137,7 +141,7 @@ impl Run {
         let (state, _) = self.inspect().await?;
         let current = self.job.ca.peer_tls().ca();
         if state.authority.rotation.is_none() && !current.has_former_client_ca() {
-            self.say("Nothing changes: no former CA signs certificates for clients.")
+            self.report("Nothing changes: no former CA signs certificates for clients.")
                 .await;
             return Ok(());
         }
@@ -151,7 +155,7 @@ impl Run {
         let ca = ca.map_err(|error| Status::internal(format!("{error:#}")))?;
         self.propose(RotationStep::SwitchClients { ca }).await?;
         self.complete(ca, None).await?;
-        self.say(
+        self.report(
             "To remove the old CA from the clients, give them what \
              `weir client-config --print-ca` prints now.",
         )
@@ -172,14 +176,14 @@ impl Run {
         let (mut failing_since, mut draining_since) = (None::<Instant>, None::<Instant>);
         loop {
             let drained = draining_since.map_or(Duration::ZERO, |since| since.elapsed());
-            match self.attempt(ca, new, drained < self.drain_limit).await {
+            match self.attempt(ca, new, drained < self.drain_timeout).await {
                 Ok(Attempt::Finished) => return Ok(()),
                 Ok(Attempt::Replaced) => {
                     return Err(Status::aborted("another command has begun a new rotation"));
                 }
                 Ok(Attempt::Confirmed(phase)) => {
                     failing_since = None;
-                    self.say(confirmed_text(phase)).await;
+                    self.report(confirmed_text(phase)).await;
                     continue;
                 }
                 Ok(Attempt::Draining(count)) => {
@@ -187,11 +191,11 @@ impl Run {
                     if draining_since.is_none() {
                         draining_since = Some(Instant::now());
                         let text = format!("Waiting for connections of the old CA ({count} open).");
-                        self.say(text).await;
+                        self.report(text).await;
                     }
                 }
                 Err(status) => {
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
                         let message = format!(
                             "{}. The rotation is unfinished and the cluster keeps working; run \
                              this command again",
@@ -235,7 +239,7 @@ impl Run {
             Phase::Use if old > 0 && may_wait => return Ok(Attempt::Draining(old)),
             Phase::Use if old > 0 => {
                 let text = format!("Closing connections of the old CA ({old} still open).");
-                self.say(text).await;
+                self.report(text).await;
             }
             // Until now, a holder of the old CA could read new tokens from the agreed state.
             Phase::Drop => self.job.cluster.propose(Command::RevokeJoinTokens).await?,
@@ -251,7 +255,7 @@ impl Run {
         self.job.cluster.propose(Command::RotateCa { step }).await
     }
 
-    async fn say(&self, message: impl Into<String>) {
+    async fn report(&self, message: impl Into<String>) {
         let message = message.into();
         self.progress.send(RotateCaResponse { message }).await;
     }

@@ -38,13 +38,13 @@ pub(crate) fn document(
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
-    let (room, now) = (
+    let (capacities, now) = (
         OwnerCapacities::of(reports),
         clocks::median_reported_time(reports),
     );
     let mut nodes: Vec<_> = members
         .iter()
-        .map(|(id, member)| row(reports, &room, now, *id, member))
+        .map(|(id, member)| row(reports, &capacities, now, *id, member))
         .collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let left = reports.pending_transfer();
@@ -228,7 +228,7 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
 /// Builds a member's row of the node table. `now` is the cluster time in Unix seconds.
 fn row(
     reports: &MemberReports,
-    room: &OwnerCapacities,
+    capacities: &OwnerCapacities,
     now: u64,
     id: NodeId,
     member: &Member,
@@ -250,8 +250,8 @@ fn row(
     };
     let (state, report) = match reports.by_node.get(&id) {
         Some(Ok(report)) => (status, report.clone()),
-        Some(Err(why)) => ("down", away(why.clone())),
-        None => ("down", away(String::new())),
+        Some(Err(error)) => ("down", unreachable_report(error.clone())),
+        None => ("down", unreachable_report(String::new())),
     };
     let placements = reports.view.placements();
     let current = reports.view.current();
@@ -262,7 +262,7 @@ fn row(
     NodeStatus {
         unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
         clock_offset_seconds: clocks::offset_seconds(&report, now),
-        short_of_room: room.is_short(id),
+        short_of_room: capacities.is_short(id),
         oldest_write_ms: report.oldest_write_ms,
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
@@ -308,7 +308,7 @@ fn row(
 }
 
 /// Returns a placeholder for the report of a member that does not respond.
-fn away(why: String) -> Report {
+fn unreachable_report(why: String) -> Report {
     Report {
         volume: VolumeState::Unknown,
         why,

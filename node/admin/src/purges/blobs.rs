@@ -35,11 +35,11 @@ use crate::{
 };
 
 /// Maximum number of events queued for a slow client.
-const EVENTS_WAITING: usize = 256;
+const MAX_QUEUED_EVENTS: usize = 256;
 
 /// Maximum number of revisions that the first search remembers as clean (about 40 MB). The second
 /// search reads the manifests of all other revisions again.
-const CLEAN_REVISIONS: usize = 2_000_000;
+const MAX_CLEAN_REVISIONS: usize = 2_000_000;
 
 /// State of one PurgeBlobs call.
 struct Run {
@@ -87,7 +87,7 @@ impl Purges {
         }
         let sizes = request.blobs.iter().map(|blob| blob.size).collect();
         let job = Arc::clone(self);
-        Ok(run_to_completion(EVENTS_WAITING, |events| async move {
+        Ok(run_to_completion(MAX_QUEUED_EVENTS, |events| async move {
             let mut run = Run {
                 job,
                 operator,
@@ -169,7 +169,7 @@ impl Run {
         let incomplete = survey.incomplete.iter();
         self.hashes
             .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
-        self.add_archived_wholes(state).await;
+        self.add_split_archived_blobs(state).await;
         let search = self.job.chunk_search();
         if !confirmed {
             search.spare_files(&mut survey, &self.hashes).await?;
@@ -227,7 +227,7 @@ impl Run {
 
     /// Adds the hashes of archived blobs that are split into pieces, one of which is a purged blob.
     /// If the bucket cannot be read, the purge proceeds, and the refs of such blobs become damaged.
-    async fn add_archived_wholes(&mut self, state: &ClusterState) {
+    async fn add_split_archived_blobs(&mut self, state: &ClusterState) {
         if state.archive.is_none() {
             return;
         }
@@ -301,7 +301,7 @@ impl Run {
     }
 
     async fn remove_refs(&mut self) -> Result<(), Status> {
-        let why = format!(
+        let reason = format!(
             "an operator purged a blob that it contains: {}",
             self.operator
         );
@@ -317,7 +317,7 @@ impl Run {
                     consensus
                         .state()
                         .borrow()
-                        .removal(revisions.collect(), &why, spare_pins);
+                        .removal(revisions.collect(), &reason, spare_pins);
                 self.job.cluster.propose(removal).await?;
                 for (key, found) in refs.iter().cloned() {
                     had_pins |= found.has_pins();
@@ -368,7 +368,9 @@ impl Run {
                 Some(true) => page.containing.push((key, found)),
                 None => page.unchecked.push((key, found)),
                 // The keys of one push share a revision, but may have lost different parts since.
-                Some(false) if found.without.is_empty() && self.clean.len() < CLEAN_REVISIONS => {
+                Some(false)
+                    if found.without.is_empty() && self.clean.len() < MAX_CLEAN_REVISIONS =>
+                {
                     self.clean.insert(found.revision);
                 }
                 Some(false) => {}

@@ -39,10 +39,10 @@ use crate::{
 
 /// Maximum number of blobs whose results are cached, so that a blob which several refs share is
 /// checked once. The cache for the nodes takes 12 MB, and so does the one for the archive.
-const REMEMBERED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+const MAX_CACHED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
 /// Maximum number of missing blobs that the result of one ref lists.
-const NAMED_BLOBS: usize = 5;
+const MAX_LISTED_BLOBS: usize = 5;
 
 /// The reason reported for a ref that is a miss although the archive has all of its blobs.
 const ARCHIVE_NOT_USED: &str =
@@ -53,7 +53,7 @@ struct Run<'a> {
     job: &'a Refs,
     checker: Checker<'a>,
     reads: bool,
-    known: LruCache<Digest, Copies>,
+    cached_copies: LruCache<Digest, Copies>,
     /// Blobs that this run has read from the bucket.
     intact_in_archive: LruCache<Digest, ()>,
     checked_blobs: &'a AtomicU64,
@@ -83,8 +83,8 @@ impl Refs {
                     job: &job,
                     checker: job.checker(),
                     reads: request.read,
-                    known: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
-                    intact_in_archive: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
+                    cached_copies: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
+                    intact_in_archive: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
                     checked_blobs: &checked_blobs,
                 };
                 let mut pages = pin!(job.pages(&selection, false));
@@ -140,7 +140,7 @@ impl Run<'_> {
         result.missing = lost.len() as u64;
         result.missing_blobs = lost
             .iter()
-            .take(NAMED_BLOBS)
+            .take(MAX_LISTED_BLOBS)
             .map(Digest::to_string)
             .collect();
         if let Some(&blob) = lost.first().filter(|_| is_pinned || is_archived) {
@@ -271,10 +271,10 @@ impl Run<'_> {
         };
         let cached: Vec<_> = blobs
             .into_iter()
-            .map(|it| (it, self.known.get(&it).copied()))
+            .map(|it| (it, self.cached_copies.get(&it).copied()))
             .collect();
-        let count = move |(blob, known): (Digest, Option<Copies>)| async move {
-            match known {
+        let count = move |(blob, cached_copies): (Digest, Option<Copies>)| async move {
+            match cached_copies {
                 Some(copies) => (blob, copies),
                 None => (blob, counter.count(blob).await),
             }
@@ -285,7 +285,7 @@ impl Run<'_> {
             .boxed();
         let (mut total, mut absent) = (None::<Copies>, Vec::new());
         while let Some((blob, copies)) = counted.next().await {
-            self.known.put(blob, copies);
+            self.cached_copies.put(blob, copies);
             self.checked_blobs.fetch_add(1, Relaxed);
             result.blobs += 1;
             result.bytes = result.bytes.saturating_add(blob.size);

@@ -53,7 +53,7 @@ impl Sources {
         }
         let mut message = match state.upstreams.get(&name) {
             None => format!("added the upstream {name}"),
-            Some(known) if *known == config => {
+            Some(existing) if *existing == config => {
                 return Ok(Change::none(format!(
                     "nothing changes: the upstream {name} has these options already"
                 )));

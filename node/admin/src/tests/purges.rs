@@ -80,9 +80,9 @@ async fn purge(
         .purges
         .purge_blobs(request, "a test".into())
         .await?;
-    let mut said = Vec::new();
+    let mut lines = Vec::new();
     while let Some(event) = events.next().await {
-        said.push(match event?.event.unwrap() {
+        lines.push(match event?.event.unwrap() {
             Event::Containing(row) => format!("contains {}", row.uri),
             Event::Removed(row) => format!("removed {}", row.uri),
             Event::Unchecked(row) => format!("unchecked {}", row.uri),
@@ -90,7 +90,7 @@ async fn purge(
             Event::Blob(_) | Event::SearchedRefs(_) => continue,
         });
     }
-    Ok(said)
+    Ok(lines)
 }
 
 async fn uris(cluster: &Cluster) -> Vec<String> {
@@ -120,18 +120,18 @@ async fn refs_that_contain_the_blob_are_removed_and_pinned_ones_need_a_flag() {
     };
     cluster.consensus.propose(trim).await.unwrap();
 
-    let said = purge(&cluster, false, false).await.unwrap();
+    let lines = purge(&cluster, false, false).await.unwrap();
     assert_eq!(
-        said,
+        lines,
         ["contains leaky", "contains pinned", "contains was-pinned"]
     );
     refused(purge(&cluster, true, false).await, NOT_NOW, "1 pinned refs");
     assert!(cluster.state().blob_purges.is_empty());
     assert_eq!(uris(&cluster).await.len(), 5);
 
-    let said = purge(&cluster, true, true).await.unwrap();
+    let lines = purge(&cluster, true, true).await.unwrap();
     assert_eq!(
-        said,
+        lines,
         ["removed leaky", "removed pinned", "removed was-pinned"]
     );
     assert_eq!(uris(&cluster).await, ["clean", "trimmed"]);

@@ -14,7 +14,7 @@ use super::Instance;
 impl Instance {
     /// Returns a digest in the instance's keyspace, whichever keyspace the viewer named. A purged
     /// blob is reported as missing.
-    fn own(&self, blob: Digest) -> Result<Digest, Error> {
+    fn resolve(&self, blob: Digest) -> Result<Digest, Error> {
         // A node that lags behind may still have a purged blob.
         match self.browser.state().blob_purges.contains(&blob.hash) {
             true => Err(Error::Missing(blob)),
@@ -47,7 +47,7 @@ impl Source for Instance {
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
-        let blobs = blobs.iter().map(|blob| self.own(*blob));
+        let blobs = blobs.iter().map(|blob| self.resolve(*blob));
         let blobs = blobs.collect::<Result<Vec<_>, _>>()?;
         let mut stored = blobs.clone();
         stored.retain(|blob| blob.size > 0);
@@ -68,7 +68,7 @@ impl Source for Instance {
     }
 
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
-        let blob = self.own(blob)?;
+        let blob = self.resolve(blob)?;
         if blob.size == 0 {
             return Ok(stream::empty().boxed());
         }

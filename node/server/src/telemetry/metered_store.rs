@@ -34,7 +34,7 @@ impl MeteredStore {
         stream: BoxStream<'static, Result<T, Error>>,
         len: fn(&T) -> usize,
     ) -> BoxStream<'static, Result<T, Error>> {
-        let mut read = Read(self.sizes.read.clone(), 0);
+        let mut read = ReadCounter(self.sizes.read.clone(), 0);
         stream.inspect_ok(move |piece| read.add(len(piece))).boxed()
     }
 
@@ -46,15 +46,15 @@ impl MeteredStore {
     }
 }
 
-struct Read(SizeHistogram, u64);
+struct ReadCounter(SizeHistogram, u64);
 
-impl Read {
+impl ReadCounter {
     fn add(&mut self, bytes: usize) {
         self.1 += bytes as u64;
     }
 }
 
-impl Drop for Read {
+impl Drop for ReadCounter {
     fn drop(&mut self) {
         self.0.observe([self.1]);
     }

@@ -37,7 +37,7 @@ const IDLE_SECONDS: u32 = 300;
 const SLOTS: usize = 1 << 18;
 
 /// Memory overhead of an entry in bytes, not counting its data.
-const ENTRY_BYTES: u64 = 192;
+const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// Identifies a small blob (offset 0), or the frame of a large blob that begins at the offset.
 pub(super) type Key = (Digest, u64);
@@ -96,7 +96,7 @@ impl DecodedCache {
             checksum: crc32c::crc32c(bytes),
             last_use: self.clock.now(),
         };
-        let size = bytes.len() as u64 + ENTRY_BYTES;
+        let size = bytes.len() as u64 + ENTRY_OVERHEAD_BYTES;
         self.entries.lock().insert(key, entry, size);
         self.trim();
     }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Maximum number of findings in one message. With keys of the maximum length, that is 2 MiB.
-const FINDINGS: usize = 128;
+const MAX_FINDINGS: usize = 128;
 
 fn update(message: String) -> ArchiveUpdate {
     ArchiveUpdate { message }
@@ -60,7 +60,7 @@ fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
             missing_blobs,
         }),
     }
-    found.damaged.len() + found.incomplete.len() >= FINDINGS
+    found.damaged.len() + found.incomplete.len() >= MAX_FINDINGS
 }
 
 impl Sources {
@@ -75,15 +75,17 @@ impl Sources {
             let done = admin.full_round().await?;
             let problem = match (done.waiting_refs, done.damaged_refs) {
                 (0, 0) if done.erased_purge < purge => {
-                    let why = done.remains_of(purge).unwrap_or("see `weir blob purges`");
-                    format!("purged blobs are not yet erased from the bucket: {why}")
+                    let reason = done.remains_of(purge).unwrap_or("see `weir blob purges`");
+                    format!("purged blobs are not yet erased from the bucket: {reason}")
                 }
                 (0, 0) => {
                     let (refs, packs) = (done.archived_refs, done.packs);
-                    let kept = done.undeleted.map(|why| format!("; garbage stays: {why}"));
-                    let kept = kept.unwrap_or_default();
+                    let garbage = done
+                        .undeleted
+                        .map(|reason| format!("; garbage stays: {reason}"));
+                    let garbage = garbage.unwrap_or_default();
                     return Ok(update(format!(
-                        "{refs} refs are archived in {packs} packs{kept}"
+                        "{refs} refs are archived in {packs} packs{garbage}"
                     )));
                 }
                 (waiting, 0) => {
@@ -107,12 +109,12 @@ impl Sources {
             .propose(Command::ChangeArchive { step })
             .await?;
         let mut states = self.cluster.consensus.state();
-        let asked = states
+        let requested = states
             .borrow()
             .archive
             .as_ref()
             .map(|it| (it.config.id, it.requested));
-        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, asked) {
+        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, requested) {
             (Some(now), Some((id, request))) => {
                 now.config.id != id || now.progress.covered >= request
             }
@@ -207,7 +209,7 @@ impl Sources {
                 let mut pages = admin.archive.pages();
                 while let Some(page) = pages.next().await.map_err(to_status)? {
                     for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
-                        admin.bring_back(key, found, next).await?;
+                        admin.copy_to_nodes(key, found, next).await?;
                         *copied.lock() += 1;
                     }
                 }
@@ -224,7 +226,7 @@ impl Sources {
     }
 
     /// Copies the closure of an archived ref to the nodes, and marks it for a retention pass.
-    async fn bring_back(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
+    async fn copy_to_nodes(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
         let archive = &self.archive;
         let copy = async {
             let closure = archive.closure(found).await?;

@@ -37,14 +37,14 @@ impl Rates {
     pub(super) fn of_rule(&self, rule: usize, limits: CallerLimits) -> Option<Arc<RuleRates>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut all = self.0.lock();
-        if let Some(known) = all.iter().find(|it| (it.rule, it.limits) == (rule, limits)) {
-            return Some(Arc::clone(known));
+        if let Some(existing) = all.iter().find(|it| (it.rule, it.limits) == (rule, limits)) {
+            return Some(Arc::clone(existing));
         }
         all.retain(|it| it.rule != rule);
         let rates = Arc::new(RuleRates {
             rule,
             limits,
-            origin: earliest(Instant::now()),
+            origin: one_burst_before(Instant::now()),
             buckets: Mutex::default(),
         });
         all.push(Arc::clone(&rates));
@@ -54,8 +54,8 @@ impl Rates {
     /// Returns `true` if any bucket is not full, so that dropping this state would give the caller
     /// extra credit.
     pub(super) fn is_in_use(&self) -> bool {
-        let earliest = earliest(Instant::now());
-        self.0.lock().iter().any(|it| it.paid_at() > earliest)
+        let cutoff = one_burst_before(Instant::now());
+        self.0.lock().iter().any(|it| it.paid_at() > cutoff)
     }
 }
 
@@ -80,7 +80,7 @@ impl RuleRates {
     }
 }
 
-fn earliest(now: Instant) -> Instant {
+fn one_burst_before(now: Instant) -> Instant {
     now.checked_sub(BURST).unwrap_or(now)
 }
 
