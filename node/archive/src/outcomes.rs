@@ -58,8 +58,8 @@ impl Source for PeekSource<'_> {
         let retention = RetentionAdmin::new(parts.blobs.clone(), parts.consensus.state());
         match retention.peek(blob).await {
             Err(_) if self.is_archived => {
-                // A restore may have just added the archive, or may refer to packs that are newer
-                // than the reader's view.
+                // A restore may have just added the archive, or may refer to packs that the
+                // reader has not listed yet.
                 if !reader.current().await.is_ok_and(|it| it.may_have(blob)) {
                     reader
                         .refresh()
