@@ -185,7 +185,7 @@ fn messages(text: Bytes, counts: RefCounts) -> Vec<BackupPart> {
 fn parse_values(values: Vec<SavedValue>) -> Result<Vec<(RefKey, Ref)>, Status> {
     if values.len() > MAX_BATCH_REFS {
         return Err(Status::invalid_argument(format!(
-            "expected at most {MAX_BATCH_REFS} values at once"
+            "expected at most {MAX_BATCH_REFS} values in one request"
         )));
     }
     let rows = values.into_iter().map(|value| RefRow {

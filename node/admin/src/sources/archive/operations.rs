@@ -90,7 +90,7 @@ impl Sources {
                 }
                 (waiting, 0) => {
                     format!(
-                        "{waiting} refs cannot be archived: a blob is lost, purged or out of reach; see `weir ref verify --pinned`"
+                        "{waiting} refs cannot be archived: a blob is lost, purged or unreachable; see `weir ref verify --pinned`"
                     )
                 }
                 (_, damaged) => {
@@ -241,8 +241,8 @@ impl Sources {
         };
         copy.await.map_err(|error: anyhow::Error| {
             Status::failed_precondition(format!(
-                "{} cannot be copied back: {error:#}; the archive stays on, unless you add --force \
-                 and lose such refs",
+                "{} cannot be copied back to the nodes: {error:#}; the archive was not removed. \
+                 Add --force to remove it anyway and lose such refs",
                 printable(&key.uri)
             ))
         })
