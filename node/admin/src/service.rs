@@ -1,11 +1,10 @@
 //! The gRPC admin service: decodes requests and calls [`Admin`].
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream};
+use futures::{StreamExt, TryStreamExt, future::ready, stream};
 use http::header::ORIGIN;
 use serde::Serialize;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use weir_api::grpc::arguments::connection;
 use weir_auth::{access::Permission, tls::IssuedNames};
@@ -19,17 +18,19 @@ use weir_proto::cluster::{
     PurgeBlobsRequest, PurgeBlobsResponse, ReadBlobsRequest, ReadBlobsResponse, RefFilter, RefRow,
     RelabelRequest, RemoveArchiveRequest, RemovePinsRequest, RemoveRequest, RemoveUpstreamRequest,
     RemovedRef, RequestFilter, RequestRow, RestoreRefsResponse, ResultFilter, ResultRow,
-    RevokeJoinTokensRequest, RotateCaRequest, Rules, ScrubNodesRequest, SetArchiveRequest,
-    SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest, VerifyArchiveRequest,
-    VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse, admin_server::Admin as AdminApi,
+    RevokeJoinTokensRequest, RotateCaRequest, RotateCaResponse, Rules, ScrubNodesRequest,
+    SetArchiveRequest, SettleRequest, StatusRequest, StatusResponse, SyncArchiveRequest,
+    VerifyArchiveRequest, VerifyArchiveResponse, VerifyRefsRequest, VerifyRefsResponse,
+    admin_server::Admin as AdminApi,
 };
 use weir_server::{listen::caller::Connection, telemetry::requests::is_grpc};
 
 use crate::{
     Admin,
     configuration::apply::apply,
+    progress::{Updates, with_progress},
     refs::{Action, pins::Actor},
-    sources::archive::{self, Updates},
+    sources::archive,
 };
 
 pub(crate) struct AdminService {
@@ -42,16 +43,18 @@ impl AdminService {
     }
 }
 
-type RefRows = Pin<Box<dyn Stream<Item = Result<RefRow, Status>> + Send>>;
+type RefRows = Updates<RefRow>;
 
-/// Rejects callers that may call no method, before their message takes memory.
+/// Rejects callers that are not allowed to call any method, before their message is read into
+/// memory.
 pub(crate) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     reject_web_pages(&request)?;
     operator(&request, Permission::Pull)?;
     Ok(request)
 }
 
-/// A browser posts any bytes for any page, also to this machine, which needs no credentials.
+/// Rejects requests from browsers. Any web page can make a browser post arbitrary bytes, including
+/// to localhost, where no credentials are needed.
 pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     let headers = request.metadata().as_ref();
     if !is_grpc(headers) || headers.contains_key(ORIGIN) {
@@ -62,15 +65,20 @@ pub(crate) fn reject_web_pages(request: &Request<()>) -> Result<(), Status> {
     Ok(())
 }
 
-/// The sender of a request, if it may look at the cluster (`pull`) or change it (`admin`).
-pub(crate) fn operator<T>(request: &Request<T>, right: Permission) -> Result<Connection, Status> {
+/// Returns the connection of a request if its caller has the permission: `pull` to inspect the
+/// cluster, or `admin` to change it.
+pub(crate) fn operator<T>(
+    request: &Request<T>,
+    permission: Permission,
+) -> Result<Connection, Status> {
     let connection = connection(request.extensions())?;
-    connection.check_operator(right)?;
+    connection.check_operator(permission)?;
     Ok(connection)
 }
 
-/// Logs a change and the operator who made it, and answers with its description.
-fn done(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
+/// Returns a function that logs the description of a change with the operator who made it, and
+/// wraps the description in a response.
+fn change_response(operator: Connection) -> impl FnOnce(String) -> Response<ChangeResponse> {
     move |message| {
         tracing::info!(%operator, message, "an operator changed the cluster");
         Response::new(ChangeResponse { message })
@@ -124,7 +132,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let added = self.admin.sources.add_upstream(request.into_inner()).await;
-        added.map(done(operator))
+        added.map(change_response(operator))
     }
 
     async fn remove_upstream(
@@ -137,7 +145,7 @@ impl AdminApi for AdminService {
             .sources
             .remove_upstream(request.into_inner().name)
             .await;
-        removed.map(done(operator))
+        removed.map(change_response(operator))
     }
 
     async fn list_upstreams(
@@ -170,7 +178,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let set = self.admin.sources.set_archive(request.into_inner()).await;
-        set.map(done(operator))
+        set.map(change_response(operator))
     }
 
     type RemoveArchiveStream = Updates<ArchiveUpdate>;
@@ -207,7 +215,7 @@ impl AdminApi for AdminService {
         ))
     }
 
-    type TailStream = Pin<Box<dyn Stream<Item = Result<RequestRow, Status>> + Send>>;
+    type TailStream = Updates<RequestRow>;
 
     async fn tail(
         &self,
@@ -239,10 +247,10 @@ impl AdminApi for AdminService {
             .members
             .revoke_join_tokens()
             .await
-            .map(done(operator))
+            .map(change_response(operator))
     }
 
-    type RotateCaStream = crate::members::rotate_ca::Progress;
+    type RotateCaStream = Updates<RotateCaResponse>;
 
     async fn rotate_ca(
         &self,
@@ -261,7 +269,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let DrainRequest { node, cancel } = request.into_inner();
         let drained = self.admin.members.drain(&node, cancel).await;
-        drained.map(done(operator))
+        drained.map(change_response(operator))
     }
 
     async fn remove(
@@ -270,7 +278,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let removed = self.admin.members.remove(request.get_ref()).await;
-        removed.map(done(operator))
+        removed.map(change_response(operator))
     }
 
     async fn relabel(
@@ -279,7 +287,7 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let relabelled = self.admin.members.relabel(request.into_inner()).await;
-        relabelled.map(done(operator))
+        relabelled.map(change_response(operator))
     }
 
     async fn settle(
@@ -289,7 +297,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let settings = &request.get_ref().settings;
         let changed = self.admin.configuration.change_settings(settings).await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
     type ApplyStream = Updates<ApplyResponse>;
@@ -301,10 +309,7 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let (sources, request) = (Arc::clone(&self.admin.sources), request.into_inner());
         let run = |_| async move { apply(&sources, request, &operator).await };
-        Ok(Response::new(archive::with_progress(
-            ApplyResponse::default,
-            run,
-        )))
+        Ok(Response::new(with_progress(ApplyResponse::default, run)))
     }
 
     type ListRefsStream = RefRows;
@@ -347,7 +352,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(rows)))
     }
 
-    type ListRemovedStream = Pin<Box<dyn Stream<Item = Result<RemovedRef, Status>> + Send>>;
+    type ListRemovedStream = Updates<RemovedRef>;
 
     async fn list_removed(
         &self,
@@ -360,7 +365,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(removed)))
     }
 
-    type ListResultsStream = Pin<Box<dyn Stream<Item = Result<ResultRow, Status>> + Send>>;
+    type ListResultsStream = Updates<ResultRow>;
 
     async fn list_results(
         &self,
@@ -383,7 +388,7 @@ impl AdminApi for AdminService {
             .results
             .purge_results(filter)
             .await
-            .map(done(operator))
+            .map(change_response(operator))
     }
 
     async fn explain_result(
@@ -403,7 +408,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(explained))
     }
 
-    type ReadBlobsStream = Pin<Box<dyn Stream<Item = Result<ReadBlobsResponse, Status>> + Send>>;
+    type ReadBlobsStream = Updates<ReadBlobsResponse>;
 
     async fn read_blobs(
         &self,
@@ -414,7 +419,7 @@ impl AdminApi for AdminService {
         Ok(Response::new(Box::pin(read)))
     }
 
-    type PurgeBlobsStream = ReceiverStream<Result<PurgeBlobsResponse, Status>>;
+    type PurgeBlobsStream = Updates<PurgeBlobsResponse>;
 
     async fn purge_blobs(
         &self,
@@ -432,7 +437,7 @@ impl AdminApi for AdminService {
         &self,
         request: Request<ListPurgesRequest>,
     ) -> Result<Response<ListPurgesResponse>, Status> {
-        // The hash of a short secret is enough to guess it.
+        // This needs `admin`, because the hash of a short secret is enough to guess the secret.
         operator(&request, Permission::Admin)?;
         Ok(Response::new(self.admin.purges.list_purges().await))
     }
@@ -447,7 +452,7 @@ impl AdminApi for AdminService {
             .purges
             .lift_purges(&request.get_ref().blobs)
             .await;
-        lifted.map(done(operator))
+        lifted.map(change_response(operator))
     }
 
     type PinRefsStream = RefRows;
@@ -524,7 +529,7 @@ impl AdminApi for AdminService {
             .configuration
             .set_access(request.into_inner())
             .await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
     async fn get_retention(
@@ -547,16 +552,17 @@ impl AdminApi for AdminService {
         let operator = operator(&request, Permission::Admin)?;
         let rules = request.into_inner();
         let changed = self.admin.configuration.set_retention(rules).await;
-        changed.map(done(operator))
+        changed.map(change_response(operator))
     }
 
-    type PlanRetentionStream = ReceiverStream<Result<PlanRetentionResponse, Status>>;
+    type PlanRetentionStream = Updates<PlanRetentionResponse>;
 
     async fn plan_retention(
         &self,
         request: Request<PlanRetentionRequest>,
     ) -> Result<Response<Self::PlanRetentionStream>, Status> {
-        // What rules of one's choice match tells the names of refs in every instance.
+        // This needs `admin`: by trying out rules, a caller could learn the names of refs in every
+        // instance.
         operator(&request, Permission::Admin)?;
         let planned = self
             .admin
@@ -577,7 +583,11 @@ impl AdminApi for AdminService {
         request: Request<FinalizeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
-        self.admin.members.finalize().await.map(done(operator))
+        self.admin
+            .members
+            .finalize()
+            .await
+            .map(change_response(operator))
     }
 
     async fn scrub(
@@ -586,6 +596,6 @@ impl AdminApi for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let operator = operator(&request, Permission::Admin)?;
         let begun = self.admin.monitor.scrub(&request.get_ref().node).await;
-        begun.map(done(operator))
+        begun.map(change_response(operator))
     }
 }

@@ -1,13 +1,15 @@
-//! Tables of packs, from the nearest place that has them: memory, the cluster, the bucket.
+//! Loads the table of a pack from the first place that has it: memory, the cluster, or the bucket.
 //!
-//! In the cluster a table is an ordinary blob that may be evicted. It spares each node one request
-//! per pack at every start.
+//! In the cluster, a table is an ordinary blob that may be evicted. Storing it there saves each
+//! node one request to the bucket per pack at every start.
 
 use std::sync::Arc;
 
-use lru::LruCache;
 use parking_lot::Mutex;
-use weir_core::blob::{ClusterBlobs, Verified, put_blob};
+use weir_core::{
+    blob::{ClusterBlobs, Verified, put_blob},
+    sized_lru::SizedLru,
+};
 
 use super::{
     bucket::{Bucket, BucketError},
@@ -15,15 +17,15 @@ use super::{
     pack::{PackFile, Table},
 };
 
-/// See the [module](self).
+/// Loads and caches pack tables. See the [module](self).
 pub(super) struct Tables {
     blobs: Arc<dyn ClusterBlobs>,
     limit_bytes: u64,
-    /// With their size in memory. A blocking mutex: never held across an await.
-    cache: Mutex<(LruCache<PackFile, Arc<Table>>, u64)>,
+    /// Parsed tables, weighted by their size in memory. The mutex is never held across an await.
+    cache: Mutex<SizedLru<PackFile, Arc<Table>>>,
 }
 
-/// A parsed table takes about one and a half times its stored size.
+/// Estimates the memory of a parsed table, which is about one and a half times its stored size.
 fn memory_bytes(file: &PackFile) -> u64 {
     file.table.size * 3 / 2
 }
@@ -33,17 +35,18 @@ impl Tables {
         Self {
             blobs,
             limit_bytes,
-            cache: Mutex::new((LruCache::unbounded(), 0)),
+            cache: Mutex::default(),
         }
     }
 
-    /// The table of a pack; none if the pack is damaged, or was deleted since it was listed.
+    /// Returns the table of a pack, or `None` if the pack is damaged or was deleted since it was
+    /// listed.
     pub(super) async fn get(
         &self,
         bucket: &Bucket,
         file: PackFile,
     ) -> Result<Option<Arc<Table>>, BucketError> {
-        if let Some(table) = self.cache.lock().0.get(&file) {
+        if let Some(table) = self.cache.lock().get(&file) {
             return Ok(Some(Arc::clone(table)));
         }
         let bytes = match self.blobs.peek_whole(file.table).await {
@@ -68,7 +71,7 @@ impl Tables {
         }
     }
 
-    /// Stores a table in the cluster, if that is possible now.
+    /// Stores a table in the cluster. A failure is only logged.
     pub(super) async fn share(&self, table: Verified) {
         if let Err(error) = put_blob(&*self.blobs, table).await {
             tracing::debug!(%error, "the table of a pack is not cached in the cluster");
@@ -77,13 +80,9 @@ impl Tables {
 
     pub(super) fn remember(&self, file: PackFile, table: Table) -> Arc<Table> {
         let table = Arc::new(table);
-        let (cache, bytes) = &mut *self.cache.lock();
-        if cache.put(file, Arc::clone(&table)).is_none() {
-            *bytes += memory_bytes(&file);
-        }
-        while *bytes > self.limit_bytes && cache.len() > 1 {
-            *bytes -= cache.pop_lru().map_or(0, |(file, _)| memory_bytes(&file));
-        }
+        let mut cache = self.cache.lock();
+        cache.insert(file, Arc::clone(&table), memory_bytes(&file));
+        cache.shrink_to(self.limit_bytes);
         table
     }
 }

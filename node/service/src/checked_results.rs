@@ -1,44 +1,45 @@
-//! Action results whose outputs were found a moment ago, so that a popular one costs one check.
+//! Cache of action results whose outputs were recently found, so that a popular result costs one
+//! check.
 //!
-//! The rule is that of [`completeness`](super::completeness), with two more conditions, because
-//! Bazel fails a build if it gets the same hit again after it could not read an output. A check
-//! holds for a minute at most, and only where blobs have several copies: no single loss can make it
-//! wrong.
+//! An entry is valid under the same rule as in [`completeness`](super::completeness), with two more
+//! conditions, because Bazel fails a build if it gets the same hit again after it could not read an
+//! output. An entry is valid for at most a minute, and the cache is used only if blobs have several
+//! copies, so that the loss of one copy cannot make an entry wrong.
 
 use std::{num::NonZeroUsize, time::Duration};
 
 use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use weir_core::{Digest, Keyspace, memory};
 use weir_server::config::ApiConfig;
 
-use super::{completeness::LEASE_DIVISOR, readable::ReadCheck, settings::ClusterSettings};
+use super::{
+    readable::{CheckStart, ReadCheck},
+    settings::ClusterSettings,
+};
 
-/// Limit of cached checks. Each takes about 200 bytes.
-const CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
+/// Maximum number of cached checks. Each takes about 200 bytes.
+const MAX_CACHED_CHECKS: NonZeroUsize = NonZeroUsize::new(50_000).unwrap();
 
-const LONGEST_TRUST: Duration = Duration::from_secs(60);
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The digest of a result, and that of the manifest of its directories.
 type Key = (Digest, Option<Digest>);
 
-/// See the [module](self).
+/// Cache of successful output checks. See the [module](self).
 pub(super) struct CheckedResults {
     readable: ReadCheck,
     settings: ClusterSettings,
-    trust: Duration,
-    /// The start of each check and the latest purge at that time, oldest first. A blocking mutex:
-    /// held for map operations only.
-    checks: Mutex<LruCache<Key, (Instant, u64)>>,
+    max_age: Duration,
+    /// The start of each successful check, oldest first. The mutex is held only for map operations.
+    checks: Mutex<LruCache<Key, CheckStart>>,
 }
 
 /// The check of one result, which may be cached.
 pub(super) struct Check<'a> {
     cache: &'a CheckedResults,
     key: Key,
-    started: Instant,
-    purge: u64,
+    started: CheckStart,
 }
 
 impl CheckedResults {
@@ -46,51 +47,50 @@ impl CheckedResults {
         Self {
             readable,
             settings,
-            trust: config.closure_trust().min(LONGEST_TRUST),
-            checks: Mutex::new(LruCache::sparse(memory::scaled_entries(CACHED_CHECKS))),
+            max_age: config.closure_trust().min(MAX_AGE),
+            checks: Mutex::new(LruCache::sparse(memory::scaled_entries(MAX_CACHED_CHECKS))),
         }
     }
 
-    /// Begins the check of a result; none if checks are not cached now.
+    /// Begins the check of a result. Returns `None` if the current settings do not allow caching.
     pub(super) fn begin(
         &self,
         result: &[u8],
         space: Keyspace,
         manifest: Option<Digest>,
     ) -> Option<Check<'_>> {
-        let is_cached = !self.trust.is_zero() && self.settings.has_redundant_writes();
+        let is_cached = !self.max_age.is_zero() && self.settings.has_redundant_writes();
         is_cached.then(|| Check {
             cache: self,
             key: (Digest::of(result).within(space), manifest),
-            started: Instant::now(),
-            purge: self.settings.latest_blob_purge(),
+            started: CheckStart::now(&self.settings),
         })
     }
 }
 
 impl Check<'_> {
-    /// `true` if an earlier check still holds.
+    /// Returns `true` if an earlier check of the same result is still valid.
     pub(super) fn is_redundant(&self) -> bool {
         let cache = self.cache;
         let earlier = cache.checks.lock().peek(&self.key).copied();
         let lease = Duration::from_secs(cache.settings.lease().seconds.into());
-        earlier.is_some_and(|(started, purge)| {
-            purge == self.purge
-                && self.started - started < cache.trust.min(lease / LEASE_DIVISOR)
-                && cache.readable.earlier_checks_hold()
+        earlier.is_some_and(|earlier| {
+            cache
+                .readable
+                .is_still_valid(earlier, self.started, cache.max_age, lease)
         })
     }
 
-    /// Records that all outputs are on a write quorum, and forgets expired checks.
+    /// Records that all outputs are on a write quorum, and removes expired checks from the cache.
     pub(super) fn succeed(self) {
         let mut checks = self.cache.checks.lock();
-        let is_expired = |started: Instant| self.started - started >= self.cache.trust;
+        let is_expired = |started: &CheckStart| self.started.at - started.at >= self.cache.max_age;
         while checks
             .peek_lru()
-            .is_some_and(|(_, check)| is_expired(check.0))
+            .is_some_and(|(_, started)| is_expired(started))
         {
             checks.pop_lru();
         }
-        checks.put(self.key, (self.started, self.purge));
+        checks.put(self.key, self.started);
     }
 }

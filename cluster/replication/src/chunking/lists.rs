@@ -4,26 +4,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::{
     BlobHash, Digest, Error,
     blob::{ByteRange, SMALL_BLOB_BYTES, batches_by_size, collect},
     blocking, memory,
+    sized_lru::SizedLru,
 };
 
 use super::{ChunkList, Chunked, ListRecord};
 
-/// Chunks in all cached lists: 12 MB, for about 70 GiB of blobs. The newest list may exceed it.
-const CACHED_CHUNKS: usize = 250_000;
-/// What an entry costs beside its chunks, in chunks.
-const ENTRY_CHUNKS: usize = 8;
+/// Maximum number of chunks in all cached lists. That takes 12 MB, and covers about 70 GiB of
+/// blobs. The newest list is cached even if it exceeds the limit.
+const MAX_CACHED_CHUNKS: usize = 250_000;
+/// Fixed memory overhead of a cache entry, expressed as a number of chunks.
+const ENTRY_OVERHEAD_CHUNKS: usize = 8;
 
-/// Total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
-const GROUP_BYTES: u64 = 16 << 30;
-/// Lists that one request loads concurrently.
-const CONCURRENT_LOADS: usize = 16;
+/// Maximum total size of the blobs whose lists one request handles at a time: about 60,000 chunks.
+const MAX_GROUP_BYTES: u64 = 16 << 30;
+/// Maximum number of lists that one request loads concurrently.
+const MAX_CONCURRENT_LOADS: usize = 16;
 
 /// Whether a read counts as a use of the blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,16 +33,13 @@ pub(super) enum Access {
     Peek,
 }
 
-/// Lists never change, so an entry is never wrong. It does not show that the blob is still stored.
+/// LRU cache of chunk lists. Lists never change, so an entry is never stale, but it does not prove
+/// that the blob is still stored.
+#[derive(Default)]
 pub(super) struct ListCache(
     // A blocking mutex: held for map operations only.
-    Mutex<Entries>,
+    Mutex<SizedLru<Digest, Entry>>,
 );
-
-struct Entries {
-    lists: LruCache<Digest, Entry>,
-    chunks: usize,
-}
 
 struct Entry {
     list: Arc<ChunkList>,
@@ -49,45 +47,30 @@ struct Entry {
     checked: Option<Instant>,
 }
 
-impl Default for ListCache {
-    fn default() -> Self {
-        let lists = LruCache::unbounded();
-        Self(Mutex::new(Entries { lists, chunks: 0 }))
-    }
-}
-
 impl ListCache {
     pub(super) fn get(&self, blob: Digest) -> Option<Arc<ChunkList>> {
-        Some(Arc::clone(&self.0.lock().lists.get(&blob)?.list))
+        Some(Arc::clone(&self.0.lock().get(&blob)?.list))
     }
 
     pub(super) fn checked(&self, blob: Digest) -> Option<Instant> {
-        self.0.lock().lists.peek(&blob)?.checked
+        self.0.lock().peek(&blob)?.checked
     }
 
     pub(super) fn insert(&self, list: Arc<ChunkList>, checked: Option<Instant>) {
-        let cost = |list: &ChunkList| list.chunks().len() + ENTRY_CHUNKS;
-        let mut entries = self.0.lock();
-        entries.chunks += cost(&list);
-        if let Some(replaced) = entries.lists.put(list.blob(), Entry { list, checked }) {
-            entries.chunks -= cost(&replaced.list);
-        }
-        while entries.chunks > memory::scaled(CACHED_CHUNKS)
-            && entries.lists.len() > 1
-            && let Some((_, oldest)) = entries.lists.pop_lru()
-        {
-            entries.chunks -= cost(&oldest.list);
-        }
+        let chunks = list.chunks().len() + ENTRY_OVERHEAD_CHUNKS;
+        let mut cache = self.0.lock();
+        cache.insert(list.blob(), Entry { list, checked }, chunks as u64);
+        cache.shrink_to(memory::scaled(MAX_CACHED_CHUNKS) as u64);
     }
 }
 
 /// Splits blobs into groups whose lists may be in memory together.
 pub(super) fn groups(blobs: &[Digest]) -> Vec<&[Digest]> {
-    batches_by_size(blobs, GROUP_BYTES)
+    batches_by_size(blobs, MAX_GROUP_BYTES)
 }
 
 impl Chunked {
-    /// The list of a blob. [`Error::NotFound`] names the part that is absent.
+    /// Returns the chunk list of a blob. [`Error::NotFound`] names the part that is absent.
     pub(super) async fn list(&self, blob: Digest, access: Access) -> Result<Arc<ChunkList>, Error> {
         if let Some(list) = self.shared.lists.get(blob) {
             return Ok(list);
@@ -101,7 +84,7 @@ impl Chunked {
         Ok(list)
     }
 
-    /// The lists of one of the [`groups`], each with its blob.
+    /// Loads the lists of one of the [`groups`], and returns each with the digest of its blob.
     pub(super) async fn lists(
         &self,
         blobs: &[Digest],
@@ -109,7 +92,7 @@ impl Chunked {
     ) -> Vec<(Digest, Result<Arc<ChunkList>, Error>)> {
         let load = |blob| async move { (blob, self.list(blob, access).await) };
         let loads = stream::iter(blobs.to_vec()).map(load);
-        loads.buffered(CONCURRENT_LOADS).collect().await
+        loads.buffered(MAX_CONCURRENT_LOADS).collect().await
     }
 
     pub(super) async fn record(&self, blob: BlobHash, access: Access) -> Result<ListRecord, Error> {
@@ -140,7 +123,7 @@ impl Chunked {
     }
 }
 
-/// Runs hashing or cutting off the async threads.
+/// Runs hashing or chunking outside the async runtime's threads.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {

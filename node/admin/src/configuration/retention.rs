@@ -1,26 +1,27 @@
-//! Checks of retention rules: whether all nodes can read them, what they would keep, and for how
-//! long the disks suffice.
+//! Checks of retention rules: whether all nodes can read them, what they would retain, and how long
+//! the disk space would last.
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use weir_core::{report::CompressionRatio, task::spawn};
+use weir_core::report::CompressionRatio;
 use weir_proto::cluster::PlanRetentionResponse;
 use weir_replication::retention::{rules::Rules, survey::Survey};
 use weir_state::{ClusterState, ClusterVersion};
 
 use crate::{
     configuration::Configuration,
+    progress::{Updates, run_while_connected},
     status::{RetentionPlan, StoredEstimate},
     to_status,
 };
 
-/// Messages that wait for the caller: with one more, progress is left out.
-const MESSAGES: usize = 4;
+/// Maximum number of messages queued for the caller. Progress messages are dropped while the queue
+/// is full.
+const MAX_QUEUED_MESSAGES: usize = 4;
 
-/// Fails if a node of the previous release could not read the rules: it would keep everything.
+/// Fails if the rules are invalid, or if a node of the previous release could not read them. Such a
+/// node would retain everything.
 pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), Status> {
     let rules = Rules::parse(text);
     let rules = rules.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -46,38 +47,34 @@ pub(super) fn check_rule_syntax(state: &ClusterState, text: &str) -> Result<(), 
 }
 
 impl Configuration {
-    /// Counts what rules would keep. Ends when the stream is dropped.
+    /// Computes what the rules would retain, and streams the progress and then the plan. Dropping
+    /// the stream cancels the work.
     pub(crate) async fn plan_retention(
         self: &Arc<Self>,
         rules: &str,
-    ) -> Result<ReceiverStream<Result<PlanRetentionResponse, Status>>, Status> {
+    ) -> Result<Updates<PlanRetentionResponse>, Status> {
         let parsed = Rules::parse(rules);
         let parsed = parsed.map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.cluster.fresh_state().await?;
-        let (sender, receiver) = mpsc::channel(MESSAGES);
         let job = Arc::clone(self);
-        spawn(async move {
-            let progress = |refs| {
-                let json = String::new();
-                let _ = sender.try_send(Ok(PlanRetentionResponse { refs, json }));
-                std::future::ready(())
-            };
-            let consensus = &*job.cluster.consensus;
-            let surveyed =
-                job.retention
-                    .survey(consensus, parsed.clone(), job.cluster.now(), progress);
-            let surveyed = tokio::select! {
-                surveyed = surveyed => surveyed,
-                () = sender.closed() => return,
-            };
-            let planned = match surveyed {
-                Ok(survey) => job.retention_plan(&survey, &parsed).await,
-                Err(error) => Err(to_status(error)),
-            };
-            // The caller may have gone.
-            let _ = sender.send(planned).await;
-        });
-        Ok(ReceiverStream::new(receiver))
+        Ok(run_while_connected(
+            MAX_QUEUED_MESSAGES,
+            |sender| async move {
+                let progress = |refs| {
+                    let json = String::new();
+                    sender.send_unless_full(|| PlanRetentionResponse { refs, json });
+                    std::future::ready(())
+                };
+                let (consensus, now) = (&*job.cluster.consensus, job.cluster.now());
+                let survey = job
+                    .retention
+                    .survey(consensus, parsed.clone(), now, progress);
+                let survey = survey.await.map_err(to_status)?;
+                let plan = job.retention_plan(&survey, &parsed).await?;
+                sender.send(plan).await;
+                Ok(())
+            },
+        ))
     }
 
     async fn retention_plan(
@@ -109,7 +106,8 @@ fn stored_estimate(
     compression: CompressionRatio,
 ) -> StoredEstimate {
     let logical = survey.kept_bytes();
-    // The two come from different samples.
+    // The two sizes are estimated from different samples, so the deduplicated one can come out
+    // larger.
     let deduplicated = survey.census().kept_deduplicated_bytes.min(logical);
     let stored = compression.shrink(deduplicated);
     let rows = survey.deduplicated_rules(rules).into_iter();

@@ -1,4 +1,4 @@
-//! Rotation of the cluster CA, as an operator starts it.
+//! Rotation of the cluster CA, started by an operator.
 //!
 //! The node that the operator calls takes all members through the phases of
 //! [`weir_state::authority`], for as long as the call lasts. It can stop at any point: the
@@ -11,35 +11,34 @@ pub(crate) mod members;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures::{StreamExt, stream::BoxStream};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep},
-};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use weir_auth::{
     access::{Access, INITIAL_TOKEN},
     tls::ClusterCa,
 };
-use weir_core::{NodeId, task::spawn, types::units::display::names_text};
+use weir_core::{NodeId, types::units::display::names_text};
 use weir_proto::cluster::{CaStepRequest, CaUsage, RotateCaRequest, RotateCaResponse};
 use weir_state::{
     ClusterState, ClusterVersion, Command,
     authority::{CaId, Phase, Rotation, RotationStep},
 };
 
-use crate::members::Members;
+use crate::{
+    members::Members,
+    progress::{UpdateSender, Updates, run_while_connected},
+};
 
 /// Time for which a failed phase is retried. An election or a quick restart takes less.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Most new CAs in one call. Another one is needed whenever a node leaves during a rotation.
-const ROUNDS: usize = 3;
+/// Maximum number of new CAs that one call creates. Another one is needed whenever a node leaves
+/// during a rotation.
+const MAX_ROUNDS: usize = 3;
 
-/// Progress messages that wait for the caller.
-const MESSAGES_AHEAD: usize = 16;
+/// Maximum number of progress messages queued for the caller.
+const MAX_QUEUED_MESSAGES: usize = 16;
 
 const MOVE_CLIENTS: &str = "\
 Clients keep working: the CA that they trust still signs the certificates of tls.names.
@@ -48,21 +47,19 @@ Whoever has its key can still pose as a cache to them. To end that:
   2. weir cluster-ca switch ca.pem
   3. repeat step 1, which removes the old CA from the clients";
 
-pub(crate) type Progress = BoxStream<'static, Result<RotateCaResponse, Status>>;
-
-/// One call of an operator.
+/// State of one RotateCa call.
 struct Run {
     job: Arc<Members>,
-    /// Longest wait for the connections of the old CA to close.
-    drain_limit: Duration,
-    progress: mpsc::Sender<Result<RotateCaResponse, Status>>,
+    /// Maximum time to wait for connections that use the old CA to close.
+    drain_timeout: Duration,
+    progress: UpdateSender<RotateCaResponse>,
 }
 
 /// Outcome of one attempt to end a phase.
 enum Attempt {
     /// The rotation has ended.
     Finished,
-    /// Another rotation has taken its place.
+    /// Another rotation has replaced this one.
     Replaced,
     Confirmed(Phase),
     /// This many connections of the old CA are still in use.
@@ -73,7 +70,7 @@ impl Members {
     pub(crate) async fn rotate_ca(
         self: &Arc<Self>,
         request: RotateCaRequest,
-    ) -> Result<Progress, Status> {
+    ) -> Result<Updates<RotateCaResponse>, Status> {
         let version = self.cluster.fresh_state().await?.version;
         if version < ClusterVersion::CA_ROTATION {
             return Err(Status::failed_precondition(format!(
@@ -82,40 +79,35 @@ impl Members {
                 ClusterVersion::CA_ROTATION
             )));
         }
-        let (progress, messages) = mpsc::channel(MESSAGES_AHEAD);
-        let run = Run {
-            job: Arc::clone(self),
-            drain_limit: Duration::from_secs(request.drain_seconds.into()),
-            progress,
-        };
-        spawn(async move {
-            let work = async {
+        let job = Arc::clone(self);
+        Ok(run_while_connected(
+            MAX_QUEUED_MESSAGES,
+            |progress| async move {
+                let run = Run {
+                    job,
+                    drain_timeout: Duration::from_secs(request.drain_seconds.into()),
+                    progress,
+                };
                 match &request.trusted_by_clients {
                     None => run.rotate().await,
                     Some(trusted) => run.switch_clients(trusted).await,
                 }
-            };
-            tokio::select! {
-                () = run.progress.closed() => {}
-                result = work => if let Err(status) = result {
-                    // The caller may have gone.
-                    let _ = run.progress.send(Err(status)).await;
-                }
-            }
-        });
-        Ok(ReceiverStream::new(messages).boxed())
+            },
+        ))
     }
 }
 
 impl Run {
     async fn rotate(&self) -> Result<(), Status> {
         let unfinished = self.job.cluster.fresh_state().await?.authority.rotation;
-        // Some nodes may use its CA, so it cannot be replaced. Who has received its key is not known.
+        // An interrupted rotation cannot be replaced, because some nodes may already use its CA.
+        // Finish it, and then rotate again, because it is not known who has received its key.
         if let Some(rotation) = unfinished.filter(|rotation| rotation.phase != Phase::Trust) {
-            self.say("Finishing an interrupted rotation first.").await;
+            self.report("Finishing an interrupted rotation first.")
+                .await;
             self.complete(rotation.ca, None).await?;
         }
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let (before, usages) = self.inspect().await?;
             let keeps_client_ca = usages.values().any(|usage| usage.has_client_certificate);
             let internal = |error| Status::internal(format!("cannot create a CA: {error:#}"));
@@ -128,14 +120,14 @@ impl Run {
                 keeps_client_ca,
             })
             .await?;
-            self.say(format!("Rotating to the new CA {ca}.")).await;
+            self.report(format!("Rotating to the new CA {ca}.")).await;
             self.complete(ca, Some(&new)).await?;
             let after = self.job.cluster.fresh_state().await?;
             if after.removed == before.removed {
-                self.say(summary(&after, &usages)).await;
+                self.report(summary(&after, &usages)).await;
                 return Ok(());
             }
-            self.say("A node was removed meanwhile, and its volume may have that CA.")
+            self.report("A node was removed meanwhile, and its volume may have that CA.")
                 .await;
         }
         Err(Status::aborted(
@@ -143,12 +135,13 @@ impl Run {
         ))
     }
 
-    /// Makes the current CA sign the certificates for clients, which trust these certificates (PEM).
+    /// Makes the current CA sign the certificates that nodes present to clients. `trusted` holds
+    /// the CA certificates that the clients trust, in PEM.
     async fn switch_clients(&self, trusted: &str) -> Result<(), Status> {
         let (state, _) = self.inspect().await?;
         let current = self.job.ca.peer_tls().ca();
         if state.authority.rotation.is_none() && !current.has_former_client_ca() {
-            self.say("Nothing changes: no former CA signs certificates for clients.")
+            self.report("Nothing changes: no former CA signs certificates for clients.")
                 .await;
             return Ok(());
         }
@@ -162,7 +155,7 @@ impl Run {
         let ca = ca.map_err(|error| Status::internal(format!("{error:#}")))?;
         self.propose(RotationStep::SwitchClients { ca }).await?;
         self.complete(ca, None).await?;
-        self.say(
+        self.report(
             "To remove the old CA from the clients, give them what \
              `weir client-config --print-ca` prints now.",
         )
@@ -177,19 +170,20 @@ impl Run {
         Ok((state, usages))
     }
 
-    /// Takes the rotation to `ca` through its remaining phases. The first one needs the `new` CA.
+    /// Takes the rotation to `ca` through its remaining phases. Only the first phase needs the
+    /// `new` CA.
     async fn complete(&self, ca: CaId, new: Option<&ClusterCa>) -> Result<(), Status> {
         let (mut failing_since, mut draining_since) = (None::<Instant>, None::<Instant>);
         loop {
             let drained = draining_since.map_or(Duration::ZERO, |since| since.elapsed());
-            match self.attempt(ca, new, drained < self.drain_limit).await {
+            match self.attempt(ca, new, drained < self.drain_timeout).await {
                 Ok(Attempt::Finished) => return Ok(()),
                 Ok(Attempt::Replaced) => {
                     return Err(Status::aborted("another command has begun a new rotation"));
                 }
                 Ok(Attempt::Confirmed(phase)) => {
                     failing_since = None;
-                    self.say(confirmed_text(phase)).await;
+                    self.report(confirmed_text(phase)).await;
                     continue;
                 }
                 Ok(Attempt::Draining(count)) => {
@@ -197,11 +191,11 @@ impl Run {
                     if draining_since.is_none() {
                         draining_since = Some(Instant::now());
                         let text = format!("Waiting for connections of the old CA ({count} open).");
-                        self.say(text).await;
+                        self.report(text).await;
                     }
                 }
                 Err(status) => {
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
                         let message = format!(
                             "{}. The rotation is unfinished and the cluster keeps working; run \
                              this command again",
@@ -215,7 +209,7 @@ impl Run {
         }
     }
 
-    /// Has every member carry out the current phase, and ends it.
+    /// Makes every member execute the current phase, and then confirms the phase.
     async fn attempt(
         &self,
         ca: CaId,
@@ -245,7 +239,7 @@ impl Run {
             Phase::Use if old > 0 && may_wait => return Ok(Attempt::Draining(old)),
             Phase::Use if old > 0 => {
                 let text = format!("Closing connections of the old CA ({old} still open).");
-                self.say(text).await;
+                self.report(text).await;
             }
             // Until now, a holder of the old CA could read new tokens from the agreed state.
             Phase::Drop => self.job.cluster.propose(Command::RevokeJoinTokens).await?,
@@ -261,10 +255,9 @@ impl Run {
         self.job.cluster.propose(Command::RotateCa { step }).await
     }
 
-    async fn say(&self, message: impl Into<String>) {
+    async fn report(&self, message: impl Into<String>) {
         let message = message.into();
-        // If the caller has gone, the run ends anyway.
-        let _ = self.progress.send(Ok(RotateCaResponse { message })).await;
+        self.progress.send(RotateCaResponse { message }).await;
     }
 }
 
@@ -277,7 +270,7 @@ fn confirmed_text(phase: Phase) -> &'static str {
     }
 }
 
-/// The result of a rotation, and what is left for the operator to do.
+/// Describes the result of a rotation, and what is left for the operator to do.
 fn summary(state: &ClusterState, usages: &BTreeMap<NodeId, CaUsage>) -> String {
     let names = state.members.values().map(|member| member.name.clone());
     let mut lines = vec![

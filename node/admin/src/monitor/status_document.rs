@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weir_auth::access::{Access, AnonymousAccess, Permission};
 use weir_core::{
     NodeId, background,
-    report::{RepairReport, Report, ScrubReport, Traffic, VolumeState},
+    report::{Report, Traffic, VolumeState},
 };
 use weir_state::{
     ClusterState, ClusterVersion, Member, MemberStatus,
@@ -24,8 +24,8 @@ use crate::{
     },
     status::{
         AnonymousStatus, ArchiveStatus, ClusterStatus, DamagedRef, DegradedGuarantee, EpochStatus,
-        NodeLoss, NodeStatus, RepairStatus, ScrubStatus, Setting, UpstreamStatus, ZoneLoss,
-        certificates::expiries, guarantees_text,
+        NodeLoss, NodeStatus, Setting, UpstreamStatus, ZoneLoss, certificates::expiries,
+        guarantees_text,
     },
 };
 
@@ -38,13 +38,13 @@ pub(crate) fn document(
     let view = &reports.view;
     let settings = &view.state().settings;
     let members = reports.members();
-    let (room, now) = (
+    let (capacities, now) = (
         OwnerCapacities::of(reports),
         clocks::median_reported_time(reports),
     );
     let mut nodes: Vec<_> = members
         .iter()
-        .map(|(id, member)| row(reports, &room, now, *id, member))
+        .map(|(id, member)| row(reports, &capacities, now, *id, member))
         .collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let left = reports.pending_transfer();
@@ -110,7 +110,8 @@ pub(crate) fn document(
     }
 }
 
-/// The rules decide unless every node is private. A node without readable rules denies everything.
+/// Describes what anonymous clients may do. The access rules decide that, unless every node is
+/// private. A node without readable rules denies everything.
 fn anonymous(reports: &MemberReports) -> AnonymousStatus {
     let state = reports.view.state();
     let follows_rules = reports.by_node.values().flatten().any(|it| !it.private);
@@ -138,7 +139,7 @@ fn purge_pending_on(state: &ClusterState) -> Vec<String> {
     pending.map(|(_, member)| member.name.clone()).collect()
 }
 
-/// The protections that the cluster version does not have.
+/// Lists the protections that are inactive because the cluster version is too old.
 fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
     let (proofs, releases) = (ClusterVersion::DELETION_PROOFS, ClusterVersion::RELEASES);
     let (always, with_archive) = (state.cluster.is_some(), state.archive.is_some());
@@ -174,7 +175,7 @@ fn waiting_for_finalize(state: &ClusterState) -> Vec<String> {
     waiting.map(|(.., text)| text.into()).collect()
 }
 
-/// Impact of losing each zone and each single node.
+/// Computes the impact of losing each zone and each single node.
 pub(crate) fn losses(
     state: &ClusterState,
     placement: &Placement,
@@ -209,7 +210,7 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
     plans
         .enumerate()
         .map(|(index, plan)| {
-            // Handoff marks count for the current epoch alone.
+            // Handoff marks apply only to the current epoch.
             let waiting = if index == 0 {
                 reports.owners_not_done()
             } else {
@@ -224,10 +225,10 @@ fn epochs(reports: &MemberReports) -> Vec<EpochStatus> {
         .collect()
 }
 
-/// The row of a member; `now` is the time of the cluster.
+/// Builds a member's row of the node table. `now` is the cluster time in Unix seconds.
 fn row(
     reports: &MemberReports,
-    room: &OwnerCapacities,
+    capacities: &OwnerCapacities,
     now: u64,
     id: NodeId,
     member: &Member,
@@ -249,8 +250,8 @@ fn row(
     };
     let (state, report) = match reports.by_node.get(&id) {
         Some(Ok(report)) => (status, report.clone()),
-        Some(Err(why)) => ("down", away(why.clone())),
-        None => ("down", away(String::new())),
+        Some(Err(error)) => ("down", unreachable_report(error.clone())),
+        None => ("down", unreachable_report(String::new())),
     };
     let placements = reports.view.placements();
     let current = reports.view.current();
@@ -261,7 +262,7 @@ fn row(
     NodeStatus {
         unreachable: unreachable.map(|peer| reports.name(*peer)).collect(),
         clock_offset_seconds: clocks::offset_seconds(&report, now),
-        short_of_room: room.is_short(id),
+        short_of_room: capacities.is_short(id),
         oldest_write_ms: report.oldest_write_ms,
         raft_trouble: report.raft_trouble,
         archive_trouble: report.archive_trouble,
@@ -297,8 +298,8 @@ fn row(
             .filter(|placement| placement.contains(id))
             .map(|placement| placement.epoch().0)
             .collect(),
-        repair: repair(report.repair),
-        scrub: scrub(report.scrub),
+        repair: report.repair,
+        scrub: report.scrub,
         withdrawn_refs: report.withdrawn_refs,
         up_seconds: report.up_seconds,
         certificate_seconds: seconds_by_use.values().copied().min(),
@@ -306,38 +307,11 @@ fn row(
     }
 }
 
-/// A placeholder for the report of a member that does not answer.
-fn away(why: String) -> Report {
+/// Returns a placeholder for the report of a member that does not respond.
+fn unreachable_report(why: String) -> Report {
     Report {
         volume: VolumeState::Unknown,
         why,
         ..Report::default()
-    }
-}
-
-fn repair(report: RepairReport) -> RepairStatus {
-    RepairStatus {
-        lacking_blobs: report.lacking_blobs,
-        lacking_bytes: report.lacking_bytes,
-        declined_blobs: report.declined_blobs,
-        surplus_blobs: report.surplus_blobs,
-        surplus_bytes: report.surplus_bytes,
-        fetched_blobs: report.fetched_blobs,
-        fetched_bytes: report.fetched_bytes,
-        bytes_per_second: report.bytes_per_second,
-        settled: report.settled,
-        settled_epoch: report.settled_epoch,
-        trouble: report.trouble,
-        look_age_ms: report.look_age_ms,
-    }
-}
-
-fn scrub(report: ScrubReport) -> ScrubStatus {
-    ScrubStatus {
-        running: report.running,
-        verified_blobs: report.verified_blobs,
-        verified_bytes: report.verified_bytes,
-        damaged: report.damaged,
-        passes: report.passes,
     }
 }

@@ -15,12 +15,10 @@ use std::{
 };
 
 use futures::TryStreamExt;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use weir_auth::access::Access;
 use weir_core::{
-    BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES, task::spawn,
+    BlobHash, Digest, DigestFunction, Error, Keyspace, blob::SMALL_BLOB_BYTES,
     types::hasher::Hasher,
 };
 use weir_proto::cluster::{
@@ -30,31 +28,33 @@ use weir_replication::chunking::purge::ChunkSurvey;
 use weir_state::{ClusterState, ClusterVersion, Command, ContentHash, Ref, RefKey};
 
 use crate::{
+    progress::{UpdateSender, Updates, run_to_completion},
     purges::{self, Purges, chunks},
     refs::{PAGE_REFS, REF_BATCH_SIZE, row},
     to_status,
 };
 
-/// Events that wait for a slow client.
-const EVENTS_WAITING: usize = 256;
+/// Maximum number of events queued for a slow client.
+const MAX_QUEUED_EVENTS: usize = 256;
 
-/// Most revisions that the first search remembers as clean (some 40 MB). The second search reads
-/// the manifests of the others again.
-const CLEAN_REVISIONS: usize = 2_000_000;
+/// Maximum number of revisions that the first search remembers as clean (about 40 MB). The second
+/// search reads the manifests of all other revisions again.
+const MAX_CLEAN_REVISIONS: usize = 2_000_000;
 
-/// One run of the command.
+/// State of one PurgeBlobs call.
 struct Run {
     job: Arc<Purges>,
     operator: String,
     include_pinned: bool,
-    events: mpsc::Sender<Result<PurgeBlobsResponse, Status>>,
+    events: UpdateSender<PurgeBlobsResponse>,
     /// The hashes of all blobs, and of the chunked blobs that have one of them as a chunk.
     hashes: BTreeSet<ContentHash>,
     /// Revisions of refs that contain none of the blobs.
     clean: HashSet<u64>,
 }
 
-/// The refs of one page that contain a blob, or may. They have a pin only if it is in force.
+/// The refs of one page that contain one of the blobs, or that could not be checked. Their expired
+/// pins are left out.
 #[derive(Default)]
 struct Page {
     containing: Vec<(RefKey, Ref)>,
@@ -69,36 +69,35 @@ struct Cursor {
 }
 
 impl Purges {
-    /// Once the blobs are purged, their refs are removed even if the stream is dropped.
+    /// Starts a purge, or a dry run, and streams its events. Once the blobs are purged, their refs
+    /// are removed even if the stream is dropped.
     pub(crate) async fn purge_blobs(
         self: &Arc<Self>,
         request: PurgeBlobsRequest,
         operator: String,
-    ) -> Result<ReceiverStream<Result<PurgeBlobsResponse, Status>>, Status> {
+    ) -> Result<Updates<PurgeBlobsResponse>, Status> {
         let blobs = purges::parse(&request.blobs)?;
         self.cluster.consensus.opened().await.map_err(to_status)?;
         let state = self.cluster.fresh_state().await?;
-        // So that a dry run fails where the purge would, and none is left half done.
+        // Try the purge on a copy first, so that a dry run fails where the purge would, and no
+        // purge is left half done.
         let mut trial = state.blob_purges.clone();
         for hashes in &blobs {
             trial.add(hashes, 0).map_err(Status::failed_precondition)?;
         }
         let sizes = request.blobs.iter().map(|blob| blob.size).collect();
-        let (events, receiver) = mpsc::channel(EVENTS_WAITING);
-        let mut run = Run {
-            job: Arc::clone(self),
-            operator,
-            include_pinned: request.include_pinned,
-            events,
-            hashes: BTreeSet::new(),
-            clean: HashSet::new(),
-        };
-        spawn(async move {
-            if let Err(status) = run.run(&state, blobs, sizes, request.confirmed).await {
-                let _ = run.events.send(Err(status)).await;
-            }
-        });
-        Ok(ReceiverStream::new(receiver))
+        let job = Arc::clone(self);
+        Ok(run_to_completion(MAX_QUEUED_EVENTS, |events| async move {
+            let mut run = Run {
+                job,
+                operator,
+                include_pinned: request.include_pinned,
+                events,
+                hashes: BTreeSet::new(),
+                clean: HashSet::new(),
+            };
+            run.run(&state, blobs, sizes, request.confirmed).await
+        }))
     }
 
     /// Finds a blob with one of these hashes in any keyspace of the cluster.
@@ -112,7 +111,7 @@ impl Purges {
                 for function in DigestFunction::ALL {
                     let space = Keyspace::of_namespace(*namespace).hashed_by(function);
                     let blob = BlobHash { hash, space };
-                    // An error only means that a node which may have it is down.
+                    // An error only means that a node which may have the blob is down.
                     if let Ok(Some(size)) = self.finder.store.size_of(blob).await {
                         return Some(blob.with_size(size));
                     }
@@ -122,7 +121,7 @@ impl Purges {
         None
     }
 
-    /// Hashes a stored blob by each digest function.
+    /// Hashes a stored blob with every digest function.
     async fn all_hashes(&self, blob: Digest) -> Result<BTreeSet<ContentHash>, Error> {
         let mut hashers = DigestFunction::ALL.map(Hasher::new);
         let mut chunks = self.retention.read(blob).await?;
@@ -170,7 +169,7 @@ impl Run {
         let incomplete = survey.incomplete.iter();
         self.hashes
             .extend(incomplete.map(|(blob, _)| ContentHash(blob.hash)));
-        self.add_archived_wholes(state).await;
+        self.add_split_archived_blobs(state).await;
         let search = self.job.chunk_search();
         if !confirmed {
             search.spare_files(&mut survey, &self.hashes).await?;
@@ -209,8 +208,9 @@ impl Run {
         })
     }
 
-    /// Surveys the chunks. Small blobs have none, so their purge proceeds if that fails: it only
-    /// overlooks the refs of the chunked blobs that it makes incomplete.
+    /// Surveys the chunks that the purge affects. Small blobs have no chunks, so their purge
+    /// proceeds even if the survey fails. It then misses only the refs of chunked blobs that have a
+    /// purged blob as a chunk.
     async fn first_survey(&self, are_all_small: bool) -> Result<ChunkSurvey, Status> {
         match self.job.chunk_search().survey(&self.hashes).await {
             Err(error) if are_all_small => {
@@ -225,9 +225,9 @@ impl Run {
         }
     }
 
-    /// Adds the blobs that the archive has cut so that one piece is a purged blob. If the bucket
-    /// cannot be read, the purge proceeds, and their refs become damaged.
-    async fn add_archived_wholes(&mut self, state: &ClusterState) {
+    /// Adds the hashes of archived blobs that are split into pieces, one of which is a purged blob.
+    /// If the bucket cannot be read, the purge proceeds, and the refs of such blobs become damaged.
+    async fn add_split_archived_blobs(&mut self, state: &ClusterState) {
         if state.archive.is_none() {
             return;
         }
@@ -249,8 +249,9 @@ impl Run {
         }
     }
 
-    /// `true` if an archived ref, whose manifest the nodes lack, contains a blob. None if that cannot
-    /// be determined now.
+    /// Uses the archive to check whether a ref contains one of the blobs, for when the nodes cannot
+    /// supply its manifest. Returns `None` if the ref is not archived, or the archive cannot be
+    /// read now.
     async fn archived_contains(&self, found: &Ref) -> Option<bool> {
         let job = &self.job;
         job.cluster
@@ -278,7 +279,8 @@ impl Run {
         tracing::info!(operator = self.operator, hashes = ?names, "an operator purged a blob");
     }
 
-    /// Sends the selected refs among those that contain a blob, or may; returns their number.
+    /// Sends the selected refs among those that contain one of the blobs or cannot be checked, and
+    /// returns their number.
     async fn list(&mut self, is_selected: fn(&Ref) -> bool) -> Result<usize, Status> {
         let (mut cursor, mut count) = (Cursor::default(), 0);
         while let Some(mut page) = self.next_page(&mut cursor).await? {
@@ -291,7 +293,7 @@ impl Run {
             for (key, found) in page.unchecked {
                 self.send(Event::Unchecked(row(key, found))).await;
             }
-            if self.events.is_closed() {
+            if self.events.is_disconnected() {
                 return Err(Status::cancelled("the operator has disconnected"));
             }
         }
@@ -299,7 +301,7 @@ impl Run {
     }
 
     async fn remove_refs(&mut self) -> Result<(), Status> {
-        let why = format!(
+        let reason = format!(
             "an operator purged a blob that it contains: {}",
             self.operator
         );
@@ -315,13 +317,13 @@ impl Run {
                     consensus
                         .state()
                         .borrow()
-                        .removal(revisions.collect(), &why, spare_pins);
+                        .removal(revisions.collect(), &reason, spare_pins);
                 self.job.cluster.propose(removal).await?;
                 for (key, found) in refs.iter().cloned() {
                     had_pins |= found.has_pins();
                     let left = consensus.applied_ref(&key).map_err(to_status)?;
                     let event = match left.filter(|left| left.revision == found.revision) {
-                        // It was pinned after the first search.
+                        // The ref was pinned after the first search.
                         Some(left) => Event::Containing(row(key, left)),
                         None => Event::Removed(row(key, found)),
                     };
@@ -333,13 +335,13 @@ impl Run {
             }
         }
         if had_pins {
-            // Releases the other blobs that the pins kept.
+            // A retention pass releases the other blobs that the removed pins retained.
             self.job.cluster.propose(Command::RequestPass).await?;
         }
         Ok(())
     }
 
-    /// Searches the next page of refs; none at the end.
+    /// Searches the next page of refs. Returns `None` after the last page.
     async fn next_page(&mut self, cursor: &mut Cursor) -> Result<Option<Page>, Status> {
         let job = &self.job;
         let refs = job
@@ -366,7 +368,9 @@ impl Run {
                 Some(true) => page.containing.push((key, found)),
                 None => page.unchecked.push((key, found)),
                 // The keys of one push share a revision, but may have lost different parts since.
-                Some(false) if found.without.is_empty() && self.clean.len() < CLEAN_REVISIONS => {
+                Some(false)
+                    if found.without.is_empty() && self.clean.len() < MAX_CLEAN_REVISIONS =>
+                {
                     self.clean.insert(found.revision);
                 }
                 Some(false) => {}
@@ -378,7 +382,6 @@ impl Run {
 
     async fn send(&self, event: Event) {
         let event = Some(event);
-        // The operator may have disconnected.
-        let _ = self.events.send(Ok(PurgeBlobsResponse { event })).await;
+        self.events.send(PurgeBlobsResponse { event }).await;
     }
 }

@@ -28,39 +28,40 @@ use weir_state::{ClusterState, Ref, RefKey, damage::Damage};
 
 use self::copies::{Copies, CopyCounter};
 use crate::{
+    progress::{Updates, with_progress},
     refs::{
         Refs,
         damage::{Checker, unreadable},
         pins::Actor,
     },
-    sources::archive::{Updates, with_progress},
     to_status,
 };
 
-/// Blobs whose copies are remembered, so that those which refs share are checked once: 12 MB for
-/// the nodes, and as much for the archive.
-const REMEMBERED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+/// Maximum number of blobs whose results are cached, so that a blob which several refs share is
+/// checked once. The cache for the nodes takes 12 MB, and so does the one for the archive.
+const MAX_CACHED_BLOBS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 
-/// Most missing blobs that a result names.
-const NAMED_BLOBS: usize = 5;
+/// Maximum number of missing blobs that the result of one ref lists.
+const MAX_LISTED_BLOBS: usize = 5;
 
-/// The reason for the miss of a ref that only the archive has completely.
+/// The reason reported for a ref that is a miss although the archive has all of its blobs.
 const ARCHIVE_NOT_USED: &str =
     "it is recorded as damaged, so its archived copy is not used; run `weir archive sync`";
 
-/// One run of the command.
+/// State of one VerifyRefs call.
 struct Run<'a> {
     job: &'a Refs,
     checker: Checker<'a>,
     reads: bool,
-    known: LruCache<Digest, Copies>,
+    cached_copies: LruCache<Digest, Copies>,
     /// Blobs that this run has read from the bucket.
     intact_in_archive: LruCache<Digest, ()>,
     checked_blobs: &'a AtomicU64,
 }
 
 impl Refs {
-    /// `may_see` selects the instances that the operator may know of.
+    /// Verifies the selected refs, and streams a result for each. `may_see` selects the instances
+    /// that the operator is allowed to see.
     pub(crate) async fn verify_refs(
         self: &Arc<Self>,
         request: VerifyRefsRequest,
@@ -82,8 +83,8 @@ impl Refs {
                     job: &job,
                     checker: job.checker(),
                     reads: request.read,
-                    known: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
-                    intact_in_archive: LruCache::sparse(memory::scaled_entries(REMEMBERED_BLOBS)),
+                    cached_copies: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
+                    intact_in_archive: LruCache::sparse(memory::scaled_entries(MAX_CACHED_BLOBS)),
                     checked_blobs: &checked_blobs,
                 };
                 let mut pages = pin!(job.pages(&selection, false));
@@ -91,7 +92,7 @@ impl Refs {
                     for mut one in page.into_iter().filter(|one| may_see(&one.key.instance)) {
                         let mut verified = run.verify(&one.key, &mut one.found).await;
                         verified.row = Some(one.into_row()?);
-                        let _ = sender.send(Ok(message(Some(verified)))).await;
+                        sender.send(message(Some(verified))).await;
                     }
                 }
                 Ok(message(None))
@@ -139,7 +140,7 @@ impl Run<'_> {
         result.missing = lost.len() as u64;
         result.missing_blobs = lost
             .iter()
-            .take(NAMED_BLOBS)
+            .take(MAX_LISTED_BLOBS)
             .map(Digest::to_string)
             .collect();
         if let Some(&blob) = lost.first().filter(|_| is_pinned || is_archived) {
@@ -147,7 +148,8 @@ impl Run<'_> {
                 revision: found.revision,
                 blob,
             };
-            // The result stands without a quorum too.
+            // The result is valid even if the damage cannot be recorded, as when there is no
+            // quorum.
             let _ = report_damage(consensus, vec![(key.clone(), damage)]).await;
             if is_archived {
                 result.archive = "damaged".into();
@@ -202,7 +204,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns `None` if the manifest is lost.
+    /// Returns the blobs in the closure of a ref, or `None` if its manifest is lost.
     async fn closure(&self, found: &Ref, is_archived: bool) -> Result<Option<Vec<Digest>>, Status> {
         let job = &self.job;
         if found.value.index_only {
@@ -220,7 +222,8 @@ impl Run<'_> {
         }
     }
 
-    /// Fills in the state of the archive, and returns the blobs that it is missing, if it responds.
+    /// Fills in the state of the archive, and returns the blobs that are missing from it, or `None`
+    /// if it cannot be read.
     async fn check_archive(
         &mut self,
         closure: &[Digest],
@@ -253,7 +256,8 @@ impl Run<'_> {
         Ok(absent)
     }
 
-    /// Fills in the figures of the blobs, and returns those of which no copy was found on the nodes.
+    /// Fills in the counts of blobs, bytes and copies, and returns the blobs of which no copy was
+    /// found on the nodes.
     async fn check_nodes(
         &mut self,
         state: &ClusterState,
@@ -267,10 +271,10 @@ impl Run<'_> {
         };
         let cached: Vec<_> = blobs
             .into_iter()
-            .map(|it| (it, self.known.get(&it).copied()))
+            .map(|it| (it, self.cached_copies.get(&it).copied()))
             .collect();
-        let count = move |(blob, known): (Digest, Option<Copies>)| async move {
-            match known {
+        let count = move |(blob, cached_copies): (Digest, Option<Copies>)| async move {
+            match cached_copies {
                 Some(copies) => (blob, copies),
                 None => (blob, counter.count(blob).await),
             }
@@ -281,7 +285,7 @@ impl Run<'_> {
             .boxed();
         let (mut total, mut absent) = (None::<Copies>, Vec::new());
         while let Some((blob, copies)) = counted.next().await {
-            self.known.put(blob, copies);
+            self.cached_copies.put(blob, copies);
             self.checked_blobs.fetch_add(1, Relaxed);
             result.blobs += 1;
             result.bytes = result.bytes.saturating_add(blob.size);

@@ -5,6 +5,7 @@ use std::{ops::RangeInclusive, path::Path};
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use tonic::Status;
+use weir_core::conversions;
 use weir_net::pem;
 use weir_proto::cluster::{self as proto, AddUpstreamRequest, ListUpstreamsResponse, UpstreamRow};
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
@@ -19,7 +20,8 @@ use crate::{configuration::change::Change, sources::Sources};
 const REFRESH_SECONDS: RangeInclusive<u32> = 1..=365 * 86_400;
 const TIMEOUT_MS: RangeInclusive<u32> = 100..=60_000;
 
-/// Below it, a single batch would wait for more than a minute.
+/// Minimum rate limit of an upstream. At a lower rate, a single batch would wait for more than a
+/// minute.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 impl Sources {
@@ -51,7 +53,7 @@ impl Sources {
         }
         let mut message = match state.upstreams.get(&name) {
             None => format!("added the upstream {name}"),
-            Some(known) if *known == config => {
+            Some(existing) if *existing == config => {
                 return Ok(Change::none(format!(
                     "nothing changes: the upstream {name} has these options already"
                 )));
@@ -126,7 +128,7 @@ impl Sources {
         } = client;
         let error = match check {
             true => match weir_upstream::check(name, config, self.cluster.id).await {
-                // It may have recovered since the last request.
+                // The upstream may have recovered since the last request.
                 Ok(_) => client.rejection(),
                 Err(error) => Some(error.to_string()),
             },
@@ -197,39 +199,20 @@ fn validate(config: &Upstream) -> anyhow::Result<Vec<Address>> {
 }
 
 pub fn to_message(name: String, upstream: Upstream) -> proto::Upstream {
-    proto::Upstream {
-        name,
-        url: upstream.url,
-        storage_url: upstream.storage_url,
-        instance: upstream.instance,
-        upstream_instance: upstream.upstream_instance,
-        ca: upstream.ca,
-        token_file: upstream.token_file,
-        cert_file: upstream.cert_file,
-        key_file: upstream.key_file,
-        build_trees: upstream.build_trees,
-        refresh_seconds: upstream.refresh_seconds,
-        timeout_ms: upstream.timeout_ms,
-        bytes_per_second: upstream.bytes_per_second,
-        drop_absent: upstream.drop_absent,
-    }
+    upstream_message(upstream, name)
 }
 
 pub fn from_message(message: proto::Upstream) -> (String, Upstream) {
-    let upstream = Upstream {
-        url: message.url,
-        storage_url: message.storage_url,
-        instance: message.instance,
-        upstream_instance: message.upstream_instance,
-        ca: message.ca,
-        token_file: message.token_file,
-        cert_file: message.cert_file,
-        key_file: message.key_file,
-        build_trees: message.build_trees,
-        refresh_seconds: message.refresh_seconds,
-        timeout_ms: message.timeout_ms,
-        bytes_per_second: message.bytes_per_second,
-        drop_absent: message.drop_absent,
-    };
-    (message.name, upstream)
+    (message.name.clone(), upstream_of(message))
+}
+
+conversions! {
+    copied: [
+        url, storage_url, instance, upstream_instance, ca, token_file, cert_file, key_file,
+        build_trees, refresh_seconds, timeout_ms, bytes_per_second, drop_absent,
+    ];
+    fn upstream_message(upstream: Upstream, name: String) -> proto::Upstream {
+        name,
+    }
+    fn upstream_of(message: proto::Upstream) -> Upstream {}
 }

@@ -1,4 +1,5 @@
-//! The refs and blobs of an instance, on the nodes or else in the archive.
+//! Reads the refs and blobs of an instance from the nodes, with the archive as a fallback for
+//! blobs.
 
 use std::collections::HashMap;
 
@@ -11,8 +12,9 @@ use weir_reapi::inspect::{Content, Error, Source, Target};
 use super::Instance;
 
 impl Instance {
-    /// The blob within the instance's keyspace, whichever one the viewer named.
-    fn own(&self, blob: Digest) -> Result<Digest, Error> {
+    /// Returns a digest in the instance's keyspace, whichever keyspace the viewer named. A purged
+    /// blob is reported as missing.
+    fn resolve(&self, blob: Digest) -> Result<Digest, Error> {
         // A node that lags behind may still have a purged blob.
         match self.browser.state().blob_purges.contains(&blob.hash) {
             true => Err(Error::Missing(blob)),
@@ -24,7 +26,8 @@ impl Instance {
         self.browser.state().archive.is_some()
     }
 
-    /// Adds those of the blobs that are small, not yet read, and in the archive.
+    /// Reads from the archive the small blobs that are not in `read` yet, and adds those that match
+    /// their digest.
     async fn read_archived(&self, blobs: &[Digest], read: &mut HashMap<Digest, Bytes>) {
         let mut wanted = blobs.to_vec();
         wanted.retain(|it| (1..=SMALL_BLOB_BYTES).contains(&it.size) && !read.contains_key(it));
@@ -44,7 +47,7 @@ impl Source for Instance {
     }
 
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
-        let blobs = blobs.iter().map(|blob| self.own(*blob));
+        let blobs = blobs.iter().map(|blob| self.resolve(*blob));
         let blobs = blobs.collect::<Result<Vec<_>, _>>()?;
         let mut stored = blobs.clone();
         stored.retain(|blob| blob.size > 0);
@@ -54,7 +57,7 @@ impl Source for Instance {
         for blob in blobs {
             contents.push(match read.get(&blob) {
                 Some(bytes) => bytes.clone(),
-                // A batch asks only the owners, and does not say why it omits a blob.
+                // A batch read queries only the owners, and does not report why it omits a blob.
                 None => {
                     let pieces: Vec<_> = self.open(blob).await?.try_collect().await?;
                     pieces.concat().into()
@@ -65,7 +68,7 @@ impl Source for Instance {
     }
 
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
-        let blob = self.own(blob)?;
+        let blob = self.resolve(blob)?;
         if blob.size == 0 {
             return Ok(stream::empty().boxed());
         }

@@ -16,11 +16,15 @@ use weir_state::{
     archive::{ArchiveProgress, ArchiveStep, NO_ARCHIVE},
 };
 
-use super::{Updates, failure, with_progress};
-use crate::{sources::Sources, to_status};
+use super::failure;
+use crate::{
+    progress::{Updates, with_progress},
+    sources::Sources,
+    to_status,
+};
 
-/// Most findings in one message: with the longest keys 2 MiB.
-const FINDINGS: usize = 128;
+/// Maximum number of findings in one message. With keys of the maximum length, that is 2 MiB.
+const MAX_FINDINGS: usize = 128;
 
 fn update(message: String) -> ArchiveUpdate {
     ArchiveUpdate { message }
@@ -31,7 +35,7 @@ fn progress_of(state: &ClusterState) -> Result<&ArchiveProgress, Status> {
     progress.ok_or_else(|| Status::failed_precondition(NO_ARCHIVE))
 }
 
-/// The totals so far, and the findings that were not sent yet.
+/// Returns a message with the totals so far, and moves the findings that were not sent yet into it.
 fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse {
     let mut found = found.lock();
     VerifyArchiveResponse {
@@ -41,7 +45,7 @@ fn take_findings(found: &Mutex<VerifyArchiveResponse>) -> VerifyArchiveResponse 
     }
 }
 
-/// Adds a finding. `true` if a message is full.
+/// Adds a finding to a message. Returns `true` if the message is now full.
 fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
     match finding {
         Finding::Pack { of, bytes } => {
@@ -56,7 +60,7 @@ fn add_finding(found: &mut VerifyArchiveResponse, finding: Finding) -> bool {
             missing_blobs,
         }),
     }
-    found.damaged.len() + found.incomplete.len() >= FINDINGS
+    found.damaged.len() + found.incomplete.len() >= MAX_FINDINGS
 }
 
 impl Sources {
@@ -71,20 +75,22 @@ impl Sources {
             let done = admin.full_round().await?;
             let problem = match (done.waiting_refs, done.damaged_refs) {
                 (0, 0) if done.erased_purge < purge => {
-                    let why = done.remains_of(purge).unwrap_or("see `weir blob purges`");
-                    format!("purged blobs are not yet erased from the bucket: {why}")
+                    let reason = done.remains_of(purge).unwrap_or("see `weir blob purges`");
+                    format!("purged blobs are not yet erased from the bucket: {reason}")
                 }
                 (0, 0) => {
                     let (refs, packs) = (done.archived_refs, done.packs);
-                    let kept = done.undeleted.map(|why| format!("; garbage stays: {why}"));
-                    let kept = kept.unwrap_or_default();
+                    let garbage = done
+                        .undeleted
+                        .map(|reason| format!("; garbage stays: {reason}"));
+                    let garbage = garbage.unwrap_or_default();
                     return Ok(update(format!(
-                        "{refs} refs are archived in {packs} packs{kept}"
+                        "{refs} refs are archived in {packs} packs{garbage}"
                     )));
                 }
                 (waiting, 0) => {
                     format!(
-                        "{waiting} refs cannot be archived: a blob is lost, purged or out of reach; see `weir ref verify --pinned`"
+                        "{waiting} refs cannot be archived: a blob is lost, purged or unreachable; see `weir ref verify --pinned`"
                     )
                 }
                 (_, damaged) => {
@@ -103,12 +109,12 @@ impl Sources {
             .propose(Command::ChangeArchive { step })
             .await?;
         let mut states = self.cluster.consensus.state();
-        let asked = states
+        let requested = states
             .borrow()
             .archive
             .as_ref()
             .map(|it| (it.config.id, it.requested));
-        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, asked) {
+        let has_ended = |state: &Arc<ClusterState>| match (&state.archive, requested) {
             (Some(now), Some((id, request))) => {
                 now.config.id != id || now.progress.covered >= request
             }
@@ -141,15 +147,14 @@ impl Sources {
                     let (sender, message) = (&sender, is_full.then(|| take_findings(&found)));
                     async move {
                         if let Some(message) = message {
-                            let _ = sender.send(Ok(message)).await;
+                            sender.send(message).await;
                         }
                     }
                 };
                 let damaged = admin.archive.verify(!request.quick, report).await;
                 let repairs = damaged.map_err(failure)?;
                 if request.repair {
-                    let findings = take_findings(&found);
-                    let _ = sender.send(Ok(findings)).await;
+                    sender.send(take_findings(&found)).await;
                     admin.retire_damaged(repairs).await?;
                     admin.full_round().await?;
                     let acknowledged = admin.archive.acknowledge_rejected_backups().await;
@@ -162,7 +167,8 @@ impl Sources {
 
     async fn retire_damaged(&self, repairs: Repairs) -> Result<(), Status> {
         let state = self.cluster.fresh_state().await?;
-        // Nobody can tell whether a pack without a table has a purged blob.
+        // A pack whose table is unreadable may contain a purged blob, so it is retired while a
+        // purge is pending.
         let is_purging = progress_of(&state)?.erased_purge < state.blob_purges.latest();
         let unreadable = if is_purging {
             repairs.unreadable
@@ -190,7 +196,8 @@ impl Sources {
         let progress = move || update(format!("{} refs are back on the nodes", so_far.lock()));
         with_progress(progress, |_| async move {
             let mut pass = None;
-            // Marks last only until the next retention pass has ended.
+            // Marks last only until the next retention pass has ended, so copy again if one ended
+            // meanwhile.
             loop {
                 let state = admin.cluster.fresh_state().await?;
                 progress_of(&state)?;
@@ -202,7 +209,7 @@ impl Sources {
                 let mut pages = admin.archive.pages();
                 while let Some(page) = pages.next().await.map_err(to_status)? {
                     for (key, found) in page.iter().filter(|(_, it)| state.is_archived(it)) {
-                        admin.bring_back(key, found, next).await?;
+                        admin.copy_to_nodes(key, found, next).await?;
                         *copied.lock() += 1;
                     }
                 }
@@ -219,7 +226,7 @@ impl Sources {
     }
 
     /// Copies the closure of an archived ref to the nodes, and marks it for a retention pass.
-    async fn bring_back(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
+    async fn copy_to_nodes(&self, key: &RefKey, found: &Ref, pass: u32) -> Result<(), Status> {
         let archive = &self.archive;
         let copy = async {
             let closure = archive.closure(found).await?;
@@ -234,8 +241,8 @@ impl Sources {
         };
         copy.await.map_err(|error: anyhow::Error| {
             Status::failed_precondition(format!(
-                "{} cannot be copied back: {error:#}; the archive stays on, unless you add --force \
-                 and lose such refs",
+                "{} cannot be copied back to the nodes: {error:#}; the archive was not removed. \
+                 Add --force to remove it anyway and lose such refs",
                 printable(&key.uri)
             ))
         })
