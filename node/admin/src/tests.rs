@@ -200,7 +200,7 @@ fn member(id: u64) -> Member {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code, advice: &str) {
+fn assert_rejected<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code, advice: &str) {
     let status = outcome.expect_err(advice);
     assert_eq!(status.code(), code, "{status}");
     assert!(status.message().contains(advice), "{status}");
@@ -226,16 +226,16 @@ async fn a_removed_node_is_named_while_it_counts_as_a_voter() {
 async fn a_member_leaves_only_when_nothing_can_be_lost_with_it() {
     let cluster = Cluster::of(4, 3, 2);
     let drain = "weir node drain n1 --wait";
-    refused(cluster.remove("n1", false, false).await, NOT_NOW, drain);
+    assert_rejected(cluster.remove("n1", false, false).await, NOT_NOW, drain);
     cluster.admin.members.drain("n1", false).await.unwrap();
     let again = cluster.admin.members.drain("n1", false).await.unwrap();
     assert!(again.contains("already"), "{again}");
     let unmoved = "still serves epoch 1";
-    refused(cluster.remove("n1", false, false).await, NOT_NOW, unmoved);
+    assert_rejected(cluster.remove("n1", false, false).await, NOT_NOW, unmoved);
     cluster.hand_off(&[2, 3, 4], 2).await;
     assert_eq!(cluster.state().epochs.len(), 1);
     let unsure = "has not compared";
-    refused(cluster.remove("n1", false, false).await, NOT_NOW, unsure);
+    assert_rejected(cluster.remove("n1", false, false).await, NOT_NOW, unsure);
     {
         let mut report = cluster.report.lock().unwrap();
         report.repair.settled = true;
@@ -243,19 +243,19 @@ async fn a_member_leaves_only_when_nothing_can_be_lost_with_it() {
         report.repair.surplus_bytes = 2048;
     }
     let numbers = "3 blobs (2.0 KiB) are not confirmed elsewhere";
-    refused(cluster.remove("n1", false, false).await, NOT_NOW, numbers);
-    refused(cluster.remove("n1", false, false).await, NOT_NOW, drain);
+    assert_rejected(cluster.remove("n1", false, false).await, NOT_NOW, numbers);
+    assert_rejected(cluster.remove("n1", false, false).await, NOT_NOW, drain);
     cluster.report.lock().unwrap().repair.surplus_blobs = 0;
     cluster.remove("n1", false, false).await.unwrap();
     assert!(cluster.state().removed.contains(&NodeId(1)));
     let gone = "no member is named \"n1\"; there are n2, n3, n4";
-    refused(
+    assert_rejected(
         cluster.remove("n1", false, false).await,
         Code::NotFound,
         gone,
     );
     let by_id = cluster.remove("0000000000000001", false, false).await;
-    refused(by_id, Code::NotFound, "was removed already");
+    assert_rejected(by_id, Code::NotFound, "was removed already");
 }
 
 #[tokio::test]
@@ -269,14 +269,14 @@ async fn who_says_that_blobs_may_be_lost_is_obeyed() {
 async fn a_dead_member_is_removed_unless_it_had_the_last_copies() {
     let cluster = Cluster::of(3, 2, 1);
     let alive = "n3 is running; drain it";
-    refused(cluster.remove("n3", true, false).await, NOT_NOW, alive);
+    assert_rejected(cluster.remove("n3", true, false).await, NOT_NOW, alive);
     cluster.down(3);
     let dead = "weir node remove --dead n3";
-    refused(cluster.remove("n3", false, false).await, NOT_NOW, dead);
+    assert_rejected(cluster.remove("n3", false, false).await, NOT_NOW, dead);
     // With two of three gone, some slots have no owner left.
     cluster.down(2);
     let lost = "slots would lose their last copies";
-    refused(cluster.remove("n3", true, false).await, NOT_NOW, lost);
+    assert_rejected(cluster.remove("n3", true, false).await, NOT_NOW, lost);
     assert_eq!(cluster.state().members.len(), 3);
     cluster.peers.set(NodeId(2), Faults::default());
     cluster.remove("n3", true, false).await.unwrap();
@@ -291,7 +291,7 @@ async fn copies_on_a_failed_volume_do_not_make_a_removal_safe() {
     cluster.report.lock().unwrap().volume = VolumeState::Fenced;
     cluster.down(3);
     let lost = "slots would lose their last copies";
-    refused(cluster.remove("n3", true, false).await, NOT_NOW, lost);
+    assert_rejected(cluster.remove("n3", true, false).await, NOT_NOW, lost);
 }
 
 #[tokio::test(start_paused = true)]
@@ -311,7 +311,7 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
     };
     let taken = "the name \"n3\" is taken by a node that is running";
     let join = cluster.join(request()).await;
-    refused(join, Code::AlreadyExists, taken);
+    assert_rejected(join, Code::AlreadyExists, taken);
     cluster.down(3);
     cluster.join(request()).await.unwrap();
     // The node repeats its request, as if the response had been lost.
@@ -330,14 +330,14 @@ async fn a_node_takes_the_place_of_a_dead_one_and_never_of_a_living_one() {
         ..request()
     };
     let join = alone.join(request).await;
-    refused(join, NOT_NOW, "weir node remove --dead n2 --force-lose");
+    assert_rejected(join, NOT_NOW, "weir node remove --dead n2 --force-lose");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_is_not_founded_is_waited_for() {
     let cluster = Cluster::on(MemoryConsensus::empty(NodeId(1)), 1);
     let create = cluster.admin.members.create_join_token(1, 60).await;
-    refused(create, Code::Unavailable, "being initialized");
+    assert_rejected(create, Code::Unavailable, "being initialized");
     let founding = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let (cluster_id, settings) = (ClusterId(1), Settings::default());
@@ -362,7 +362,7 @@ async fn too_few_owners_are_not_drained_further() {
         "{said}"
     );
     let rejection = cluster.admin.members.drain("n2", false).await;
-    refused(rejection, NOT_NOW, "weir settings set write_quorum");
+    assert_rejected(rejection, NOT_NOW, "weir settings set write_quorum");
     cluster.admin.members.drain("n3", true).await.unwrap();
     let state = cluster.state();
     assert_eq!(state.members[&NodeId(3)].status, MemberStatus::Joining);
@@ -379,7 +379,7 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         (pairs(&[]), "specify what to change"),
     ] {
         let outcome = cluster.admin.configuration.change_settings(&wrong).await;
-        refused(outcome, Code::InvalidArgument, advice);
+        assert_rejected(outcome, Code::InvalidArgument, advice);
     }
     assert_eq!(cluster.state().settings.lease_seconds, 10_800);
     let both = pairs(&["lease=1h", "replicas=2"]);
@@ -401,10 +401,10 @@ async fn settings_and_labels_change_in_one_step_or_not_at_all() {
         ..RelabelRequest::default()
     };
     let nothing = cluster.admin.members.relabel(labels(None)).await;
-    refused(nothing, Code::InvalidArgument, "--zone, --host or --weight");
+    assert_rejected(nothing, Code::InvalidArgument, "--zone, --host or --weight");
     for weight in [0, 65] {
         let absurd = cluster.admin.members.relabel(labels(Some(weight))).await;
-        refused(absurd, Code::InvalidArgument, "from 1 to 64");
+        assert_rejected(absurd, Code::InvalidArgument, "from 1 to 64");
     }
     cluster
         .admin
@@ -431,7 +431,7 @@ async fn a_label_with_which_the_node_would_not_start_is_refused() {
             weight: None,
         };
         let outcome = cluster.admin.members.relabel(request).await;
-        refused(outcome, Code::InvalidArgument, advice);
+        assert_rejected(outcome, Code::InvalidArgument, advice);
     }
     assert_eq!(cluster.state(), before);
 }
@@ -441,7 +441,7 @@ async fn without_a_quorum_changes_wait_and_looking_goes_on() {
     let cluster = Cluster::of(3, 3, 2);
     cluster.consensus.set_quorum(false);
     let drain = cluster.admin.members.drain("n2", false).await;
-    refused(drain, Code::Unavailable, "try again");
+    assert_rejected(drain, Code::Unavailable, "try again");
     for (up_seconds, said) in [(0, "has just started"), (60, "no leader is known")] {
         cluster.report.lock().unwrap().up_seconds = up_seconds;
         let weaker = cluster.weaker().await;
@@ -469,13 +469,13 @@ async fn a_plan_is_about_one_change_and_changes_nothing() {
         ..join.clone()
     };
     let outcome = cluster.admin.members.plan(&heavy).await;
-    refused(outcome, Code::InvalidArgument, "from 1 to 64");
+    assert_rejected(outcome, Code::InvalidArgument, "from 1 to 64");
     let both = PlanRequest {
         drain: "n1".into(),
         ..join
     };
     let outcome = cluster.admin.members.plan(&both).await;
-    refused(outcome, Code::InvalidArgument, "one change at a time");
+    assert_rejected(outcome, Code::InvalidArgument, "one change at a time");
     let now = cluster
         .admin
         .members

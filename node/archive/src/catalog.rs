@@ -190,7 +190,7 @@ impl Catalog {
     ) -> Result<(), BucketError> {
         self.checks.add(file.id, tag);
         self.checks.note_verified(file.id, table.entries.iter());
-        let (old, table) = (Arc::clone(&self.index), self.tables.remember(file, table));
+        let (old, table) = (Arc::clone(&self.index), self.tables.insert(file, table));
         let add = move || {
             let mut builder = old.retaining(|_| true);
             builder.add(file, &table);

@@ -63,7 +63,7 @@ impl Tables {
             },
         };
         match blocking(move || Table::parse(&file, &bytes)).await? {
-            Ok(table) => Ok(Some(self.remember(file, table))),
+            Ok(table) => Ok(Some(self.insert(file, table))),
             Err(damage) => {
                 tracing::warn!(pack = file.name(), %damage, "a pack of the archive is damaged");
                 Ok(None)
@@ -78,7 +78,7 @@ impl Tables {
         }
     }
 
-    pub(super) fn remember(&self, file: PackFile, table: Table) -> Arc<Table> {
+    pub(super) fn insert(&self, file: PackFile, table: Table) -> Arc<Table> {
         let table = Arc::new(table);
         let mut cache = self.cache.lock();
         cache.insert(file, Arc::clone(&table), memory_bytes(&file));

@@ -79,7 +79,7 @@ impl AdmittedUpload {
         limits: &Limits,
     ) -> Result<Option<Self>, Error> {
         let share = limits.requests.share_of(caller);
-        let state = match share.keep(target.memory_bytes()) {
+        let state = match share.try_reserve(target.memory_bytes()) {
             Some(permit) => target.open(permit).await?,
             None if target
                 .store
@@ -138,7 +138,10 @@ impl Upload for AdmittedUpload {
         };
         let bytes = self.target.memory_bytes();
         backlog.push(buffer, bytes).await.map_err(exhausted)?;
-        match backlog.take_permit().or_else(|| self.share.keep(bytes)) {
+        match backlog
+            .take_permit()
+            .or_else(|| self.share.try_reserve(bytes))
+        {
             Some(permit) => Box::pin(self.catch_up(permit)).await,
             None => Ok(()),
         }
@@ -155,7 +158,7 @@ impl Upload for AdmittedUpload {
         // A small blob is written to disk only on commit, so it has to acquire its working memory
         // now.
         let size = self.target.digest.size;
-        let _working_memory = match permit.is_kept() && size <= SMALL_BLOB_BYTES {
+        let _working_memory = match permit.is_reserved() && size <= SMALL_BLOB_BYTES {
             true => Some(self.share.acquire(size * COPIES).await.map_err(exhausted)?),
             false => None,
         };

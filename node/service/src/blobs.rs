@@ -15,7 +15,7 @@ use weir_server::{
     listen::{
         admission::{
             Limits,
-            download::{Admitted, Download, Turns},
+            download::{Admitted, Bursts, Download},
         },
         caller::Caller,
     },
@@ -53,7 +53,7 @@ pub(super) fn within<'a>(caller: &Caller, digests: &'a [Digest]) -> Cow<'a, [Dig
 }
 
 pub(super) async fn read_in_bursts(
-    bursts: Turns,
+    bursts: Bursts,
     store: Arc<dyn BlobStore>,
     digest: Digest,
     range: ByteRange,
@@ -146,7 +146,7 @@ impl Blobs {
         let store = self.sources.store_for(caller);
         Ok(match self.admit_download(caller, digest).await? {
             Admitted::Stream(permit) => Download::whole(store.get(digest, range).await?, permit),
-            Admitted::Turns(bursts) => {
+            Admitted::Bursts(bursts) => {
                 let read = read_in_bursts(bursts, store.into_owned(), digest, range);
                 Download::sliced(Box::pin(read).await?)
             }

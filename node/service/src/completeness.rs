@@ -68,7 +68,7 @@ pub(crate) enum Completeness {
         leased_until: SystemTime,
     },
     /// This blob of the closure is certainly absent.
-    Lacks(Digest),
+    Missing(Digest),
     /// Too few nodes respond, and no lease proves that the blobs still exist.
     Unknown,
 }
@@ -111,10 +111,10 @@ impl CompletenessChecker {
         let _permit = share.acquire(manifest_bytes * CLOSURE_COPIES).await?;
         let leased_until = system_now() + lease;
         match self.check_blobs(found, granted).await {
-            Ok(Readable::Lacks(absent)) => {
+            Ok(Readable::Missing(absent)) => {
                 tracing::debug!(revision = found.revision, %absent, "ref is incomplete");
                 self.cache.lock().pop(&found.closure_id());
-                Ok(Completeness::Lacks(absent))
+                Ok(Completeness::Missing(absent))
             }
             Err(error)
                 if closure_builder::is_indeterminate(&error)
@@ -145,7 +145,7 @@ impl CompletenessChecker {
             Ok(Some(closure)) => (closure, None),
             Ok(None) => {
                 let manifest = found.value.manifest.unwrap_or(found.value.digest);
-                return Ok(Readable::Lacks(manifest));
+                return Ok(Readable::Missing(manifest));
             }
             // The manifest cannot be read now, but the target can be checked.
             Err(error) if closure_builder::is_indeterminate(&error) => {
@@ -154,7 +154,7 @@ impl CompletenessChecker {
             Err(error) => return Err(error),
         };
         match self.readable.check(&closure, lease).await? {
-            missing @ Readable::Lacks(_) => Ok(missing),
+            missing @ Readable::Missing(_) => Ok(missing),
             readable => indeterminate.map_or(Ok(readable), Err),
         }
     }

@@ -61,7 +61,7 @@ impl Blobs {
         let store = self.sources.store_for(caller);
         let permit = match self.admit_download(caller, digest).await? {
             Admitted::Stream(permit) => permit,
-            Admitted::Turns(bursts) => {
+            Admitted::Bursts(bursts) => {
                 let slices =
                     Box::pin(read_in_bursts(bursts, store.into_owned(), digest, rest)).await?;
                 return Ok(Download::sliced(raw_blocks(slices)));

@@ -47,13 +47,13 @@ pub(super) enum Readable {
     /// Every blob can be read, but some are on fewer nodes than a write quorum.
     Degraded,
     /// This blob is certainly absent.
-    Lacks(Digest),
+    Missing(Digest),
 }
 
 impl Readable {
     pub(super) fn absent(self) -> Option<Digest> {
         match self {
-            Self::Lacks(digest) => Some(digest),
+            Self::Missing(digest) => Some(digest),
             Self::Replicated | Self::Degraded => None,
         }
     }
@@ -94,7 +94,7 @@ impl ReadCheck {
         let digest_at = |index: &u32| digests[*index as usize];
         let mut under_replicated: Vec<_> = copies.unseen.iter().map(digest_at).collect();
         if let Some(absent) = first_absent(&*self.store, &under_replicated).await? {
-            return Ok(Readable::Lacks(absent));
+            return Ok(Readable::Missing(absent));
         }
         under_replicated.extend(copies.repairable.iter().map(digest_at));
         self.repair_in_background(under_replicated).await;

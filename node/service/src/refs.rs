@@ -323,8 +323,8 @@ impl RefFinder {
                 }
                 // Do not report an archived ref for removal: its blobs may have been evicted, and
                 // the bucket may become reachable again.
-                Completeness::Lacks(_) if is_archived => hidden.push(found.closure_id()),
-                Completeness::Lacks(absent) => {
+                Completeness::Missing(_) if is_archived => hidden.push(found.closure_id()),
+                Completeness::Missing(absent) => {
                     hidden.push(found.closure_id());
                     // If the queue is full, the next fetch reports the ref again.
                     let _ = self.suspects.try_send(Suspect {

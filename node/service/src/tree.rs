@@ -159,7 +159,7 @@ impl TreeWalk {
             );
             return Err(unsendable(directory, &reason));
         }
-        Ok(self.share.keep_or_fail(2 * directory.size)?)
+        Ok(self.share.reserve_or_fail(2 * directory.size)?)
     }
 
     /// Queues the subdirectories of a directory to be read.

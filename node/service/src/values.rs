@@ -242,7 +242,7 @@ impl Values {
                 let opened = stream(store, found.clone(), range).await;
                 opened.map(|stream| Download::whole(stream, permit))
             }
-            Admitted::Turns(bursts) => {
+            Admitted::Bursts(bursts) => {
                 let (value, bytes) = (found.clone(), overlap(range, 0, found.size));
                 let open = move |range| stream(Arc::clone(&store), value.clone(), range).boxed();
                 let opened = bursts.read(Box::new(open), bytes.start as u64..bytes.end as u64);

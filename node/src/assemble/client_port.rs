@@ -125,6 +125,6 @@ impl ClientPort {
 async fn by_protocol(http: Arc<HttpCache>, request: Request) -> Response<Body> {
     match is_grpc(request.headers()) {
         true => grpc::unknown_service(request.uri().path()),
-        false => http.answer(request).await,
+        false => http.handle(request).await,
     }
 }

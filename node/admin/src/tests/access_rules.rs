@@ -6,7 +6,7 @@ use weir_state::{
     ClusterVersion, Command, Settings, consensus::Consensus, testing::MemoryConsensus,
 };
 
-use super::{Cluster, NOT_NOW, member, refused};
+use super::{Cluster, NOT_NOW, assert_rejected, member};
 
 #[tokio::test]
 async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
@@ -35,7 +35,7 @@ async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
         "instance = [{ name = 'kv', max_age = '30 days' }]",
         "jwt = [{ name = 'a', issuer = 'b', audience = 'c', keys_url = 'http://127.0.0.1:1' }]",
     ] {
-        refused(set(newer).await, NOT_NOW, "needs `weir finalize`");
+        assert_rejected(set(newer).await, NOT_NOW, "needs `weir finalize`");
     }
     set(&write.replace("write", "push")).await.unwrap();
     let version = ClusterVersion::RULE_SYNTAX;
@@ -45,7 +45,7 @@ async fn newer_syntax_is_refused_until_the_upgrade_is_finalized() {
     assert_eq!(cluster.state().access.text, write);
 
     let limited = "rule = [{ who = 'anyone', may = 'push', bytes_per_second = '5 MB/s' }]";
-    refused(set(limited).await, NOT_NOW, "need `weir finalize`");
+    assert_rejected(set(limited).await, NOT_NOW, "need `weir finalize`");
     let version = ClusterVersion::CALLER_LIMITS;
     let raised = cluster.consensus.propose(Command::RaiseVersion { version });
     raised.await.unwrap();

@@ -5,7 +5,7 @@ use weir_auth::access::Access;
 use weir_proto::cluster::{ApplyRequest, apply_request::Access::AccessRules};
 use weir_state::ClusterVersion;
 
-use super::{Cluster, NOT_NOW, refused, rights::anybody};
+use super::{Cluster, NOT_NOW, assert_rejected, rights::anybody};
 use crate::configuration::apply::apply;
 
 fn read_only_rules() -> ApplyRequest {
@@ -37,6 +37,6 @@ async fn a_part_that_needs_a_later_cluster_version_stops_the_others() {
     };
     let operator = anybody("127.0.0.1:1", Access::default());
     let response = apply(&cluster.admin.sources, request, &operator).await;
-    refused(response, NOT_NOW, "weir finalize");
+    assert_rejected(response, NOT_NOW, "weir finalize");
     assert_eq!(cluster.state().access.text, "");
 }

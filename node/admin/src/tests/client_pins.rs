@@ -16,9 +16,8 @@ use weir_state::{
 };
 
 use super::{
-    Cluster,
+    Cluster, assert_rejected,
     pins::{by_uri, pin, unpin},
-    refused,
 };
 use crate::refs::pins::MAX_CLIENT_REFS;
 
@@ -207,7 +206,7 @@ mod slow {
         assert_eq!(observer.owners(by_uri("")).await.unwrap(), [""; 0]);
         let mut reader = Caller::new(&cluster, Identity::Anonymous, Port::Client, true);
         let listed = reader.owners(by_uri("")).await;
-        refused(listed, Code::PermissionDenied, "needs permission to push");
+        assert_rejected(listed, Code::PermissionDenied, "needs permission to push");
     }
 
     #[tokio::test]
@@ -255,7 +254,7 @@ mod slow {
             cluster.consensus.propose(set).await.unwrap();
         }
         let pinned = ci.pin(pin("urn:many:*", "all", 0)).await;
-        refused(pinned, Code::ResourceExhausted, "at most 20000 refs");
+        assert_rejected(pinned, Code::ResourceExhausted, "at most 20000 refs");
         let first = cluster.consensus.applied_ref(&key(0)).unwrap();
         assert!(!first.unwrap().has_pins());
     }

@@ -104,7 +104,7 @@ async fn only_administrators_see_everything_and_revert() {
     };
     assert_eq!(entries(&cluster, "ci").await, [visible]);
 
-    refused(
+    assert_rejected(
         revert(&cluster, "ci").await,
         Code::PermissionDenied,
         "admin",
@@ -112,7 +112,7 @@ async fn only_administrators_see_everything_and_revert() {
     let blocks = HistoryClient::new(port(&cluster, "ci"))
         .blocks(BlocksRequest::default())
         .await;
-    refused(blocks, Code::PermissionDenied, "admin");
+    assert_rejected(blocks, Code::PermissionDenied, "admin");
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn the_history_of_an_upgraded_cluster_starts_with_its_finalization() {
         consensus.propose(command).await.unwrap();
     }
     let cluster = Cluster::on(consensus, 1);
-    refused(revert(&cluster, "admin").await, NOT_NOW, "weir finalize");
+    assert_rejected(revert(&cluster, "admin").await, NOT_NOW, "weir finalize");
     let version = ClusterVersion::RELEASES;
     cluster
         .admin

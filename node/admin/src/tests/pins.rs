@@ -12,7 +12,7 @@ use weir_state::{
     refs::rows::pins_of_row, retention::UsageRow, testing::MemoryConsensus,
 };
 
-use super::{Cluster, NOT_NOW, member, refs::push, refused};
+use super::{Cluster, NOT_NOW, assert_rejected, member, refs::push};
 use crate::refs::{Action, pins::Actor};
 
 const ARTIFACT: &str = "urn:fdc:buildstream.build:2020:artifact:";
@@ -214,13 +214,13 @@ async fn what_older_nodes_cannot_read_waits_for_finalize() {
         Cluster::before_finalize(ClusterVersion::NAMED_PINS).await,
         Cluster::of(1, 1, 1),
     );
-    refused(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
+    assert_rejected(old.pin(pin("*", "4.2", 0)).await, NOT_NOW, "weir finalize");
     let rules = |keep| weir_proto::cluster::Rules {
         text: format!("[[rule]]\nname = 'a'\nkeep = '{keep}'"),
         revision: 0,
     };
     let checked = old.admin.configuration.set_retention(rules("1y")).await;
-    refused(checked, NOT_NOW, "weir finalize");
+    assert_rejected(checked, NOT_NOW, "weir finalize");
     old.admin
         .configuration
         .set_retention(rules("365d"))
@@ -250,7 +250,7 @@ async fn a_pin_that_would_protect_nothing_or_has_a_bad_name_is_refused() {
             until,
             ..pin("*", name, 0)
         };
-        refused(cluster.pin(request).await, Code::InvalidArgument, why);
+        assert_rejected(cluster.pin(request).await, Code::InvalidArgument, why);
     }
     assert_eq!(cluster.pins().await, ["urn:a"]);
 }
@@ -295,7 +295,7 @@ async fn a_pin_that_comes_too_late_is_not_answered_as_done() {
         .admin
         .refs
         .pin_page(pages.unwrap(), &new, false, &selection);
-    refused(pinned.await.map(drop), Code::Aborted, "pushed again");
+    assert_rejected(pinned.await.map(drop), Code::Aborted, "pushed again");
 }
 
 #[tokio::test]
@@ -338,8 +338,8 @@ async fn an_ambiguous_abbreviation_changes_nothing() {
     };
     let before = cluster.list().await;
     let (code, why) = (Code::InvalidArgument, "aaaaaaaa is ambiguous");
-    refused(cluster.pin(request("aaaaaaaa")).await, code, why);
-    refused(cluster.rows(by_key("aaaaaaaa"), remove()).await, code, why);
+    assert_rejected(cluster.pin(request("aaaaaaaa")).await, code, why);
+    assert_rejected(cluster.rows(by_key("aaaaaaaa"), remove()).await, code, why);
     assert_eq!(cluster.list().await, before);
     assert_eq!(cluster.pin(request("aaaaaaaa0")).await.unwrap().len(), 2);
 }

@@ -11,7 +11,7 @@ use weir_state::{
     refs::manifest::{self, ArtifactParts},
 };
 
-use super::{Cluster, NOT_NOW, refused};
+use super::{Cluster, NOT_NOW, assert_rejected};
 
 const SECRET: &[u8] = b"secret";
 
@@ -125,7 +125,7 @@ async fn refs_that_contain_the_blob_are_removed_and_pinned_ones_need_a_flag() {
         lines,
         ["contains leaky", "contains pinned", "contains was-pinned"]
     );
-    refused(purge(&cluster, true, false).await, NOT_NOW, "1 pinned refs");
+    assert_rejected(purge(&cluster, true, false).await, NOT_NOW, "1 pinned refs");
     assert!(cluster.state().blob_purges.is_empty());
     assert_eq!(uris(&cluster).await.len(), 5);
 
@@ -145,7 +145,7 @@ async fn refs_that_contain_the_blob_are_removed_and_pinned_ones_need_a_flag() {
         .await
         .unwrap();
     assert!(cluster.state().blob_purges.is_empty());
-    refused(
+    assert_rejected(
         cluster.admin.purges.lift_purges(&named(SECRET)).await,
         NOT_NOW,
         "is not purged",
@@ -158,7 +158,7 @@ async fn a_node_that_is_down_leaves_refs_unchecked_and_its_erasure_pending() {
     let refs = push(&cluster, "elsewhere", SECRET, 2).await;
     pin(&cluster, refs, None).await;
     cluster.down(2);
-    refused(
+    assert_rejected(
         purge(&cluster, true, false).await,
         NOT_NOW,
         "cannot be checked",
@@ -196,7 +196,7 @@ async fn a_blob_that_may_be_chunked_is_not_purged_while_a_write_quorum_of_nodes_
         .purge_blobs(request, String::new())
         .await;
     let mut events: Vec<_> = events.unwrap().collect().await;
-    refused(
+    assert_rejected(
         events.pop().unwrap(),
         Code::Unavailable,
         "nothing was purged",
@@ -228,7 +228,7 @@ async fn requests_without_a_valid_blob_are_rejected() {
             confirmed: true,
             include_pinned: true,
         };
-        refused(
+        assert_rejected(
             cluster
                 .admin
                 .purges

@@ -4,7 +4,7 @@ use tonic::Code;
 use weir_proto::cluster::JoinRequest;
 use weir_state::ClusterVersion;
 
-use super::{Cluster, refused};
+use super::{Cluster, assert_rejected};
 
 /// A node that is down may run an older weir, and could not come back.
 #[tokio::test(start_paused = true)]
@@ -14,7 +14,7 @@ async fn an_upgrade_is_finalized_only_while_all_nodes_answer() {
     assert!(said.contains("nothing changes"), "{said}");
     cluster.down(2);
     let finalized = cluster.admin.members.finalize().await;
-    refused(finalized, Code::FailedPrecondition, "n2");
+    assert_rejected(finalized, Code::FailedPrecondition, "n2");
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,7 +30,7 @@ async fn a_node_joins_only_with_a_version_that_the_cluster_has() {
             ..JoinRequest::default()
         };
         let joined = cluster.admin.members.join(request).await;
-        refused(joined, Code::FailedPrecondition, "the cluster has version");
+        assert_rejected(joined, Code::FailedPrecondition, "the cluster has version");
     }
     assert_eq!(cluster.state().members.len(), 1);
 }

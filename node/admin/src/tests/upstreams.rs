@@ -4,7 +4,7 @@ use tonic::{Code, Status};
 use weir_proto::cluster::AddUpstreamRequest;
 use weir_state::upstreams::Upstream;
 
-use super::{Cluster, refused};
+use super::{Cluster, assert_rejected};
 use crate::sources::upstreams::to_message;
 
 type Edit = fn(&mut Upstream);
@@ -36,7 +36,7 @@ async fn invalid_options_are_rejected_by_their_flag() {
         (|it| it.bytes_per_second = 100, "--rate"),
     ];
     for (edit, advice) in cases {
-        refused(
+        assert_rejected(
             add(&cluster, edit, false).await,
             Code::InvalidArgument,
             advice,
@@ -50,7 +50,7 @@ async fn an_upstream_is_replaced_only_on_request() {
     let cluster = Cluster::of(1, 1, 1);
     add(&cluster, |_| {}, false).await.unwrap();
     let with_token: Edit = |it| it.token_file = Some("/token".into());
-    refused(
+    assert_rejected(
         add(&cluster, with_token, false).await,
         Code::AlreadyExists,
         "--replace",
@@ -63,5 +63,5 @@ async fn an_upstream_is_replaced_only_on_request() {
     );
     let remove = || cluster.admin.sources.remove_upstream("a".into());
     remove().await.unwrap();
-    refused(remove().await, Code::NotFound, "no upstream named a");
+    assert_rejected(remove().await, Code::NotFound, "no upstream named a");
 }

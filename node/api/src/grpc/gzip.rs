@@ -93,7 +93,7 @@ impl Gzip {
         if !(MIN_BYTES..=MAX_BYTES).contains(&len) {
             return None;
         }
-        let mut permit = self.memory.keep((len + ENCODER_BYTES) as u64)?;
+        let mut permit = self.memory.try_reserve((len + ENCODER_BYTES) as u64)?;
         let pieces = pieces.to_vec();
         let work = move || {
             let message = compress(&pieces, len)?;

@@ -79,7 +79,7 @@ pub struct HttpCache {
 
 impl HttpCache {
     /// Handles a request.
-    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
+    pub async fn handle(&self, request: Request<Body>) -> Response<Body> {
         let (mut head, body) = request.into_parts();
         let call = match self.limits.admit(&head.headers, &mut head.extensions) {
             Ok(call) => call,

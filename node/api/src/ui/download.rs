@@ -41,7 +41,7 @@ pub(super) async fn start(visit: &Visit<'_>, instance: Instance) -> Result<Respo
         true => of_tree(visit, &instance).await?,
         false => of_log(visit, &instance).await?,
     };
-    let permit = Arc::new(visit.memory().keep_or_fail(download.memory_bytes)?);
+    let permit = Arc::new(visit.memory().reserve_or_fail(download.memory_bytes)?);
     let content = download.content;
     let content = content.map_ok(move |bytes| hold_permit(bytes, Arc::clone(&permit)));
     let mut response = attachment(&download.name, Body::from_stream(content));

@@ -134,7 +134,7 @@ mod tests {
                 for permission in [Permission::Pull, Permission::Push] {
                     assert!(verdict.check(permission, &identity, "").is_err());
                 }
-                assert_eq!(access.highest_right(&identity, 80), None);
+                assert_eq!(access.highest_permission(&identity, 80), None);
             }
             let known = access.decide(&Identity::Token("ci".into()), 80, "");
             assert!(!access.names(&Identity::Token("github:stranger".into()), 80));

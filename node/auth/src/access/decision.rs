@@ -119,7 +119,7 @@ impl Access {
 
     /// Returns the highest permission that the caller has in any instance.
     #[doc(hidden)]
-    pub fn highest_right(&self, identity: &Identity, port: u16) -> Option<Permission> {
+    pub fn highest_permission(&self, identity: &Identity, port: u16) -> Option<Permission> {
         if self.excludes(identity) {
             return None;
         }

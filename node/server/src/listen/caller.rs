@@ -140,7 +140,7 @@ impl Connection {
     /// in any instance, or it is anonymous and may not upload.
     pub fn is_guest(&self) -> bool {
         let rules = self.access.as_ref().map(|access| &access.rules);
-        let may = rules.and_then(|rules| rules.highest_right(&self.identity, self.local_port));
+        let may = rules.and_then(|rules| rules.highest_permission(&self.identity, self.local_port));
         match self.identity {
             Identity::Rejected(_) | Identity::Expired => true,
             Identity::Anonymous => may < Some(Permission::Store) || !self.is_secure,

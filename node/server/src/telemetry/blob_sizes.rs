@@ -22,7 +22,7 @@ pub struct BlobSizes {
     blobs: Family<[(&'static str, &'static str); 1], SizeHistogram>,
     pub(super) read: SizeHistogram,
     pub(super) written: SizeHistogram,
-    pub(super) asked: Histogram,
+    pub(super) find_missing_digests: Histogram,
 }
 
 impl Default for BlobSizes {
@@ -31,7 +31,7 @@ impl Default for BlobSizes {
         Self {
             read: blobs.get_or_create_owned(&[("operation", "read")]),
             written: blobs.get_or_create_owned(&[("operation", "write")]),
-            asked: Histogram::new(BATCH_DIGESTS),
+            find_missing_digests: Histogram::new(BATCH_DIGESTS),
             blobs,
         }
     }
@@ -47,7 +47,7 @@ impl BlobSizes {
         page.register(
             "find_missing_batch_size",
             "Digests per FindMissing request, from clients or from completeness checks",
-            self.asked.clone(),
+            self.find_missing_digests.clone(),
         );
     }
 }

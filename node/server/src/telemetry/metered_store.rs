@@ -96,7 +96,9 @@ impl Upload for MeteredUpload {
 #[async_trait]
 impl BlobStore for MeteredStore {
     async fn find_missing(&self, digests: &[Digest], lease: Lease) -> Result<Vec<u32>, Error> {
-        self.sizes.asked.observe(digests.len() as f64);
+        self.sizes
+            .find_missing_digests
+            .observe(digests.len() as f64);
         self.inner.find_missing(digests, lease).await
     }
 
@@ -145,7 +147,9 @@ impl BlobStore for MeteredStore {
     }
 
     async fn find_copies(&self, digests: &[Digest], lease: Lease) -> Result<Copies, Error> {
-        self.sizes.asked.observe(digests.len() as f64);
+        self.sizes
+            .find_missing_digests
+            .observe(digests.len() as f64);
         self.inner.find_copies(digests, lease).await
     }
 

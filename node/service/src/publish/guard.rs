@@ -108,7 +108,8 @@ impl PushGuard {
             self.add_flags(state, &name.key, &mut held).await?;
             if name.flags.contains(RefFlags::FAILED) && name.holds_strong_success(&held) {
                 let checked = self.completeness.check(&name.key, &held).await;
-                name.lost = matches!(checked, Ok(Completeness::Lacks(_))).then_some(held.revision);
+                name.lost =
+                    matches!(checked, Ok(Completeness::Missing(_))).then_some(held.revision);
             }
             if !state.has_releases()
                 && let Decision::Drop(reason) =

@@ -108,7 +108,7 @@ impl Refs {
 fn may_push_somewhere(connection: &Connection) -> bool {
     let rules = connection.access.as_ref().map(|access| &access.rules);
     let identity = &connection.identity;
-    let highest = rules.and_then(|rules| rules.highest_right(identity, connection.local_port));
+    let highest = rules.and_then(|rules| rules.highest_permission(identity, connection.local_port));
     highest >= Some(Permission::Push)
         && connection.is_secure
         && !matches!(identity, Identity::Rejected(_))

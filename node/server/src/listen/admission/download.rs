@@ -48,7 +48,7 @@ impl Download {
         Self { stream, permit }
     }
 
-    /// Wraps a stream from [`Turns::read`], which manages its own memory.
+    /// Wraps a stream from [`Bursts::read`], which manages its own memory.
     pub fn sliced(stream: BlobStream) -> Self {
         Self {
             stream,
@@ -75,11 +75,11 @@ impl Download {
 pub enum Admitted {
     /// The blob may be read as one continuous stream, whose response holds this permit.
     Stream(MemoryPermit),
-    Turns(Turns),
+    Bursts(Bursts),
 }
 
 /// A download that has to read in bursts, and holds the memory for its first burst.
-pub struct Turns {
+pub struct Bursts {
     share: Share,
     permit: MemoryPermit,
 }
@@ -87,13 +87,13 @@ pub struct Turns {
 impl Share {
     /// Waits for the memory to start a download from a blob of `size` bytes.
     pub async fn admit_download(&self, size: u64) -> Result<Admitted, Overloaded> {
-        if let Some(permit) = self.keep(size.min(STREAM_BYTES)) {
+        if let Some(permit) = self.try_reserve(size.min(STREAM_BYTES)) {
             return Ok(Admitted::Stream(permit));
         }
         let permit = self.acquire(size.min(BURST_BYTES)).await?;
         Ok(match size <= SMALL_BYTES {
             true => Admitted::Stream(permit),
-            false => Admitted::Turns(Turns {
+            false => Admitted::Bursts(Bursts {
                 share: self.clone(),
                 permit,
             }),
@@ -121,7 +121,7 @@ struct Reader {
     burst: Arc<Mutex<Option<Burst>>>,
 }
 
-impl Turns {
+impl Bursts {
     /// Streams a byte range in bursts. Fails if its first bytes cannot be read.
     pub async fn read(self, open: Opener, range: Range<u64>) -> Result<BlobStream, Error> {
         let (offset, end) = (range.start, range.end);
@@ -172,8 +172,8 @@ impl Reader {
     }
 
     async fn begin_burst(&mut self, mut permit: MemoryPermit) -> Result<(), Error> {
-        let (offset, is_kept) = (self.offset, permit.keep());
-        let wanted = match is_kept {
+        let (offset, is_reserved) = (self.offset, permit.try_reserve());
+        let wanted = match is_reserved {
             true => u64::MAX,
             false => MIN_READ_BYTES.max(2 * (offset - self.burst_start)),
         };
@@ -191,7 +191,7 @@ impl Reader {
             buffer,
             _permit: permit,
         })));
-        if !is_kept {
+        if !is_reserved {
             let burst = Arc::downgrade(&self.burst);
             spawn(async move {
                 sleep(GRACE).await;

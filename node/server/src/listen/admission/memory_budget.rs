@@ -307,7 +307,7 @@ impl Share {
 
     /// Reserves memory that may be held at the client's pace. Returns `None` if there is no memory
     /// to spare.
-    pub fn keep(&self, bytes: u64) -> Option<MemoryPermit> {
+    pub fn try_reserve(&self, bytes: u64) -> Option<MemoryPermit> {
         let mut permit = self.empty_reservation();
         (bytes <= OWN_BYTES || permit.try_grow(bytes)).then_some(permit)
     }
@@ -317,10 +317,10 @@ impl Share {
         self.budget.permit(self.caller_id(), Kind::Reserved, 0)
     }
 
-    /// Like [`Self::keep`], for a call that cannot continue without the memory. The permit is
+    /// Like [`Self::try_reserve`], for a call that cannot continue without the memory. The permit is
     /// capped at a quarter of the budget.
-    pub fn keep_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
-        let reserved = self.keep(bytes.min(self.budget.bytes / 4));
+    pub fn reserve_or_fail(&self, bytes: u64) -> Result<MemoryPermit, Overloaded> {
+        let reserved = self.try_reserve(bytes.min(self.budget.bytes / 4));
         reserved.ok_or(self.overloaded())
     }
 
@@ -342,7 +342,7 @@ impl Drop for WakeOnDrop<'_> {
 impl MemoryPermit {
     /// Converts a working permit into a reserved one. Returns `false` if there is no memory to
     /// spare.
-    pub fn keep(&mut self) -> bool {
+    pub fn try_reserve(&mut self) -> bool {
         let (caller_id, kind, bytes) = (self.caller_id, self.kind, self.bytes);
         if kind == Kind::Reserved {
             return true;
@@ -352,30 +352,31 @@ impl MemoryPermit {
             self.kind = Kind::Reserved;
             return true;
         }
-        let is_kept = self.budget.change(|ledger| {
+        let is_reserved = self.budget.change(|ledger| {
             let counted = if kind == Kind::Bulk { bytes } else { 0 };
-            let is_kept = self
+            let is_reserved = self
                 .budget
                 .try_add_reserved(ledger, caller_id, bytes, counted);
-            if is_kept {
+            if is_reserved {
                 self.budget.lane(ledger, kind).0.release(caller_id, bytes);
             }
-            is_kept
+            is_reserved
         });
-        self.kind = if is_kept { Kind::Reserved } else { kind };
-        is_kept
+        self.kind = if is_reserved { Kind::Reserved } else { kind };
+        is_reserved
     }
 
     /// Grows a reserved permit by `bytes`. Returns `false` if there is no memory to spare.
     pub(super) fn try_grow(&mut self, bytes: u64) -> bool {
         debug_assert!(self.kind == Kind::Reserved);
         let budget = &self.budget;
-        let is_kept = budget.try_add_reserved(&mut budget.ledger.lock(), self.caller_id, bytes, 0);
-        self.bytes += if is_kept { bytes } else { 0 };
-        is_kept
+        let is_reserved =
+            budget.try_add_reserved(&mut budget.ledger.lock(), self.caller_id, bytes, 0);
+        self.bytes += if is_reserved { bytes } else { 0 };
+        is_reserved
     }
 
-    pub fn is_kept(&self) -> bool {
+    pub fn is_reserved(&self) -> bool {
         self.kind == Kind::Reserved
     }
 

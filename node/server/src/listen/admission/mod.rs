@@ -6,7 +6,7 @@
 //! > waiting for a client is optional.
 //!
 //! So a transfer first tries to reserve the memory that lets it stream
-//! ([`memory_budget::Share::keep`]). If there is none to spare, it continues without. The bytes of
+//! ([`memory_budget::Share::try_reserve`]). If there is none to spare, it continues without. The bytes of
 //! a request then wait in a [`backlog`] on disk, and a [`download`] reads its blob in short bursts.
 //!
 //! A call must never wait for a budget from which it already holds a working permit, so requests

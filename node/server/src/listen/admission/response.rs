@@ -72,7 +72,7 @@ impl CallPermit {
         let mut permit = permit.map(|it| it.0);
         let length = response.body().size_hint().exact();
         let cannot_reserve =
-            |it: &mut Arc<_>| Arc::get_mut(it).is_some_and(|it| !MemoryPermit::keep(it));
+            |it: &mut Arc<_>| Arc::get_mut(it).is_some_and(|it| !MemoryPermit::try_reserve(it));
         if let Some(working) = permit.take_if(cannot_reserve) {
             let backlog = (self.limits).backlog_within(&self.limits.responses, Some(&self.call));
             response = response.map(|body| spill_unread(body, working, backlog));

@@ -138,7 +138,7 @@ async fn an_unread_response_gives_its_memory_back_and_still_arrives_whole() {
 async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
     let ((limits, _reserved), blob) = (crowded(Spool::default()), sample(3, 3 * MIB));
     let share = limits.responses.for_the_node();
-    let Admitted::Turns(turns) = share.admit_download(blob.len() as u64).await.unwrap() else {
+    let Admitted::Bursts(bursts) = share.admit_download(blob.len() as u64).await.unwrap() else {
         panic!("nothing can be kept");
     };
     let source = blob.clone();
@@ -148,7 +148,7 @@ async fn a_stalled_download_holds_no_memory_and_goes_on_where_it_stopped() {
         async { Ok(stream::iter(pieces).map(Ok).boxed()) }.boxed()
     };
     let range: Range<u64> = 7..blob.len() as u64 - 9;
-    let mut slices = turns.read(Box::new(open), range.clone()).await.unwrap();
+    let mut slices = bursts.read(Box::new(open), range.clone()).await.unwrap();
     let (mut received, mut count) = (Vec::new(), 0);
     while let Some(slice) = slices.try_next().await.unwrap() {
         received.extend(slice);

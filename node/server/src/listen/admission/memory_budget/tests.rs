@@ -50,14 +50,14 @@ async fn the_caller_who_holds_least_is_next_and_small_calls_wait_for_no_bulk() {
 async fn what_clients_keep_leaves_room_for_work_and_for_other_clients() {
     let budget = budget(64);
     let [first, second, worker] = shares(&budget, [1, 2, 3]);
-    let reserved: Vec<_> = std::iter::from_fn(|| first.keep(MIB)).collect();
+    let reserved: Vec<_> = std::iter::from_fn(|| first.try_reserve(MIB)).collect();
     assert_eq!(reserved.len(), 28);
-    let more: Vec<_> = std::iter::from_fn(|| second.keep(MIB)).collect();
+    let more: Vec<_> = std::iter::from_fn(|| second.try_reserve(MIB)).collect();
     assert_eq!(more.len(), 3);
     let mut whole = worker
         .try_acquire(u64::MAX)
         .expect("an oversized call runs alone");
-    assert!(!whole.keep() && first.try_acquire(MIB).is_none());
+    assert!(!whole.try_reserve() && first.try_acquire(MIB).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,7 +67,7 @@ async fn guests_from_many_addresses_get_half_of_what_others_want_too() {
         &budget,
         std::array::from_fn::<_, 101, _>(|it| 99 + it as u8),
     );
-    let reserved: Vec<_> = guests.iter().filter_map(|it| it.keep(MIB)).collect();
+    let reserved: Vec<_> = guests.iter().filter_map(|it| it.try_reserve(MIB)).collect();
     assert_eq!(reserved.len(), 16);
     drop(reserved);
     let _own = known.try_acquire(MIB).unwrap();
@@ -119,9 +119,9 @@ async fn any_sequence_of_calls_gives_everything_back() {
             );
             let some = rng.random_range(0..held.len().max(1));
             match (rng.random_range(0..7), held.get_mut(some)) {
-                (0, _) => held.extend(share.keep(bytes)),
+                (0, _) => held.extend(share.try_reserve(bytes)),
                 (1 | 2, _) => queue.push(async move { share.acquire(bytes).await }.boxed()),
-                (3, Some(permit)) => drop(permit.keep()),
+                (3, Some(permit)) => drop(permit.try_reserve()),
                 (4, Some(permit)) => permit.shrink_to(bytes),
                 (5, Some(_)) => drop(held.swap_remove(some)),
                 _ => drop(queue.pop()),
