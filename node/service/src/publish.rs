@@ -171,9 +171,7 @@ impl Publisher {
         expire_at: Option<u64>,
     ) -> Result<Published, Error> {
         if caller.permit(Permission::Push)? == Permit::Skip {
-            return Ok(Published::NotKept(
-                "an access rule discards this caller's pushes",
-            ));
+            return Ok(Published::NotKept("an access rule says so"));
         }
         let space = caller.keyspace();
         let (target, roots) = (target.within(space), roots.within(space));

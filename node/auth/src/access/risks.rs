@@ -143,7 +143,7 @@ mod tests {
             assert_eq!(risks(&new, &old) + &risks(&new, &new), "", "{old}");
         }
         assert!(risks(&isolated(""), "").contains("no longer isolated"));
-        assert!(risks("", &isolated("")).contains("becomes a miss"));
+        assert!(risks("", &isolated("")).contains("becomes unreachable"));
     }
 
     #[test]
