@@ -163,8 +163,8 @@ mod tests {
         let mutants = load(program::workspace()).unwrap();
         assert!(mutants.len() >= FEWEST);
         let promises: BTreeSet<_> = mutants.iter().map(|mutant| mutant.promise).collect();
-        // P13 is not there yet, and no single place keeps P14.
-        assert_eq!(promises, (1..=12).collect());
+        // P14 has no mutants, because no single place in the code enforces it.
+        assert_eq!(promises, (1..=13).collect());
         let names: BTreeSet<_> = mutants.iter().map(|mutant| &mutant.name).collect();
         assert_eq!(names.len(), mutants.len(), "a name is given twice");
     }
