@@ -11,13 +11,16 @@ use weir_auth::{
     access::{Access, AccessSource, Identity},
     tls::CertificateNames,
 };
-use weir_core::blob::put_bytes;
+use weir_core::{Digest, blob::put_bytes};
 use weir_proto::cluster::{
     BlocksRequest, HistoryEntry, ListHistoryRequest, RemovePinsRequest, RevertRequest,
     RevertSummary, history_client::HistoryClient, pins_client::PinsClient, revert_response::Event,
 };
 use weir_server::listen::{Port, caller::Connection};
-use weir_state::{RefKey, RefKind, RefValue};
+use weir_state::{
+    RefFlags, RefKey, RefKind, RefValue,
+    push::{Push, PushedName},
+};
 
 use super::{
     pins::{pin, unpin},
@@ -203,4 +206,48 @@ async fn a_value_that_an_outage_hides_is_restored_by_the_next_revert() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     let second = revert(&cluster, "admin").await.unwrap();
     assert_eq!(first.restored_refs + second.restored_refs, REFS);
+}
+
+/// Pushes `content` as the writer `by`, and returns the digest that the ref has afterwards.
+async fn publish(cluster: &Cluster, content: &'static str, by: &str) -> Digest {
+    let key = RefKey::new(RefKind::Blob, "", "urn:a", Vec::new());
+    let now = unix_now();
+    let push = Push {
+        names: vec![PushedName {
+            key: key.clone(),
+            flags: RefFlags::empty(),
+            protection: None,
+            lost: None,
+        }],
+        value: RefValue {
+            digest: put_bytes(&*cluster.blobs, content.into()).await.unwrap(),
+            manifest: None,
+            index_only: false,
+            expire_at: None,
+            pushed_at: now,
+            pushed_by: by.into(),
+        },
+        now,
+        address: String::new(),
+    };
+    cluster
+        .consensus
+        .propose(Command::Publish(push))
+        .await
+        .unwrap();
+    let found = cluster.consensus.applied_ref(&key).unwrap();
+    found.unwrap().value.digest
+}
+
+#[tokio::test]
+async fn a_reverted_value_cannot_be_pushed_back_by_another_writer() {
+    let cluster = Cluster::of(1, 1, 1);
+    let good = publish(&cluster, "good", "token:good").await;
+    let bad = publish(&cluster, "bad", "token:bad").await;
+    assert_ne!(good, bad);
+    assert_eq!(revert(&cluster, "admin").await.unwrap().restored_refs, 1);
+
+    assert_eq!(publish(&cluster, "bad", "token:good").await, good);
+    let rebuilt = publish(&cluster, "rebuilt", "token:good").await;
+    assert_eq!(rebuilt, Digest::of(b"rebuilt"));
 }
