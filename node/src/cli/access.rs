@@ -2,7 +2,7 @@
 
 pub(super) mod tokens;
 
-use std::{path::PathBuf, process::ExitCode, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use clap::{Args, Subcommand};
 use rand::distr::{Alphanumeric, SampleString};
@@ -14,7 +14,7 @@ use weir_auth::{
 };
 use weir_proto::cluster::{ApplyRequest, GetAccessRequest, Rules, apply_request};
 
-use super::{NodeArgs, admin_client, apply, block_on, rules_file, say, say_json, terminal::note};
+use super::{NodeArgs, Output, apply, rules_file, say, say_json, terminal::note};
 
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/access.toml");
@@ -40,9 +40,8 @@ const ATTEMPTS: usize = 8;
 pub(super) struct Access {
     #[command(subcommand)]
     command: Option<AccessCommand>,
-    /// Print the result as JSON
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -128,25 +127,21 @@ fn identity(text: &str) -> Result<Identity, String> {
 }
 
 impl Access {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let (node, json) = (&self.node, self.json);
-        block_on(async {
-            match self.command {
-                None | Some(AccessCommand::Show) => show(node, json).await?,
-                Some(AccessCommand::Set(set)) => set.run(node, json).await?,
-                Some(AccessCommand::Token(tokens)) => tokens.run(node, json).await?,
-                Some(AccessCommand::Keys(keys)) => keys.run(node, json).await?,
-                Some(AccessCommand::Explain(explain)) => explain.run(node, json).await?,
-            }
-            Ok(ExitCode::SUCCESS)
-        })?
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (node, output) = (&self.node, self.output);
+        match self.command {
+            None | Some(AccessCommand::Show) => show(node, output).await,
+            Some(AccessCommand::Set(set)) => set.run(node, output).await,
+            Some(AccessCommand::Token(tokens)) => tokens.run(node, output).await,
+            Some(AccessCommand::Keys(keys)) => keys.run(node, output).await,
+            Some(AccessCommand::Explain(explain)) => explain.run(node, output).await,
+        }
     }
 }
 
 async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
-    let mut admin = admin_client::connect(node).await?;
-    let rules = admin.get_access(GetAccessRequest {}).await;
-    Ok(rules.map_err(admin_client::explain)?.into_inner())
+    let mut admin = node.admin().await?;
+    Ok(admin.get_access(GetAccessRequest {}).await?.into_inner())
 }
 
 /// Changes the current rules, again if somebody else has changed them in between. Returns the new
@@ -155,7 +150,7 @@ async fn change(
     node: &NodeArgs,
     edit: impl Fn(&str) -> anyhow::Result<String>,
 ) -> anyhow::Result<(access::Access, String)> {
-    let mut admin = admin_client::connect(node).await?;
+    let mut admin = node.admin().await?;
     let mut current = get(node).await?;
     let mut attempts = 1..ATTEMPTS;
     loop {
@@ -171,15 +166,15 @@ async fn change(
             current = get(node).await?;
         }
         if current.revision == revision {
-            return Err(admin_client::explain(status));
+            return Err(status.into());
         }
     }
 }
 
-async fn show(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+async fn show(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     let mut rules = get(node).await?;
     rules.text = StoredRules::parse(&rules.text).text;
-    match json {
+    match output.json {
         true => say_json(&json!({"revision": rules.revision, "text": rules.text})),
         false => rules_file::print(&rules, "everyone may do everything", SAMPLE),
     }
@@ -187,7 +182,7 @@ async fn show(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
 }
 
 impl Set {
-    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let document = rules_file::read_text(&self.file)?;
         let (text, printed) = rules_file::split(&document)?;
         let current = get(node).await?;
@@ -204,18 +199,18 @@ impl Set {
         let rules = Rules { text, revision };
         if self.dry_run {
             new?;
-            return preview(node, rules, warnings, json).await;
+            return preview(node, rules, warnings, output).await;
         }
-        let mut admin = admin_client::connect(node).await?;
+        let mut admin = node.admin().await?;
         // The node decides. But errors from here have the line numbers of the file.
         let message = match (admin.set_access(rules).await, new) {
             (Ok(response), _) => response.into_inner().message,
             (Err(status), Err(error)) if status.code() == Code::InvalidArgument => {
                 return Err(error.into());
             }
-            (Err(status), _) => return Err(admin_client::explain(status)),
+            (Err(status), _) => return Err(status.into()),
         };
-        report(&message, warnings, json);
+        report(&message, warnings, output);
         Ok(())
     }
 }
@@ -226,7 +221,7 @@ async fn preview(
     node: &NodeArgs,
     rules: Rules,
     warnings: Vec<String>,
-    json: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let request = ApplyRequest {
         access: Some(apply_request::Access::AccessPreview(rules)),
@@ -237,7 +232,7 @@ async fn preview(
     response.warnings.extend(warnings);
     // This command needs no confirmation.
     response.warnings.append(&mut response.risks);
-    apply::report(&response, json);
+    apply::report(&response, output);
     Ok(())
 }
 
@@ -261,11 +256,11 @@ fn token_warnings(old: &str, new: &str) -> Vec<String> {
 }
 
 /// Prints the node's message, whose further lines are warnings too.
-fn report(message: &str, mut warnings: Vec<String>, json: bool) {
+fn report(message: &str, mut warnings: Vec<String>, output: Output) {
     let mut lines = message.split("\nwarning: ");
     let message = lines.next().unwrap_or_default();
     warnings.extend(lines.map(str::to_owned));
-    if json {
+    if output.json {
         return say_json(&json!({"message": message, "warnings": warnings}));
     }
     for warning in warnings {
@@ -286,16 +281,16 @@ pub(super) fn token_entry(name: &str, token: &str) -> String {
 }
 
 impl Keys {
-    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let keys = rules_file::read_text(&self.file)?;
         let replace = |rules: &str| edit::replace_keys(rules, &self.name, keys.trim());
-        report(&change(node, replace).await?.1, Vec::new(), json);
+        report(&change(node, replace).await?.1, Vec::new(), output);
         Ok(())
     }
 }
 
 impl Explain {
-    async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         let text = match &self.file {
             Some(file) => rules_file::read_text(file)?,
             None => get(node).await?.text,
@@ -310,23 +305,20 @@ impl Explain {
             ));
         }
         let verdict = access.decide(&self.who, self.port, &self.instance);
-        if json {
-            say_json(&json!({
-                "who": self.who.to_string(),
+        let document = json!({
+        "who": self.who.to_string(),
                 "instance": self.instance,
                 "port": self.port,
                 "may": verdict.may.map_or("nothing", Permission::name),
                 "rule": verdict.rule,
-            }));
-            return Ok(());
-        }
+        });
         let may = verdict.may.map_or("do nothing", Permission::name);
         let why = match verdict.rule {
             Some(number) => format!("rule {number} says so"),
             None if verdict.may.is_some() => "there are no rules".into(),
             None => "no rule matches".into(),
         };
-        say(format_args!("{} may {may}: {why}", self.who));
+        output.report(format_args!("{} may {may}: {why}", self.who), &document);
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! `weir ac`: finds, explains and removes results of the action cache.
 
-use std::process::ExitCode;
-
+use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use weir_core::{
@@ -11,11 +10,7 @@ use weir_core::{
 use weir_proto::cluster::{ExplainResultRequest, ResultEvent, ResultFilter, ResultRow};
 
 use super::{
-    NodeArgs, Output,
-    admin_client::{self, Client},
-    block_on, identity, say, say_json,
-    terminal::note,
-    times::Moment,
+    NodeArgs, Output, admin_client::Client, identity, runner::Exit, terminal::note, times::Moment,
 };
 
 /// Inspect and remove results in the action cache
@@ -127,17 +122,13 @@ fn action(text: &str) -> Result<BlobHash, String> {
 }
 
 impl ActionCache {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.call())?
-    }
-
-    async fn call(self) -> anyhow::Result<ExitCode> {
-        let mut admin = admin_client::connect(&self.node).await?;
-        let (output, json) = (self.output, self.output.json);
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut admin = self.node.admin().await?;
+        let output = self.output;
         match self.command {
             AcCommand::Show(Show { selection }) => {
                 let filter = selection.filter(&self.node).await?;
-                let count = list(&mut admin, filter, json).await?;
+                let count = list(&mut admin, filter, output).await?;
                 note(&format!("{count} results"));
             }
             AcCommand::Explain(explain) => return explain.call(&mut admin, output).await,
@@ -153,7 +144,7 @@ impl ActionCache {
                     ..ResultFilter::default()
                 };
                 if removal.dry_run {
-                    let count = list(&mut admin, filter, json).await?;
+                    let count = list(&mut admin, filter, output).await?;
                     note(&format!(
                         "{count} results would be removed; nothing was changed"
                     ));
@@ -162,7 +153,7 @@ impl ActionCache {
                 }
             }
             AcCommand::Purge(Purge { selection, yes, .. }) => {
-                anyhow::ensure!(
+                ensure!(
                     selection.is_narrow(),
                     "select results with --by, --since, --until or --instance; --by '*' is every \
                      result"
@@ -177,26 +168,23 @@ impl ActionCache {
                         identity::note_no_match("warning: no result or value matched", &by);
                     }
                 } else {
-                    let count = list(&mut admin, filter, json).await?;
+                    let count = list(&mut admin, filter, output).await?;
                     note(&format!(
                         "{count} results would be removed; add --yes to do it"
                     ));
                 }
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
 /// Prints the results that fit, and returns their number.
-async fn list(admin: &mut Client, filter: ResultFilter, json: bool) -> anyhow::Result<u64> {
+async fn list(admin: &mut Client, filter: ResultFilter, output: Output) -> anyhow::Result<u64> {
     let mut count = 0;
     let print = |row: ResultRow| {
         count += 1;
-        match json {
-            true => say_json(&document(&row)),
-            false => say(line(&row)),
-        }
+        output.report(line(&row), &document(&row));
     };
     let by = filter.written_by.clone();
     each_result(admin, filter, print).await?;
@@ -208,9 +196,8 @@ async fn list(admin: &mut Client, filter: ResultFilter, json: bool) -> anyhow::R
 
 /// Searches until it finds one result that matches.
 async fn has_match(admin: &mut Client, filter: &ResultFilter) -> anyhow::Result<bool> {
-    let rows = admin.list_results(filter.clone()).await;
-    let mut rows = rows.map_err(admin_client::explain)?.into_inner();
-    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+    let mut rows = admin.list_results(filter.clone()).await?.into_inner();
+    while let Some(row) = rows.message().await? {
         if row.silent.is_empty() {
             return Ok(true);
         }
@@ -224,9 +211,8 @@ pub(super) async fn each_result(
     filter: ResultFilter,
     mut visit: impl FnMut(ResultRow),
 ) -> anyhow::Result<()> {
-    let rows = admin.list_results(filter).await;
-    let mut rows = rows.map_err(admin_client::explain)?.into_inner();
-    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+    let mut rows = admin.list_results(filter).await?.into_inner();
+    while let Some(row) = rows.message().await? {
         let node = &row.silent;
         if node.is_empty() {
             visit(row);
@@ -241,8 +227,7 @@ pub(super) async fn each_result(
 
 /// Removes the results that fit.
 pub(super) async fn purge(admin: &mut Client, filter: ResultFilter) -> anyhow::Result<String> {
-    let done = admin.purge_results(filter).await;
-    Ok(done.map_err(admin_client::explain)?.into_inner().message)
+    Ok(admin.purge_results(filter).await?.into_inner().message)
 }
 
 impl Selection {
@@ -269,13 +254,12 @@ impl Selection {
 
 impl Explain {
     /// Exits with 1 if clients do not get the result.
-    async fn call(self, admin: &mut Client, output: Output) -> anyhow::Result<ExitCode> {
+    async fn call(self, admin: &mut Client, output: Output) -> anyhow::Result<()> {
         let request = ExplainResultRequest {
             instance: self.instance,
             action: self.action.to_string(),
         };
-        let explained = admin.explain_result(request).await;
-        let explained = explained.map_err(admin_client::explain)?.into_inner();
+        let explained = admin.explain_result(request).await?.into_inner();
         let details = explained.result.iter().map(line);
         let details = details.chain(explained.events.iter().map(event_text));
         let details: String = details.map(|line| format!("\n  {line}")).collect();
@@ -286,10 +270,8 @@ impl Explain {
             "events": explained.events.iter().map(event_document).collect::<Value>(),
         });
         output.report(format_args!("{}{details}", explained.why), &document);
-        Ok(match explained.found {
-            true => ExitCode::SUCCESS,
-            false => ExitCode::FAILURE,
-        })
+        ensure!(explained.found, Exit::FAILURE);
+        Ok(())
     }
 }
 

@@ -4,20 +4,18 @@ pub(super) mod document;
 mod options;
 mod print;
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use tonic::Code;
 use weir_proto::cluster::{ApplyRequest, ApplyResponse, apply_response::Part};
 
 use self::document::ClusterDocument;
 use super::{
-    NodeArgs, Output, admin_client, archive, block_on, rules_file, say, say_json,
+    NodeArgs, Output, archive,
+    errors::{RpcResult, Unsupported},
+    rules_file, say, say_json,
     terminal::warn_once,
 };
 
@@ -53,19 +51,19 @@ pub(super) struct Apply {
 }
 
 impl Apply {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match &self.file {
-            Some(file) => self.apply(file)?,
+            Some(file) => self.apply(file).await?,
             None => {
-                let text = block_on(print::current_document(&self.node))??;
+                let text = print::current_document(&self.node).await?;
                 self.output
                     .report(text.trim_end(), &json!({ "text": text }));
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
-    fn apply(&self, file: &Path) -> anyhow::Result<()> {
+    async fn apply(&self, file: &Path) -> anyhow::Result<()> {
         let text = rules_file::read_text(file)?;
         let document = ClusterDocument::parse(&text, file.parent().unwrap_or(file))?;
         let warnings = document.warnings();
@@ -74,9 +72,9 @@ impl Apply {
             confirmed: self.yes,
             ..document.into_request()?
         };
-        let mut response = block_on(call(&self.node, request))??;
+        let mut response = call(&self.node, request).await?;
         response.warnings.extend(warnings);
-        report(&response, self.output.json);
+        report(&response, self.output);
         ensure!(
             response.applied || self.dry_run || response.risks.is_empty(),
             "these changes need confirmation; to apply them, repeat the command with --yes"
@@ -87,14 +85,12 @@ impl Apply {
 
 /// Sends the request, and waits for its result.
 pub(super) async fn call(node: &NodeArgs, request: ApplyRequest) -> anyhow::Result<ApplyResponse> {
-    let mut updates = match admin_client::connect(node).await?.apply(request).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            // This fails with its own advice if the address serves no admin commands at all.
-            admin_client::status(node).await?;
-            bail!("the node's release is too old for this command; nothing was changed");
-        }
-        updates => updates.map_err(admin_client::explain)?.into_inner(),
+    let Some(updates) = node.admin().await?.apply(request).await.if_implemented()? else {
+        // This fails with its own advice if the address serves no admin commands at all.
+        node.status().await?;
+        bail!("{}", Unsupported::Apply);
     };
+    let mut updates = updates.into_inner();
     let mut last = None;
     while let Some(update) = archive::next(&mut updates).await? {
         last = Some(update);
@@ -105,9 +101,9 @@ pub(super) async fn call(node: &NodeArgs, request: ApplyRequest) -> anyhow::Resu
 }
 
 /// Prints the diff, and whether it was applied.
-pub(super) fn report(response: &ApplyResponse, json: bool) {
+pub(super) fn report(response: &ApplyResponse, output: Output) {
     let is_changed = response.parts.iter().any(|part| part.changed);
-    if json {
+    if output.json {
         let part = |it: &Part| {
             json!({
                 "name": it.name,

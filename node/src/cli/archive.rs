@@ -3,11 +3,11 @@
 mod bucket_args;
 mod verify;
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use tonic::{Code, Response, Streaming};
+use tonic::Streaming;
 use weir_admin::{
     sources::archive::{from_message, to_message},
     status::ArchiveStatus,
@@ -26,12 +26,7 @@ use weir_proto::cluster::{
 use weir_state::archive::{ArchiveConfig, ArchiveId};
 
 pub(super) use self::bucket_args::BucketArgs;
-use super::{
-    NodeArgs, Output,
-    admin_client::{self, Client},
-    block_on,
-    terminal::ProgressLine,
-};
+use super::{NodeArgs, Output, admin_client::Client, errors::RpcResult, terminal::ProgressLine};
 
 const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;
 const DEFAULT_BACKUP_SECONDS: u32 = 6 * 3_600;
@@ -129,17 +124,13 @@ pub(super) struct Set {
 }
 
 impl Archive {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.call())?
-    }
-
-    async fn call(self) -> anyhow::Result<ExitCode> {
-        let (admin, output) = (admin_client::connect(&self.node), self.output);
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (admin, output) = (self.node.admin(), self.output);
         match self.command {
             ArchiveCommand::Set(set) => {
                 if set.new_key {
                     // An older node would ignore the flag.
-                    let archive = admin_client::status(&self.node).await?.1.archive;
+                    let archive = self.node.status().await?.archive;
                     anyhow::ensure!(
                         archive.is_some_and(|it| it.fingerprint.is_some()),
                         "--new-key: there is no key to replace; a key needs an archive, and `weir \
@@ -149,17 +140,17 @@ impl Archive {
                 output.confirm(&set.run(admin.await?).await?);
             }
             ArchiveCommand::Status => {
-                let archive = admin_client::status(&self.node).await?.1.archive;
+                let archive = self.node.status().await?.archive;
                 let none = || "The cluster has no archive. See `weir archive set --help`.".into();
                 output.report(archive.as_ref().map_or_else(none, status_text), &archive);
             }
             ArchiveCommand::Sync => {
-                let updates = admin.await?.sync_archive(SyncArchiveRequest {}).await;
-                output.confirm(&follow(updates).await?);
+                let updates = admin.await?.sync_archive(SyncArchiveRequest {}).await?;
+                output.confirm(&follow(updates.into_inner()).await?);
             }
             ArchiveCommand::Verify(verify) => return verify.run(admin.await?, output).await,
             ArchiveCommand::Remove { force, removal } if removal.dry_run => {
-                let archive = admin_client::status(&self.node).await?.1.archive;
+                let archive = self.node.status().await?.archive;
                 let archive =
                     archive.ok_or_else(|| anyhow::anyhow!("the cluster has no archive"))?;
                 let fate = match force {
@@ -173,11 +164,11 @@ impl Archive {
             }
             ArchiveCommand::Remove { force, .. } => {
                 let request = RemoveArchiveRequest { force };
-                let updates = admin.await?.remove_archive(request).await;
-                output.confirm(&follow(updates).await?);
+                let updates = admin.await?.remove_archive(request).await?;
+                output.confirm(&follow(updates.into_inner()).await?);
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
@@ -210,18 +201,15 @@ impl Set {
             discard_later_history: self.discard_later_history,
             new_key: self.new_key,
         });
-        let set = set.await.map_err(admin_client::explain)?;
-        Ok(set.into_inner().message)
+        Ok(set.await?.into_inner().message)
     }
 }
 
 /// The configuration of the cluster's archive; none if it, or the node's version, has none.
 pub(super) async fn current_config(admin: &mut Client) -> anyhow::Result<Option<ArchiveConfig>> {
-    let response = match admin.get_archive(GetArchiveRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-        response => response.map_err(admin_client::explain)?,
-    };
-    Ok(response.into_inner().config.map(from_message))
+    let response = admin.get_archive(GetArchiveRequest {}).await;
+    let archive = response.if_implemented()?.map(|it| it.into_inner());
+    Ok(archive.and_then(|it| it.config).map(from_message))
 }
 
 fn at_least(least: u32, text: &str) -> Result<u32, String> {
@@ -232,8 +220,7 @@ fn at_least(least: u32, text: &str) -> Result<u32, String> {
 }
 
 /// Shows the progress of a call, and returns its last message, which is the result.
-async fn follow(call: tonic::Result<Response<Streaming<ArchiveUpdate>>>) -> anyhow::Result<String> {
-    let mut updates = call.map_err(admin_client::explain)?.into_inner();
+async fn follow(mut updates: Streaming<ArchiveUpdate>) -> anyhow::Result<String> {
     let (mut progress, mut last) = (ProgressLine::default(), None);
     while let Some(update) = next(&mut updates).await? {
         if let Some(earlier) = last.replace(update.message) {
@@ -246,8 +233,7 @@ async fn follow(call: tonic::Result<Response<Streaming<ArchiveUpdate>>>) -> anyh
 /// The next message of a call that may run for hours.
 pub(super) async fn next<T>(stream: &mut Streaming<T>) -> anyhow::Result<Option<T>> {
     let message = tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await;
-    let message = message.ok().context("the node has stopped responding")?;
-    message.map_err(admin_client::explain)
+    Ok(message.ok().context("the node has stopped responding")??)
 }
 
 fn status_text(archive: &ArchiveStatus) -> String {

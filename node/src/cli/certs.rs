@@ -4,7 +4,6 @@ mod show;
 
 use std::{
     path::{Path, PathBuf},
-    process::ExitCode,
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use weir_auth::tls::{
 use weir_core::{clock::seconds_until, types::units::display::time_text};
 use weir_net::pem::read_certificates;
 
-use super::{cluster_ca, duration, say, say_json, terminal::note};
+use super::{Output, cluster_ca, duration, say, say_json, terminal::note};
 
 /// Time before its end from which on --keep renews a certificate.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
@@ -48,9 +47,8 @@ pub(super) struct Certs {
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 
-    /// Print the result as JSON
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 #[derive(Subcommand)]
@@ -133,16 +131,16 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 impl Certs {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match &self.command {
             CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
             CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
             CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run)?,
-            CertsCommand::Show => show::show(&self.dir, self.json)?,
-            CertsCommand::Rotate(command) => command.run(self.json)?,
-            CertsCommand::Switch(command) => command.run(self.json)?,
+            CertsCommand::Show => show::show(&self.dir, self.output)?,
+            CertsCommand::Rotate(command) => command.run(self.output).await?,
+            CertsCommand::Switch(command) => command.run(self.output).await?,
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     /// Opens the CA, or creates it and says so.
@@ -218,7 +216,7 @@ impl Certs {
                 time_text(end)
             ));
         }
-        if self.json {
+        if self.output.json {
             say_json(&json!({
                 "certificate": absolute(certificate)?,
                 "key": absolute(key)?,
@@ -252,7 +250,7 @@ impl Certs {
             authority.revoke(&certificates)?;
         }
         let list = authority.revoked();
-        match self.json {
+        match self.output.json {
             true => say_json(&json!({"name": name, "revoked": !dry_run, "crl": absolute(&list)?})),
             false if dry_run => say(format_args!(
                 "{name} would be revoked in {}.",

@@ -4,7 +4,7 @@ mod prometheus;
 #[cfg(test)]
 mod tests;
 
-use std::{env, process::ExitCode};
+use std::env;
 
 use anyhow::{Context, bail, ensure};
 use clap::{
@@ -23,10 +23,9 @@ use weir_proto::cluster::GetAccessRequest;
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
 
 use super::{
-    NodeArgs, admin_client, block_on,
+    NodeArgs, Output,
     connection::{Address, Scheme, Target},
-    say, say_json,
-    terminal::{note, warn_once},
+    terminal::{json_help, note, warn_once},
     whoami::introduce,
 };
 
@@ -54,7 +53,7 @@ use super::{
 ///   weir client-config --storage http://cas.example:8980
 ///   weir client-config prometheus > weir-job.yaml
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON"))]
 pub(super) struct ClientConfig {
     /// The build tool, or prometheus
     #[arg(value_name = "TOOL", value_parser = Consumer::parser(), default_value = "bst")]
@@ -102,9 +101,8 @@ pub(super) struct ClientConfig {
     /// Print the CA of the cluster's certificates instead
     #[arg(long)]
     print_ca: bool,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -137,14 +135,12 @@ struct Cluster {
 }
 
 impl ClientConfig {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         if self.print_ca {
-            self.show_ca()?;
-            return Ok(ExitCode::SUCCESS);
+            return self.show_ca().await;
         }
         let Some(tool) = self.tool() else {
-            block_on(prometheus::print(&self))??;
-            return Ok(ExitCode::SUCCESS);
+            return prometheus::print(&self).await;
         };
         let cluster = match (&self.index, &self.storage) {
             (Some(index), Some(_)) => Cluster {
@@ -152,19 +148,15 @@ impl ClientConfig {
                 issued: None,
                 anonymous: Some(Permission::Push),
             },
-            _ => block_on(self.query_cluster(tool))??,
+            _ => self.query_cluster(tool).await?,
         };
         let client = self.client(tool, cluster)?;
-        let output = tool.output(&client);
-        if self.json {
-            say_json(&output);
-            return Ok(ExitCode::SUCCESS);
-        }
-        say(output.config.trim_end());
-        if client.role == Role::ReadOnly && !self.read_only {
+        let printed = tool.output(&client);
+        self.output.report(printed.config.trim_end(), &printed);
+        if !self.output.json && client.role == Role::ReadOnly && !self.read_only {
             note("This configuration is read-only. For machines that push, add --push.");
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     /// The build tool, unless the configuration is for Prometheus.
@@ -180,8 +172,8 @@ impl ClientConfig {
         }
     }
 
-    fn show_ca(&self) -> anyhow::Result<()> {
-        let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
+    async fn show_ca(&self) -> anyhow::Result<()> {
+        let (_, ca) = self.node.status_and_ca().await?;
         let (ca, _) = ca.with_context(|| {
             let node = &self.node.node;
             format!(
@@ -190,15 +182,12 @@ impl ClientConfig {
                  of `weir certs`"
             )
         })?;
-        match self.json {
-            true => say_json(&serde_json::json!({ "ca": ca })),
-            false => say(ca),
-        }
+        self.output.report(&ca, &serde_json::json!({ "ca": ca }));
         Ok(())
     }
 
     async fn query_cluster(&self, tool: Tool) -> anyhow::Result<Cluster> {
-        let (status, ca) = admin_client::status_and_ca(&self.node).await?;
+        let (status, ca) = self.node.status_and_ca().await?;
         let (issued, instance) = (ca.map(|(_, names)| names), tool.instance(&self.instance));
         let mut anonymous = NodeArgs {
             credentials: self.node.credentials.anonymous(),
@@ -262,7 +251,7 @@ impl ClientConfig {
         instance: &str,
     ) -> anyhow::Result<Option<Permission>> {
         let (_, port) = address.rsplit_once(':').context("an address has a port")?;
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
         let access = Access::parse(&rules.text)?;
         let verdict = access.decide(&Identity::Anonymous, port.parse()?, instance);

@@ -1,13 +1,12 @@
 //! `weir client-token`: the tokens of build tools and CI.
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
 
 use super::{
     CredentialArgs, NodeArgs, Output,
     access::tokens::{self, CreateOptions},
-    block_on,
     create::PushToken,
     token::{github::GithubArgs, write},
 };
@@ -91,28 +90,23 @@ struct Write {
 }
 
 impl ClientToken {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.command {
             Command::Create {
                 name,
                 options,
                 call,
-            } => {
-                block_on(tokens::create(&call.node, &name, options, call.output.json))??;
-            }
-            Command::List(call) => block_on(tokens::list(&call.node, call.output.json))??,
+            } => tokens::create(&call.node, &name, options, call.output).await,
+            Command::List(call) => tokens::list(&call.node, call.output).await,
             Command::Revoke {
                 name,
                 removal,
                 call,
-            } => {
-                block_on(tokens::revoke(&call.node, &name, removal, call.output.json))??;
-            }
-            Command::Initial(command) => return command.run(),
+            } => tokens::revoke(&call.node, &name, removal, call.output).await,
+            Command::Initial(command) => command.run(),
             Command::Write(it) => {
-                return write::run(&it.file, &it.credentials, &it.github, &it.program);
+                write::run(&it.file, &it.credentials, &it.github, &it.program).await
             }
         }
-        Ok(ExitCode::SUCCESS)
     }
 }

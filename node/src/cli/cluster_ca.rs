@@ -1,6 +1,6 @@
 //! `weir cluster-ca`: replaces the cluster CA of a running cluster.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::ensure;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -8,20 +8,19 @@ use clap::{Args, Subcommand};
 use weir_net::pem::read_certificates;
 use weir_proto::cluster::RotateCaRequest;
 
-use crate::cli::{NodeArgs, admin_client, block_on, duration, say, say_json};
+use super::{NodeArgs, Output, duration, terminal::json_help};
 
 /// Replace the CA between the nodes
 ///
 /// It also signs the certificates of tls.names. A CA for other certificates of the client
 /// port is a directory of files: see `weir certs`.
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print the progress as JSON"))]
 pub(super) struct ClusterCa {
     #[command(subcommand)]
     command: Command,
-    /// Print the progress as JSON
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 #[derive(Subcommand)]
@@ -31,12 +30,11 @@ enum Command {
 }
 
 impl ClusterCa {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.command {
-            Command::Rotate(command) => command.run(self.json)?,
-            Command::Switch(command) => command.run(self.json)?,
+            Command::Rotate(command) => command.run(self.output).await,
+            Command::Switch(command) => command.run(self.output).await,
         }
-        Ok(ExitCode::SUCCESS)
     }
 }
 
@@ -82,17 +80,17 @@ pub(super) struct Switch {
 }
 
 impl Rotate {
-    pub(super) fn run(&self, json: bool) -> anyhow::Result<()> {
+    pub(super) async fn run(&self, output: Output) -> anyhow::Result<()> {
         let request = RotateCaRequest {
             drain_seconds: self.drain_timeout.as_secs().try_into().unwrap_or(u32::MAX),
             trusted_by_clients: None,
         };
-        block_on(follow(&self.node, request, json))?
+        follow(&self.node, request, output).await
     }
 }
 
 impl Switch {
-    pub(super) fn run(&self, json: bool) -> anyhow::Result<()> {
+    pub(super) async fn run(&self, output: Output) -> anyhow::Result<()> {
         ensure!(
             !weir_core::text_file::read(&self.file)
                 .is_ok_and(|text| text.contains("PRIVATE KEY-----")),
@@ -110,28 +108,24 @@ impl Switch {
             trusted_by_clients: Some(trusted),
             ..RotateCaRequest::default()
         };
-        block_on(follow(&self.node, request, json))?
+        follow(&self.node, request, output).await
     }
 }
 
 /// Sends the request, and prints the progress until the end.
-async fn follow(node: &NodeArgs, request: RotateCaRequest, json: bool) -> anyhow::Result<()> {
-    let mut admin = admin_client::connect(node).await?;
-    let response = admin.rotate_ca(request).await;
-    let mut progress = response.map_err(admin_client::explain)?.into_inner();
+async fn follow(node: &NodeArgs, request: RotateCaRequest, output: Output) -> anyhow::Result<()> {
+    let mut admin = node.admin().await?;
+    let mut progress = admin.rotate_ca(request).await?.into_inner();
     // An error of the transport has a source; one that the node has sent has none.
-    let explain = |status: tonic::Status| match std::error::Error::source(&status) {
+    let add_advice = |status: tonic::Status| match std::error::Error::source(&status) {
         Some(_) => anyhow::anyhow!(
             "the connection to {} broke; run this command again, with any node",
             node.node
         ),
-        None => admin_client::explain(status),
+        None => status.into(),
     };
-    while let Some(response) = progress.message().await.map_err(explain)? {
-        match json {
-            true => say_json(&serde_json::json!({"message": response.message})),
-            false => say(response.message),
-        }
+    while let Some(response) = progress.message().await.map_err(add_advice)? {
+        output.confirm(&response.message);
     }
     Ok(())
 }

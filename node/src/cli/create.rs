@@ -28,10 +28,9 @@ use weir_server::listen::{Listener, PortSettings};
 
 use self::introduction::{TokenSource, introduction};
 use super::{
-    block_on,
     init::{JoinSecretArgs, apply_setting, init},
     join::{self, JoinWait},
-    say,
+    runner, say,
     terminal::note,
 };
 use crate::{
@@ -178,7 +177,7 @@ impl Create {
             if !self.join_only {
                 DataDir::prepare(data)?;
             }
-            block_on(self.create_unless_stopped(config))??;
+            runner::run(Box::pin(self.create_unless_stopped(config)))?;
         }
         if let Some(mark) = mark {
             note_creation(mark, data)?;

@@ -13,7 +13,6 @@ use std::{
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, bail, ensure};
@@ -27,12 +26,12 @@ use weir_core::{
 use weir_proto::cluster::{ReadBlobsRequest, RefRow};
 
 use super::{
-    admin_client::{self, Client},
+    admin_client::Client,
     backup::BackupRef,
     blob_directory::{BlobDirectory, SavedRef},
+    errors::explain,
     refs::{Empty, Selection},
-    say,
-    terminal::{ProgressLine, note, say_json},
+    terminal::{ProgressLine, note},
 };
 
 pub(super) const REFS: &str = "refs.jsonl";
@@ -41,14 +40,10 @@ pub(super) const REFS: &str = "refs.jsonl";
 const BLOB_BATCH_SIZE: usize = 1_000;
 
 /// Copies the selected refs into a directory.
-pub(super) async fn run(
-    dir: &Path,
-    selection: &Selection,
-    empty: Empty,
-) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(dir: &Path, selection: &Selection, empty: Empty) -> anyhow::Result<()> {
     let mut tally = selection.begin(false).await?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let mut admin = admin_client::connect(&selection.node).await?;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     let list = open_list(dir)?;
     let mut export = Export {
@@ -68,7 +63,7 @@ pub(super) async fn run(
         match export.take(row).await {
             Ok(found) => export.add(found)?,
             Err(error) => {
-                let why = format!("{error:#}");
+                let why = explain(&error);
                 tally.fail(&uri, &format!("is skipped: {why}"));
                 left_out.push(json!({"instance": instance, "uri": uri, "why": why}));
             }
@@ -77,16 +72,14 @@ pub(super) async fn run(
     }
     progress.end();
     export.finish()?;
-    match selection.json {
-        true => say_json(&json!({
-            "selected_refs": tally.selected,
-            "new_refs": export.new_refs,
-            "new_blobs": export.blobs,
-            "new_bytes": export.bytes,
-            "left_out": left_out,
-        })),
-        false => say(export.text()),
-    }
+    let document = json!({
+        "selected_refs": tally.selected,
+        "new_refs": export.new_refs,
+        "new_blobs": export.blobs,
+        "new_bytes": export.bytes,
+        "left_out": left_out,
+    });
+    selection.output.report(export.text(), &document);
     tally.finish(empty)
 }
 
@@ -193,8 +186,7 @@ impl Export {
             blobs: missing.iter().map(Digest::key).collect(),
             accepts_zstd: true,
         };
-        let response = self.admin.read_blobs(request).await;
-        let mut parts = response.map_err(admin_client::explain)?.into_inner();
+        let mut parts = self.admin.read_blobs(request).await?.into_inner();
         for blob in missing {
             let path = self.objects.path(&blob);
             let directory = path.parent().context("a blob is in a directory")?;
@@ -207,7 +199,7 @@ impl Export {
                 let part = parts.message().await;
                 let part = part.map_err(|status| match status.code() {
                     Code::NotFound => anyhow::anyhow!("no node has its blob {blob}"),
-                    _ => admin_client::explain(status),
+                    _ => status.into(),
                 })?;
                 let part = part.context("the response ended early")?;
                 let frame = match part.uncompressed_bytes {

@@ -1,11 +1,9 @@
 //! `weir finalize`: ends an upgrade.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use weir_proto::cluster::FinalizeRequest;
 
-use super::{NodeArgs, Output, admin_client, block_on};
+use super::{NodeArgs, Output};
 
 /// Finalize an upgrade, after which no node can be downgraded
 ///
@@ -27,13 +25,10 @@ pub(super) struct Finalize {
 }
 
 impl Finalize {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(async {
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.finalize(FinalizeRequest {}).await;
-            let response = response.map_err(admin_client::explain)?;
-            self.output.confirm(&response.into_inner().message);
-            Ok(ExitCode::SUCCESS)
-        })?
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut admin = self.node.admin().await?;
+        let response = admin.finalize(FinalizeRequest {}).await?;
+        self.output.confirm(&response.into_inner().message);
+        Ok(())
     }
 }

@@ -1,21 +1,26 @@
 //! `weir fsck`: checks the blob store and the Raft files of a stopped node.
 
-use std::{path::PathBuf, process::ExitCode, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Serialize;
 use weir_cluster::raft;
 use weir_core::{Digest, disk::RealDisk};
 
-use super::{say, terminal::note};
+use super::{
+    Output,
+    runner::Exit,
+    say,
+    terminal::{json_help, note},
+};
 use crate::{
     data_dir::DataDir,
     store::fsck::{self, FsckReport, Holdings, Place},
 };
 
 /// Exit status for damage. 1 and 2 mean that the check itself failed.
-const DAMAGED: u8 = 3;
+const DAMAGED: Exit = Exit(3);
 
 /// Check the blobs and the Raft files of a stopped node
 ///
@@ -38,7 +43,7 @@ const DAMAGED: u8 = 3;
 ///   weir fsck /var/lib/weir --list
 ///   weir fsck /var/lib/weir --list --json
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document"))]
 pub(super) struct Fsck {
     /// The data directory (node.data)
     dir: PathBuf,
@@ -48,13 +53,12 @@ pub(super) struct Fsck {
     /// Print every blob that the node stores, and its location
     #[arg(long)]
     list: bool,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Fsck {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let data = DataDir::open(&self.dir)?;
         let disk = RealDisk::new(data.subfolder("blobs")?);
         let (mut report, holdings) = if self.repair {
@@ -71,7 +75,7 @@ impl Fsck {
         for damage in raft_damages {
             report.damage_first(damage);
         }
-        if self.json {
+        if self.output.json {
             say(serde_json::to_string_pretty(&Document {
                 report,
                 blobs: self.list.then(|| rows(&holdings)),
@@ -89,10 +93,8 @@ impl Fsck {
         } else {
             say(report.to_string().trim_end());
         }
-        Ok(match ends_well {
-            true => ExitCode::SUCCESS,
-            false => ExitCode::from(DAMAGED),
-        })
+        ensure!(ends_well, DAMAGED);
+        Ok(())
     }
 }
 

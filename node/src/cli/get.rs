@@ -4,7 +4,6 @@ use std::{
     ffi::OsString,
     io::{self, IsTerminal},
     path::Path,
-    process::ExitCode,
 };
 
 use anyhow::Context;
@@ -16,7 +15,7 @@ use weir_core::{clock::unix_now, text_file, types::units::display::time_text};
 use weir_net::token::clean_token;
 
 use super::{
-    block_on, say,
+    say,
     terminal::note,
     token::github::{Github, GithubArgs},
 };
@@ -52,7 +51,7 @@ pub(super) struct Get {
 }
 
 impl Get {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         // The URL that the credentials are for. Whoever asks has to be told by its own
         // configuration which hosts may have them. Nobody types it.
         if !io::stdin().is_terminal() {
@@ -62,13 +61,13 @@ impl Get {
         let response = if let Some(token) = self.stored_token()? {
             response(Some(&token), reusable_until(&token, now))
         } else if let Some(github) = self.github()? {
-            let token = block_on(github.token())??;
+            let token = github.token().await?;
             response(Some(&token.text), now + token.renew_after.as_secs())
         } else {
             response(None, now + ANONYMOUS_SECONDS)
         };
         say(response);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     /// An empty value counts as none: that is what CI makes of a secret that is not set.

@@ -1,6 +1,6 @@
 //! `weir history`: shows who changed refs, pins and the cluster.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 use serde_json::{Value, json};
@@ -13,10 +13,11 @@ use weir_proto::cluster::{
 };
 
 use super::{
-    NodeArgs, admin_client, block_on,
+    NodeArgs, Output,
     connection::Connection,
+    errors::{RpcResult, Unsupported},
     identity,
-    terminal::{note, try_say, warn_once},
+    terminal::{json_help, note, try_say, warn_once},
     times::Moment,
 };
 
@@ -40,7 +41,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 ///   weir history --follow --json >> audit.jsonl
 ///   weir ref get @42 --output old.tar    # the value that entry 42 replaced
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON, one document per line"))]
 pub(super) struct History {
     #[command(flatten)]
     node: NodeArgs,
@@ -59,18 +60,12 @@ pub(super) struct History {
     /// Keep printing new entries
     #[arg(long, short)]
     follow: bool,
-    /// Print JSON, one document per line
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl History {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.print())??;
-        Ok(ExitCode::SUCCESS)
-    }
-
-    async fn print(&self) -> anyhow::Result<()> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let since = Moment::resolve(self.since, &self.node).await?;
         let mut request = ListHistoryRequest {
             uri: self.uri.clone().unwrap_or_default(),
@@ -89,7 +84,7 @@ impl History {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                page => page.map_err(explain)?.into_inner(),
+                page => page.or_unsupported(Unsupported::History)?.into_inner(),
             };
             if let Some(since) = since.filter(|_| is_first) {
                 warn_if_incomplete(since, page.complete_since, "earlier changes may be missing");
@@ -102,7 +97,7 @@ impl History {
             }
             for entry in &page.entries {
                 has_reported = true;
-                let printed = match self.json {
+                let printed = match self.output.json {
                     true => try_say(document(entry)),
                     false => try_say(text(entry)),
                 };
@@ -128,16 +123,6 @@ impl History {
 
 pub(super) async fn connect(node: &NodeArgs) -> anyhow::Result<HistoryClient<Connection>> {
     Ok(HistoryClient::new(node.connect().await?).max_decoding_message_size(MAX_RESPONSE_BYTES))
-}
-
-pub(super) fn explain(status: Status) -> anyhow::Error {
-    match status.code() {
-        Code::Unimplemented => anyhow::anyhow!(
-            "the node is older than this command, or {}",
-            admin_client::explain(status)
-        ),
-        _ => admin_client::explain(status),
-    }
 }
 
 pub(super) fn warn_if_incomplete(since: u64, complete_since: u64, consequence: &str) {

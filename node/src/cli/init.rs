@@ -1,6 +1,6 @@
 //! `weir init`: creates the first node of a new cluster.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -14,10 +14,10 @@ use super::{
     ConfigArgs, Output,
     archive::BucketArgs,
     backup::{Restorable, Source},
-    block_on,
     create::{FirstRules, start_hint},
     create_files_for_owner_alone, duration,
     join::read_secret,
+    runner,
     terminal::note,
 };
 use crate::{
@@ -146,7 +146,7 @@ impl JoinSecretArgs {
 }
 
 impl Init {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         if config.outbound != OutboundConfig::default() {
             // A backup may be in a bucket.
@@ -155,14 +155,14 @@ impl Init {
         create_files_for_owner_alone();
         // A repeated command gets the error that says that the node exists.
         if (self.keep_blobs || !DataDir::holds_node(&config.node.data)?)
-            && let Err(in_use) = block_on(check_domains_are_free(&config.acme.domains))?
+            && let Err(in_use) = check_domains_are_free(&config.acme.domains).await
         {
             bail!(
                 "{in_use}. Add this machine to it with a token from `weir join-token create`. To \
                  replace that cluster, stop its nodes first; for a separate one, change acme.domains"
             );
         }
-        let backup = self.backup()?;
+        let backup = self.backup().await?;
         let mut settings = match &backup {
             Some(backup) => backup.settings(self.keep_blobs)?,
             None => Settings::default(),
@@ -193,7 +193,9 @@ impl Init {
         let caveats = backup.as_ref().map(Restorable::caveats);
         let archive_hints = backup.as_ref().map(Restorable::archive_hints);
         let cluster = match backup {
-            Some(backup) => backup.create(&config, founding, node, &ca)?,
+            Some(backup) => {
+                runner::blocking(|| backup.create(&config, founding, node, &ca)).await?
+            }
             None => init(&config, founding, node, &ca)?,
         };
         let (data, file) = (config.node.data.display(), self.config.config.display());
@@ -238,10 +240,10 @@ impl Init {
             document["restore"] = serde_json::to_value(caveats)?;
         }
         self.output.report(lines.join("\n"), &document);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
-    fn backup(&self) -> anyhow::Result<Option<Restorable>> {
+    async fn backup(&self) -> anyhow::Result<Option<Restorable>> {
         let Some(argument) = &self.restore else {
             ensure!(
                 self.bucket.is_empty(),
@@ -250,12 +252,8 @@ impl Init {
             );
             return Ok(None);
         };
-        Restorable::open(&Source::parse(
-            argument,
-            &self.bucket,
-            self.fingerprint.clone(),
-        )?)
-        .map(Some)
+        let source = Source::parse(argument, &self.bucket, self.fingerprint.clone())?;
+        Restorable::open(&source).await.map(Some)
     }
 }
 

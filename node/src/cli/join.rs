@@ -2,7 +2,6 @@
 
 use std::{
     path::{Path, PathBuf},
-    process::ExitCode,
     time::{Duration, Instant},
 };
 
@@ -18,8 +17,8 @@ use weir_proto::cluster::JoinRequest;
 use weir_server::listen::{Listener, PortSettings};
 
 use super::{
-    ConfigArgs, NodeArgs, Output, block_on, create::start_hint, create_files_for_owner_alone,
-    init::id_for, terminal::ProgressLine, token,
+    ConfigArgs, NodeArgs, Output, create::start_hint, create_files_for_owner_alone, init::id_for,
+    terminal::ProgressLine, token,
 };
 use crate::{
     config::Config,
@@ -109,7 +108,7 @@ pub(super) struct Join {
 }
 
 impl Join {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
         // First: with --keep-blobs, `id_for` takes the node out of its cluster.
@@ -126,9 +125,9 @@ impl Join {
         DataDir::prepare(&config.node.data)?;
         let invitation = match given {
             Some(invitation) => invitation,
-            None => block_on(invite(&self.node))??,
+            None => invite(&self.node).await?,
         };
-        let node = block_on(join(&config, &invitation, id, JoinWait::Short))??;
+        let node = join(&config, &invitation, id, JoinWait::Short).await?;
         let data = config.node.data.display().to_string();
         let text = format!(
             "{data} is node {node} of the cluster.\n{}",
@@ -136,7 +135,7 @@ impl Join {
         );
         let document = serde_json::json!({ "node": node.to_string(), "data": data });
         self.output.report(text, &document);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! `weir kv`: spaces of the key-value cache.
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -10,12 +10,12 @@ use weir_core::types::units::display::{bytes_text, time_text};
 use weir_proto::cluster::{ResultFilter, ResultRow};
 
 use super::{
-    NodeArgs,
+    NodeArgs, Output,
     action_cache::{each_result, purge},
-    admin_client::{self, Client},
-    block_on,
+    admin_client::Client,
     removal::Immediate,
     say, say_json,
+    terminal::json_help,
 };
 
 /// List and clear the spaces of the key-value cache
@@ -43,11 +43,10 @@ enum KvCommand {
 ///
 /// There is no index, so every node scans its values.
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document per space"))]
 struct List {
-    /// Print one JSON document per space
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Clear a space on all nodes
@@ -55,16 +54,15 @@ struct List {
 /// The removal also applies to nodes that are down. The disk space is reused for new
 /// data.
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print the outcome as JSON"))]
 struct Clear {
     /// Name of the space, as in http://NODE/kv/SPACE
     #[arg(value_parser = space)]
     space: String,
     #[command(flatten)]
     removal: Immediate,
-    /// Print the outcome as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Values and bytes in a space.
@@ -84,16 +82,12 @@ fn space(text: &str) -> Result<String, &'static str> {
 }
 
 impl KeyValue {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.call())?
-    }
-
-    async fn call(self) -> anyhow::Result<ExitCode> {
-        let mut admin = admin_client::connect(&self.node).await?;
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut admin = self.node.admin().await?;
         match self.command {
-            KvCommand::List(List { json }) => {
+            KvCommand::List(List { output }) => {
                 let spaces = usage(&mut admin, SPACES.into()).await?;
-                if json {
+                if output.json {
                     let documents = spaces.iter().map(|(space, usage)| usage.document(space));
                     documents.for_each(|document| say_json(&document));
                 } else {
@@ -104,7 +98,7 @@ impl KeyValue {
             }
             KvCommand::Clear(clear) => clear.call(&mut admin).await?,
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
@@ -125,10 +119,7 @@ impl Clear {
             purge(admin, within(instance)).await?;
             format!("{space} is empty: its clients start over")
         };
-        match self.json {
-            true => say_json(&document),
-            false => say(text),
-        }
+        self.output.report(text, &document);
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! `weir completions` and `weir man`: shell completions and man pages, made from the help texts.
 
-use std::{fs, path::PathBuf, process::ExitCode};
+use std::{fs, path::PathBuf};
 
 use anyhow::Context;
 use clap::{Args, CommandFactory};
@@ -30,19 +30,19 @@ pub(super) struct Man {
 }
 
 impl Completions {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "weir", &mut script);
         say(String::from_utf8(script)?.trim_end());
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
 impl Man {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.dir)
             .and_then(|()| clap_mangen::generate_to(Cli::command(), &self.dir))
             .with_context(|| format!("cannot write to {}", self.dir.display()))?;
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

@@ -22,6 +22,7 @@ mod connection;
 mod create;
 mod dev;
 mod doctor;
+mod errors;
 mod export;
 mod finalize;
 mod fsck;
@@ -45,6 +46,7 @@ mod removal;
 mod retention;
 mod revert;
 mod rules_file;
+mod runner;
 mod scrub;
 mod serve;
 mod settings;
@@ -58,13 +60,10 @@ mod upstream;
 mod variables;
 mod whoami;
 
-use std::{
-    path::PathBuf,
-    pin::{Pin, pin},
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, FromArgMatches, Parser, Subcommand};
+use futures::FutureExt;
 use rustix::fs::Mode;
 use weir_core::types::units::parse_duration as duration;
 
@@ -75,7 +74,7 @@ use weir_net::outbound::Outbound;
 
 use self::{
     connection::NodeArgs,
-    terminal::{Output, print_error, say, say_json},
+    terminal::{Output, say, say_json},
 };
 use crate::config::{Config, ConfigError};
 
@@ -178,79 +177,65 @@ impl ConfigArgs {
 #[must_use]
 pub fn main() -> ExitCode {
     let parsed = Cli::from_arg_matches(&overview::command().get_matches());
-    run(parsed.unwrap_or_else(|error| error.exit()).command).unwrap_or_else(|error| {
-        print_error(&error);
-        ExitCode::FAILURE
-    })
+    let cli = parsed.unwrap_or_else(|error| error.exit());
+    runner::finish(run(cli.command))
 }
 
-fn run(command: Command) -> anyhow::Result<ExitCode> {
+fn run(command: Command) -> anyhow::Result<()> {
     Outbound::of_command()?.install();
-    match command {
-        Command::Dev(command) => command.run(),
-        Command::Serve(command) => command.run(),
-        Command::Init(command) => command.run(),
-        Command::Join(command) => command.run(),
-        Command::JoinToken(command) | Command::Token(command) => command.run(),
-        Command::ClientToken(command) => command.run(),
-        Command::PushToken(command) => command.run(),
-        Command::Status(command) => command.run(),
-        Command::Tail(command) => command.run(),
-        Command::Ready(command) => command.run(),
-        Command::Node(command) => command.run(),
-        Command::Plan(command) => command.run(),
-        Command::Settings(command) => command.run(),
-        Command::Apply(command) => command.run(),
-        Command::Ref(command) => command.run(),
-        Command::History(command) => command.run(),
-        Command::Revert(command) => command.run(),
-        Command::Blob(command) => command.run(),
-        Command::Ac(command) => command.run(),
-        Command::Kv(command) => command.run(),
-        Command::Retention(command) => command.run(),
-        Command::Upstream(command) => command.run(),
-        Command::Archive(command) => command.run(),
-        Command::Access(command) => command.run(),
-        Command::Scrub(command) => command.run(),
-        Command::Finalize(command) => command.run(),
-        Command::Backup(command) => command.run(),
-        Command::Restore(command) => command.run(),
-        Command::Recover(command) => command.run(),
-        Command::Import(command) => command.run(),
-        Command::ClientConfig(command) => command.run(),
-        Command::Doctor(command) => command.run(),
-        Command::Whoami(command) => command.run(),
-        Command::Get(command) => command.run(),
-        Command::CheckConfig(command) => command.run(),
-        Command::Certs(command) => command.run(),
-        Command::ClusterCa(command) => command.run(),
-        Command::Fsck(command) => command.run(),
-        Command::Support(command) => command.run(),
-        Command::Completions(command) => command.run(),
-        Command::Man(command) => command.run(),
-    }
+    runner::run(match command {
+        // A node builds its own runtime.
+        Command::Serve(command) => return command.run(),
+        Command::Import(command) => return runner::run_on_all_cores(command.run().boxed_local()),
+
+        // These commands use only local files, and need no runtime.
+        Command::PushToken(command) => return command.run(),
+        Command::CheckConfig(command) => return command.run(),
+        Command::Fsck(command) => return command.run(),
+        Command::Completions(command) => return command.run(),
+        Command::Man(command) => return command.run(),
+
+        Command::Dev(command) => command.run().boxed_local(),
+        Command::Init(command) => command.run().boxed_local(),
+        Command::Join(command) => command.run().boxed_local(),
+        Command::JoinToken(command) | Command::Token(command) => command.run().boxed_local(),
+        Command::ClientToken(command) => command.run().boxed_local(),
+        Command::Status(command) => command.run().boxed_local(),
+        Command::Tail(command) => command.run().boxed_local(),
+        Command::Ready(command) => command.run().boxed_local(),
+        Command::Node(command) => command.run().boxed_local(),
+        Command::Plan(command) => command.run().boxed_local(),
+        Command::Settings(command) => command.run().boxed_local(),
+        Command::Apply(command) => command.run().boxed_local(),
+        Command::Ref(command) => command.run().boxed_local(),
+        Command::History(command) => command.run().boxed_local(),
+        Command::Revert(command) => command.run().boxed_local(),
+        Command::Blob(command) => command.run().boxed_local(),
+        Command::Ac(command) => command.run().boxed_local(),
+        Command::Kv(command) => command.run().boxed_local(),
+        Command::Retention(command) => command.run().boxed_local(),
+        Command::Upstream(command) => command.run().boxed_local(),
+        Command::Archive(command) => command.run().boxed_local(),
+        Command::Access(command) => command.run().boxed_local(),
+        Command::Scrub(command) => command.run().boxed_local(),
+        Command::Finalize(command) => command.run().boxed_local(),
+        Command::Backup(command) => command.run().boxed_local(),
+        Command::Restore(command) => command.run().boxed_local(),
+        Command::Recover(command) => command.run().boxed_local(),
+        Command::ClientConfig(command) => command.run().boxed_local(),
+        Command::Doctor(command) => command.run().boxed_local(),
+        Command::Whoami(command) => command.run().boxed_local(),
+        Command::Get(command) => command.run().boxed_local(),
+        Command::Certs(command) => command.run().boxed_local(),
+        Command::ClusterCa(command) => command.run().boxed_local(),
+        Command::Support(command) => command.run().boxed_local(),
+    })
 }
 
 /// Keeps the files that this process creates from other users of the machine: a data
 /// directory has keys, and what people have built.
 fn create_files_for_owner_alone() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-}
-
-/// Runs a future on a runtime of one thread, for commands that make a few calls.
-fn block_on<F: Future>(future: F) -> anyhow::Result<F::Output> {
-    let mut output = None;
-    block_on_erased(pin!(async { output = Some(future.await) }))?;
-    Ok(output.expect("the future has completed"))
-}
-
-/// Not generic, so that the runtime's loop is compiled once and not for each command.
-fn block_on_erased(future: Pin<&mut dyn Future<Output = ()>>) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(future);
-    Ok(())
 }
 
 #[cfg(test)]

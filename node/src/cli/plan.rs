@@ -1,12 +1,10 @@
 //! `weir plan`: dry run of a change.
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use weir_admin::status;
 use weir_proto::cluster::PlanRequest;
 
-use super::{NodeArgs, admin_client, block_on, node::Labels, say, settings::assignments};
+use super::{NodeArgs, Output, node::Labels, say, settings::assignments, terminal::json_help};
 
 /// Show the effects of a change without making it
 ///
@@ -21,13 +19,12 @@ use super::{NodeArgs, admin_client, block_on, node::Labels, say, settings::assig
 ///   weir plan settings replicas=2 write_quorum=1
 ///   weir plan --json remove cache-3
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document"))]
 pub(super) struct Plan {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(subcommand)]
     change: Option<Change>,
 }
@@ -66,25 +63,26 @@ enum Change {
 }
 
 impl Plan {
-    pub(super) fn of_removal(node: NodeArgs, member: String, json: bool) -> Self {
+    pub(super) fn of_removal(node: NodeArgs, member: String, output: Output) -> Self {
         let change = Some(Change::Remove { member });
-        Self { node, json, change }
+        Self {
+            node,
+            output,
+            change,
+        }
     }
 
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let request = request(self.change);
-        let json = block_on(async {
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.plan(request).await.map_err(admin_client::explain)?;
-            anyhow::Ok(response.into_inner().json)
-        })??;
-        if self.json {
+        let mut admin = self.node.admin().await?;
+        let json = admin.plan(request).await?.into_inner().json;
+        if self.output.json {
             say(json);
         } else {
-            let plan: status::Plan = admin_client::parse(&self.node, &json)?;
+            let plan: status::Plan = self.node.parse(&json)?;
             say(plan.to_text().trim_end());
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 

@@ -1,9 +1,6 @@
 //! `weir ready`: asks whether a node can answer reads, for health checks and scripts.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, builder::NonEmptyStringValueParser};
@@ -12,8 +9,7 @@ use tokio::time::sleep;
 use weir_admin::status::ClusterStatus;
 
 use super::{
-    NodeArgs, admin_client, block_on, connection::request_page, duration, say,
-    terminal::ProgressLine,
+    NodeArgs, connection::request_page, duration, errors::explain, say, terminal::ProgressLine,
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -57,12 +53,12 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.safe_to_stop.clone() {
-            Some(member) => block_on(self.wait_until_safe(member))??,
-            None => block_on(self.wait_for_it())??,
+            Some(member) => self.wait_until_safe(member).await?,
+            None => self.wait_for_it().await?,
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     async fn wait_for_it(&self) -> anyhow::Result<()> {
@@ -81,7 +77,7 @@ impl Ready {
         loop {
             let checked = async {
                 self.check().await?;
-                let (_, status) = admin_client::status(&self.node).await?;
+                let status = self.node.status().await?;
                 // Another node may respond next time, but the check stays about the first.
                 check_safe(
                     &status,
@@ -103,7 +99,7 @@ impl Ready {
                 }
                 Err(error) => {
                     safe_since = None;
-                    progress.show(&format!("waiting: {error:#}"));
+                    progress.show(&format!("waiting: {}", explain(&error)));
                 }
             }
             sleep(STATUS_PAUSE).await;
@@ -117,7 +113,7 @@ impl Ready {
         };
         ask(&self.node, path).await?;
         if self.certificate {
-            let (_, status) = admin_client::status(&self.node).await?;
+            let status = self.node.status().await?;
             let own = status.node(&status.seen_by);
             let trouble = own.and_then(|own| own.acme_trouble.as_ref());
             let trouble = trouble.context("not ready: this node has no acme.domains")?;

@@ -10,7 +10,7 @@ mod remote;
 mod selection;
 mod verify;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
@@ -22,7 +22,7 @@ pub(super) use self::{
     output::{document, line},
     selection::{Empty, Selection},
 };
-use super::{admin_client, block_on, export, say, terminal::note};
+use super::{export, terminal::note};
 
 /// List, inspect, pin and remove refs: the names of artifacts, sources and other results
 ///
@@ -125,37 +125,35 @@ impl From<Reading> for Selection {
 }
 
 impl Refs {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(async {
-            match self.command {
-                RefsCommand::List(reading) => list(&reading.into()).await,
-                RefsCommand::Show(reading) => show(&reading.into(), false).await,
-                RefsCommand::Explain(Explain { selection }) => {
-                    selection.require_condition()?;
-                    show(&selection, true).await
-                }
-                RefsCommand::Files(files) => files.run().await,
-                RefsCommand::Log(log) => log.run().await,
-                RefsCommand::Get(get) => get.run().await,
-                RefsCommand::Diff(diff) => diff.run().await,
-                RefsCommand::Pin(add) => add.run().await,
-                RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
-                RefsCommand::Unpin(unpin) => unpin.run().await,
-                RefsCommand::Verify(verify) => verify.run().await,
-                RefsCommand::Export(export) => {
-                    let empty = Empty::of_keeping(export.allow_empty);
-                    export::run(&export.dir, &export.reading.into(), empty).await
-                }
-                RefsCommand::Rm(remove) => remove.run().await,
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match self.command {
+            RefsCommand::List(reading) => list(&reading.into()).await,
+            RefsCommand::Show(reading) => show(&reading.into(), false).await,
+            RefsCommand::Explain(Explain { selection }) => {
+                selection.require_condition()?;
+                show(&selection, true).await
             }
-        })?
+            RefsCommand::Files(files) => files.run().await,
+            RefsCommand::Log(log) => log.run().await,
+            RefsCommand::Get(get) => get.run().await,
+            RefsCommand::Diff(diff) => diff.run().await,
+            RefsCommand::Pin(add) => add.run().await,
+            RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
+            RefsCommand::Unpin(unpin) => unpin.run().await,
+            RefsCommand::Verify(verify) => verify.run().await,
+            RefsCommand::Export(export) => {
+                let empty = Empty::of_keeping(export.allow_empty);
+                export::run(&export.dir, &export.reading.into(), empty).await
+            }
+            RefsCommand::Rm(remove) => remove.run().await,
+        }
     }
 }
 
-async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
-    let mut tally = selection.begin(selection.json).await?;
-    tally.filter.brief = !selection.json && !selection.pinned;
-    let mut admin = admin_client::connect(&selection.node).await?;
+async fn list(selection: &Selection) -> anyhow::Result<()> {
+    let mut tally = selection.begin(selection.output.json).await?;
+    tally.filter.brief = !selection.output.json && !selection.pinned;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     let mut lines = Lines::new(selection, selection.pinned || selection.pin.is_some());
     while let Some(row) = tally.next(&mut rows).await? {
@@ -165,23 +163,20 @@ async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
     tally.finish(Empty::Allowed)
 }
 
-async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<ExitCode> {
+async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
     let mut tally = selection.begin(true).await?;
-    let mut admin = admin_client::connect(&selection.node).await?;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut rows).await? {
-        say(match selection.json {
-            true => document(&row),
-            false => output::details(&row),
-        });
+        let (text, document) = (output::details(&row), output::row_document(&row));
+        selection.output.report(text, &document);
     }
     // The pins and the outcome of a removed ref are not remembered.
     if with_removed && selection.pin.is_none() && !selection.failed {
-        let removed = admin.list_removed(tally.filter.clone()).await;
-        let mut removed = removed.map_err(admin_client::explain)?.into_inner();
-        while let Some(gone) = removed.message().await.map_err(admin_client::explain)? {
+        let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
+        while let Some(gone) = removed.message().await? {
             tally.count(&gone.uri);
-            say(output::removed(&gone, selection.json));
+            output::print_removed(&gone, selection.output);
         }
     }
     note(&format!("{} refs", tally.selected));
@@ -189,7 +184,7 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<ExitC
 }
 
 impl Remove {
-    async fn run(self) -> anyhow::Result<ExitCode> {
+    async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
         // A node of the previous release would ignore it, and remove too much.
@@ -197,15 +192,15 @@ impl Remove {
             selection.pin.is_none(),
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
         );
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
-        let mut admin = admin_client::connect(&selection.node).await?;
+        let mut admin = selection.node.admin().await?;
         let rows = match self.removal.dry_run {
-            true => admin.list_refs(tally.filter.clone()).await,
-            false => admin.remove_refs(tally.filter.clone()).await,
+            true => admin.list_refs(tally.filter.clone()).await?,
+            false => admin.remove_refs(tally.filter.clone()).await?,
         };
-        let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+        let mut rows = rows.into_inner();
         let mut lines = Lines::new(selection, false);
         while let Some(row) = tally.next(&mut rows).await? {
             // A removal returns only the pins that hold.

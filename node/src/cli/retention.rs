@@ -1,6 +1,6 @@
 //! `weir retention`: shows, tries out and changes the retention rules.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -10,8 +10,8 @@ use weir_proto::cluster::{GetRetentionRequest, PlanRetentionRequest, Rules};
 use weir_replication::retention::rules;
 
 use super::{
-    NodeArgs, admin_client, block_on, rules_file, say, say_json,
-    terminal::{ProgressLine, note, warn_once},
+    NodeArgs, Output, rules_file, say, say_json,
+    terminal::{ProgressLine, json_help, note, warn_once},
 };
 
 /// Sample that is printed while there are no rules.
@@ -49,12 +49,14 @@ enum RetentionCommand {
 }
 
 #[derive(Args)]
+#[command(mut_args = json_help(
+    "Print one JSON document, with the text of the rules and their revision"
+))]
 struct Show {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document, with the text of the rules and their revision
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Replace the retention rules
@@ -72,9 +74,8 @@ struct Set {
     node: NodeArgs,
     /// The new document; - for standard input
     file: PathBuf,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Preview retention rules: how much each would keep, and when the disks would be full
@@ -83,14 +84,14 @@ struct Set {
 /// Changes nothing. BYTES are logical sizes; STORED estimates the disk space of one
 /// copy after deduplication and compression.
 #[derive(Args)]
+#[command(mut_args = json_help("Print one JSON document"))]
 struct Plan {
     #[command(flatten)]
     node: NodeArgs,
     /// The document; - for standard input. Default: the active rules
     file: Option<PathBuf>,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Show the space used by each rule, instance and artifact part
@@ -98,33 +99,30 @@ struct Plan {
 /// The figures are from the last retention pass, which runs daily and after a change
 /// of the rules.
 #[derive(Args)]
+#[command(mut_args = json_help("Print one JSON document"))]
 struct Usage {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Retention {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(async {
-            match self.command {
-                None => self.show.run().await?,
-                Some(RetentionCommand::Show(show)) => show.run().await?,
-                Some(RetentionCommand::Set(set)) => set.run().await?,
-                Some(RetentionCommand::Plan(plan)) => plan.run().await?,
-                Some(RetentionCommand::Usage(usage)) => usage.run().await?,
-            }
-            Ok(ExitCode::SUCCESS)
-        })?
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match self.command {
+            None => self.show.run().await,
+            Some(RetentionCommand::Show(show)) => show.run().await,
+            Some(RetentionCommand::Set(set)) => set.run().await,
+            Some(RetentionCommand::Plan(plan)) => plan.run().await,
+            Some(RetentionCommand::Usage(usage)) => usage.run().await,
+        }
     }
 }
 
 async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
-    let mut admin = admin_client::connect(node).await?;
-    let rules = admin.get_retention(GetRetentionRequest {}).await;
-    Ok(rules.map_err(admin_client::explain)?.into_inner())
+    let mut admin = node.admin().await?;
+    let response = admin.get_retention(GetRetentionRequest {}).await?;
+    Ok(response.into_inner())
 }
 
 /// Prints the warnings about a document, and returns them. Errors are for the node to report.
@@ -140,7 +138,7 @@ impl Show {
     async fn run(self) -> anyhow::Result<()> {
         let rules = get(&self.node).await?;
         let warnings = warn(&rules.text);
-        match self.json {
+        match self.output.json {
             true => say_json(
                 &json!({"revision": rules.revision, "text": rules.text, "warnings": warnings}),
             ),
@@ -161,14 +159,12 @@ impl Set {
             Some(revision) => revision,
             None => get(&self.node).await?.revision,
         };
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let warnings = warn(&text);
-        let changed = admin.set_retention(Rules { text, revision }).await;
-        let message = changed.map_err(admin_client::explain)?.into_inner().message;
-        match self.json {
-            true => say_json(&json!({"message": message, "warnings": warnings})),
-            false => say(message),
-        }
+        let response = admin.set_retention(Rules { text, revision }).await?;
+        let message = response.into_inner().message;
+        self.output
+            .report(&message, &json!({"message": message, "warnings": warnings}));
         Ok(())
     }
 }
@@ -180,20 +176,21 @@ impl Plan {
             None => get(&self.node).await?.text,
         };
         warn(&rules);
-        let mut admin = admin_client::connect(&self.node).await?;
-        let planned = admin.plan_retention(PlanRetentionRequest { rules }).await;
-        let mut planned = planned.map_err(admin_client::explain)?.into_inner();
+        let mut admin = self.node.admin().await?;
+        let response = admin.plan_retention(PlanRetentionRequest { rules }).await?;
+        let mut planned = response.into_inner();
         let mut progress = ProgressLine::default();
-        while let Some(response) = planned.message().await.map_err(admin_client::explain)? {
+        while let Some(response) = planned.message().await? {
             if response.json.is_empty() {
                 progress.show(&format!("{} refs", response.refs));
                 continue;
             }
             progress.end();
-            let plan: RetentionPlan = admin_client::parse(&self.node, &response.json)?;
-            match self.json {
-                true => say(response.json),
-                false => say(plan.to_text().trim_end()),
+            let plan: RetentionPlan = self.node.parse(&response.json)?;
+            if self.output.json {
+                say(response.json);
+            } else {
+                say(plan.to_text().trim_end());
             }
             for row in plan.usage.rules.iter().filter(|row| row.refs == 0) {
                 warn_once(&format!(
@@ -208,10 +205,10 @@ impl Plan {
 
 impl Usage {
     async fn run(self) -> anyhow::Result<()> {
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         let usage = &status.retention;
         let is_outdated = status.retention_pass_pending;
-        if self.json {
+        if self.output.json {
             let mut document = serde_json::to_value(usage)?;
             document["outdated"] = is_outdated.into();
             say(serde_json::to_string_pretty(&document)?);

@@ -1,8 +1,6 @@
 //! `weir revert`: undoes what one writer has changed, and manages the resulting blocks.
 
-use std::process::ExitCode;
-
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::time_text};
@@ -13,12 +11,13 @@ use weir_proto::cluster::{
 use weir_state::push::MAX_BLOCKS;
 
 use super::{
-    NodeArgs, Output, block_on,
+    NodeArgs, Output,
+    errors::{RpcResult, Unsupported},
     history::{
-        connect, explain, name_text, non_empty, pin_document, pin_text, short_digest,
-        warn_if_incomplete,
+        connect, name_text, non_empty, pin_document, pin_text, short_digest, warn_if_incomplete,
     },
     identity,
+    runner::Exit,
     terminal::{ProgressLine, note},
     times::Moment,
 };
@@ -64,26 +63,24 @@ pub(super) struct Revert {
 }
 
 impl Revert {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(async {
-            match Moment::resolve(self.since, &self.node).await? {
-                Some(since) => self.revert(since).await,
-                None => self.lift_blocks().await,
-            }
-        })?
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match Moment::resolve(self.since, &self.node).await? {
+            Some(since) => self.revert(since).await,
+            None => self.lift_blocks().await,
+        }
     }
 
-    async fn revert(&self, since: u64) -> anyhow::Result<ExitCode> {
+    async fn revert(&self, since: u64) -> anyhow::Result<()> {
         let request = RevertRequest {
             by: self.by.clone(),
             since,
             confirmed: self.yes,
         };
         let events = connect(&self.node).await?.revert(request).await;
-        let mut events = events.map_err(explain)?.into_inner();
+        let mut events = events.or_unsupported(Unsupported::History)?.into_inner();
         let (mut progress, mut has_refs) = (ProgressLine::default(), false);
         let summary = loop {
-            let message = events.message().await.map_err(explain);
+            let message = events.message().await.or_unsupported(Unsupported::History);
             match message.context(INTERRUPTED)?.context(INTERRUPTED)?.event {
                 Some(Event::Searched(count)) => {
                     progress.show(&format!("searched {count} refs and results"));
@@ -107,12 +104,9 @@ impl Revert {
         } else if !self.yes {
             note("nothing was changed; add --yes to carry out this plan");
         }
-        Ok(
-            match summary.skipped_refs + summary.unchecked_refs + summary.unblocked_pushes {
-                0 => ExitCode::SUCCESS,
-                _ => ExitCode::FAILURE,
-            },
-        )
+        let incomplete = summary.skipped_refs + summary.unchecked_refs + summary.unblocked_pushes;
+        ensure!(incomplete == 0, Exit::FAILURE);
+        Ok(())
     }
 
     fn print_ref(&self, reverted: &RevertedRef) {
@@ -225,14 +219,19 @@ impl Revert {
         }
     }
 
-    async fn lift_blocks(&self) -> anyhow::Result<ExitCode> {
+    async fn lift_blocks(&self) -> anyhow::Result<()> {
         let request = BlocksRequest {
             by: self.by.clone(),
             lift: !self.dry_run,
         };
         let blocks = connect(&self.node).await?.blocks(request).await;
-        let (mut blocks, mut count) = (blocks.map_err(explain)?.into_inner(), 0_u64);
-        while let Some(block) = blocks.message().await.map_err(explain)? {
+        let mut blocks = blocks.or_unsupported(Unsupported::History)?.into_inner();
+        let mut count = 0_u64;
+        while let Some(block) = blocks
+            .message()
+            .await
+            .or_unsupported(Unsupported::History)?
+        {
             count += 1;
             let (name, at) = (block.name.unwrap_or_default(), time_text(block.blocked_at));
             let (by, digest) = (&block.pushed_by, short_digest(&block.digest));
@@ -251,6 +250,6 @@ impl Revert {
             (_, true) => note(&format!("{count} pushes are blocked; nothing was changed")),
             (_, false) => note(&format!("{count} blocks were lifted")),
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

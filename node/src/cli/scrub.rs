@@ -1,18 +1,18 @@
 //! `weir scrub`: progress and start of verification at rest.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
 use weir_admin::status::{ClusterStatus, NodeStatus, table};
 use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::ScrubNodesRequest;
 
 use super::{
-    NodeArgs, admin_client, block_on, duration, say,
-    terminal::{ProgressLine, note},
+    NodeArgs, Output, duration,
+    errors::explain,
+    runner::Exit,
+    terminal::{ProgressLine, json_help, note},
 };
 
 /// Interval of status polls.
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///   weir scrub cache-2 --now
 ///   weir scrub --now --wait
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document"))]
 pub(super) struct Scrub {
     #[command(flatten)]
     node: NodeArgs,
@@ -46,45 +46,33 @@ pub(super) struct Scrub {
     /// Timeout of --wait, e.g. 30m. The command then exits with 1
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "wait")]
     timeout: Option<Duration>,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Scrub {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.scrub())?
-    }
-
-    async fn scrub(self) -> anyhow::Result<ExitCode> {
-        let before = admin_client::status(&self.node).await?.1;
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let before = self.node.status().await?;
         self.chosen(&before)?;
         let mut after = before.clone();
         if self.now {
             let request = ScrubNodesRequest {
                 node: self.member.clone().unwrap_or_default(),
             };
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.scrub(request).await.map_err(admin_client::explain)?;
+            let mut admin = self.node.admin().await?;
+            let response = admin.scrub(request).await?;
             note(&response.into_inner().message);
             if self.wait {
-                match self.wait(&before).await? {
-                    Some(status) => after = status,
-                    None => return Ok(ExitCode::FAILURE),
-                }
-            } else if self.json {
-                after = admin_client::status(&self.node).await?.1;
+                after = self.wait(&before).await?;
+            } else if self.output.json {
+                after = self.node.status().await?;
             } else {
-                return Ok(ExitCode::SUCCESS);
+                return Ok(());
             }
         }
         let nodes = self.chosen(&after)?;
-        say(if self.json {
-            json(&nodes)?
-        } else {
-            text(&nodes)
-        });
-        Ok(ExitCode::SUCCESS)
+        self.output.report_indented(text(&nodes), &document(&nodes));
+        Ok(())
     }
 
     /// The selected nodes.
@@ -94,19 +82,19 @@ impl Scrub {
         };
         match status.node(member) {
             Some(node) => Ok(vec![node]),
-            None => anyhow::bail!("no member is named {member:?}; see `weir node list`"),
+            None => bail!("no member is named {member:?}; see `weir node list`"),
         }
     }
 
-    /// Waits until each node that answered `before` has finished a pass. None if the
+    /// Waits until each node that answered `before` has finished a pass. Fails if the
     /// time is up first.
-    async fn wait(&self, before: &ClusterStatus) -> anyhow::Result<Option<ClusterStatus>> {
+    async fn wait(&self, before: &ClusterStatus) -> anyhow::Result<ClusterStatus> {
         let began = Instant::now();
         let mut line = ProgressLine::default();
         loop {
-            let text = match admin_client::status(&self.node).await {
-                Err(error) => format!("{error:#}; trying again"),
-                Ok((_, status)) => {
+            let text = match self.node.status().await {
+                Err(error) => format!("{}; trying again", explain(&error)),
+                Ok(status) => {
                     let nodes = self.chosen(&status)?;
                     let busy: Vec<_> = nodes
                         .iter()
@@ -118,7 +106,7 @@ impl Scrub {
                         .collect();
                     if busy.is_empty() {
                         line.end();
-                        return Ok(Some(status));
+                        return Ok(status);
                     }
                     format!("verified: {}", busy.join(", "))
                 }
@@ -127,7 +115,7 @@ impl Scrub {
             if self.timeout.is_some_and(|limit| began.elapsed() >= limit) {
                 line.end();
                 note("timed out; the nodes continue verifying");
-                return Ok(None);
+                bail!(Exit::FAILURE);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -167,8 +155,8 @@ fn text(nodes: &[&NodeStatus]) -> String {
     table.trim_end().to_owned()
 }
 
-fn json(nodes: &[&NodeStatus]) -> anyhow::Result<String> {
-    let rows: Vec<_> = nodes
+fn document(nodes: &[&NodeStatus]) -> serde_json::Value {
+    nodes
         .iter()
         .map(|node| {
             serde_json::json!({
@@ -176,6 +164,5 @@ fn json(nodes: &[&NodeStatus]) -> anyhow::Result<String> {
                 "scrub": node.scrub,
             })
         })
-        .collect();
-    Ok(serde_json::to_string_pretty(&rows)?)
+        .collect()
 }

@@ -1,11 +1,12 @@
 //! `weir serve`: runs a node.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
+use anyhow::ensure;
 use clap::Args;
 use weir_core::types::{hasher::Backend, printable::printable};
 
-use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
+use super::{ConfigArgs, create::Create, create_files_for_owner_alone, runner::Exit, variables};
 use crate::{
     allocator, serve,
     telemetry::{self, Telemetry},
@@ -45,7 +46,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let mut config = self.config.load_quietly()?;
         config.start = self.create.start_options();
         create_files_for_owner_alone();
@@ -81,6 +82,7 @@ impl Serve {
         runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
         // The caller would print the error directly, and wait for a blocked standard error.
         telemetry::finish_log(served.as_ref().err());
-        Ok(served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+        ensure!(served.is_ok(), Exit::FAILURE);
+        Ok(())
     }
 }

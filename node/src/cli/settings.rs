@@ -1,13 +1,11 @@
 //! `weir settings`: shows and changes cluster settings.
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use weir_admin::status::table;
 use weir_core::types::instance_name::unlikely_instance;
 use weir_proto::cluster::SettleRequest;
 
-use super::{NodeArgs, Output, admin_client, block_on, say};
+use super::{NodeArgs, Output, say, terminal::json_help};
 
 /// Show or change the cluster settings
 ///
@@ -21,14 +19,14 @@ use super::{NodeArgs, Output, admin_client, block_on, say};
 ///   weir settings set replicas=2 write_quorum=1
 #[derive(Args)]
 #[command(verbatim_doc_comment, args_conflicts_with_subcommands = true)]
+#[command(mut_args = json_help("Print one JSON document"))]
 pub(super) struct Settings {
     #[command(subcommand)]
     command: Option<SettingsCommand>,
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 #[derive(Subcommand)]
@@ -58,12 +56,12 @@ struct Set {
 }
 
 impl Settings {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         if let Some(SettingsCommand::Set(set)) = self.command {
-            return set.run();
+            return set.run().await;
         }
-        let (_, status) = block_on(admin_client::status(&self.node))??;
-        if self.json {
+        let status = self.node.status().await?;
+        if self.output.json {
             let pairs = status.settings.into_iter();
             let pairs = pairs.map(|setting| (setting.name, setting.value.into()));
             let document: serde_json::Map<String, serde_json::Value> = pairs.collect();
@@ -73,23 +71,20 @@ impl Settings {
             let rows = rows.map(|setting| [setting.name, setting.value]).collect();
             say(table(["SETTING", "VALUE"].map(str::to_owned), rows).trim_end());
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
 impl Set {
-    fn run(self) -> anyhow::Result<ExitCode> {
+    async fn run(self) -> anyhow::Result<()> {
         let request = SettleRequest {
             settings: assignments(&self.settings),
         };
         warn(&request.settings);
-        block_on(async {
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.settle(request).await;
-            let response = response.map_err(admin_client::explain)?;
-            self.output.confirm(&response.into_inner().message);
-            Ok(ExitCode::SUCCESS)
-        })?
+        let mut admin = self.node.admin().await?;
+        let response = admin.settle(request).await?;
+        self.output.confirm(&response.into_inner().message);
+        Ok(())
     }
 }
 

@@ -1,11 +1,10 @@
 //! `weir status`: shows the state of the cluster.
 
-use std::process::ExitCode;
-
+use anyhow::bail;
 use clap::Args;
 use weir_admin::status::Health;
 
-use super::{NodeArgs, admin_client, block_on, say};
+use super::{NodeArgs, Output, runner::Exit, say, terminal::json_help};
 
 /// Show the nodes, the leader, and any degraded guarantees
 ///
@@ -15,13 +14,12 @@ use super::{NodeArgs, admin_client, block_on, say};
 ///   weir status --tasks
 ///   weir status --check || echo "look at the cache"
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document"))]
 pub(super) struct Status {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// Exit with 3 if the cluster is degraded, and with 4 if it is unavailable (1: no response)
     #[arg(long)]
     check: bool,
@@ -31,19 +29,19 @@ pub(super) struct Status {
 }
 
 impl Status {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let (json, status) = block_on(admin_client::status(&self.node))??;
-        if self.json {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (status, json) = self.node.status_and_json().await?;
+        if self.output.json {
             say(json);
         } else if self.tasks {
             say(status.tasks_text().trim_end());
         } else {
             say(status.to_text().trim_end());
         }
-        Ok(match status.health() {
-            Health::Degraded if self.check => ExitCode::from(3),
-            Health::Unavailable if self.check => ExitCode::from(4),
-            _ => ExitCode::SUCCESS,
-        })
+        match status.health() {
+            Health::Degraded if self.check => bail!(Exit(3)),
+            Health::Unavailable if self.check => bail!(Exit(4)),
+            _ => Ok(()),
+        }
     }
 }

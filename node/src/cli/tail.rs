@@ -1,7 +1,5 @@
 //! `weir tail`: shows live requests of clients.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use futures::{StreamExt, future::join_all, stream::SelectAll};
 use serde_json::json;
@@ -13,9 +11,10 @@ use weir_core::types::{
 use weir_proto::cluster::{RequestFilter, RequestRow};
 
 use super::{
-    NodeArgs, admin_client, block_on,
+    NodeArgs, Output, admin_client,
     connection::{Connection, members::Members},
-    terminal::{note, try_say},
+    errors::explain,
+    terminal::{json_help, note, try_say},
 };
 
 /// Show client requests as they complete
@@ -29,7 +28,7 @@ use super::{
 ///   weir tail --all --errors --instance main
 ///   weir tail --slower 500ms --json
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON, one document per line"))]
 pub(super) struct Tail {
     #[command(flatten)]
     node: NodeArgs,
@@ -57,18 +56,12 @@ pub(super) struct Tail {
     /// Exit after this many requests
     #[arg(long, short = 'n', value_name = "NUMBER")]
     count: Option<u64>,
-    /// Print JSON, one document per line
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Tail {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.follow())??;
-        Ok(ExitCode::SUCCESS)
-    }
-
-    async fn follow(&self) -> anyhow::Result<()> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let nodes = self.nodes().await?;
         let (names, connections): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
         let open = async |connection: anyhow::Result<Connection>| self.open(connection?).await;
@@ -77,7 +70,7 @@ impl Tail {
         for (name, opened) in names.iter().zip(opened) {
             match opened {
                 Ok(rows) => requests.push(rows.map(move |row| (name, row))),
-                Err(error) if self.all => note(&format!("{name} is skipped: {error:#}")),
+                Err(error) if self.all => note(&format!("{name} is skipped: {}", explain(&error))),
                 Err(error) => return Err(error),
             }
         }
@@ -112,7 +105,7 @@ impl Tail {
     /// Connects to the nodes to follow, and returns each with its name.
     async fn nodes(&self) -> anyhow::Result<Vec<(String, anyhow::Result<Connection>)>> {
         let first = self.node.connect().await?;
-        let status = admin_client::status_on(&self.node, first.clone()).await?;
+        let status = self.node.status_on(first.clone()).await?;
         let name = &status.seen_by;
         let mut nodes = vec![(name.clone(), Ok(first))];
         if self.all {
@@ -139,8 +132,8 @@ impl Tail {
             errors: self.errors,
             without_probes: !self.probes,
         };
-        let response = admin_client::client(connection).tail(filter).await;
-        Ok(response.map_err(admin_client::explain)?.into_inner())
+        let response = admin_client::client(connection).tail(filter).await?;
+        Ok(response.into_inner())
     }
 
     fn line(&self, node: &str, row: RequestRow) -> String {
@@ -155,7 +148,7 @@ impl Tail {
             ..
         } = row;
         let (time, ms) = (time_text(row.at), row.micros as f64 / 1e3);
-        if self.json {
+        if self.output.json {
             let line = json!({
                 "time": time, "node": node, "code": code, "milliseconds": ms, "method": method,
                 "client": client, "instance": instance, "detail": detail,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{Arg, Args};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -81,15 +81,36 @@ pub(super) struct Output {
 impl Output {
     /// Prints a result in the chosen form.
     pub(super) fn report(self, text: impl Display, document: &impl Serialize) {
-        match self.json {
-            true => say_json(document),
-            false => say(text),
+        if self.json {
+            say_json(document);
+        } else {
+            say(text);
+        }
+    }
+
+    /// Like [`Self::report`], but indents the JSON.
+    pub(super) fn report_indented(self, text: impl Display, document: &impl Serialize) {
+        if self.json {
+            say(serde_json::to_string_pretty(document).expect("results have strings as keys"));
+        } else {
+            say(text);
         }
     }
 
     /// Prints the confirmation of a change: as JSON, `{"message": …}`.
     pub(super) fn confirm(self, message: &str) {
         self.report(message, &serde_json::json!({ "message": message }));
+    }
+}
+
+/// Returns a function for clap's `mut_args` that replaces the help text of `--json`.
+pub(super) fn json_help(text: &'static str) -> impl Fn(Arg) -> Arg {
+    move |arg| {
+        if arg.get_id() == "json" {
+            arg.help(text)
+        } else {
+            arg
+        }
     }
 }
 
@@ -121,9 +142,4 @@ pub(super) fn warn_once(text: &str) {
         printed.push(text.into());
         note(&format!("warning: {text}"));
     }
-}
-
-/// Prints an error and its causes to standard error.
-pub(super) fn print_error(error: &anyhow::Error) {
-    note(&format!("weir: {error:#}"));
 }

@@ -3,7 +3,7 @@
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weir_core::{clock::system_now, types::units::parse_duration};
 
-use super::{NodeArgs, admin_client};
+use super::NodeArgs;
 
 const EXPECTED: &str = "expected a date such as 2026-11-02, a time such as \"2026-11-02 08:00\" \
                         (UTC) or 2026-11-02T08:00:00+01:00, or a duration such as 30d";
@@ -36,7 +36,7 @@ impl Moment {
             None => None,
             Some(Self::At(second)) => Some(second),
             Some(Self::Ago(seconds)) => {
-                let now = admin_client::cluster_time(node).await?;
+                let now = node.cluster_time().await?;
                 Some(now.saturating_sub(seconds))
             }
         })

@@ -4,7 +4,7 @@
 pub(super) mod github;
 pub(super) mod write;
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use anyhow::bail;
 use clap::{Arg, Args, Subcommand};
@@ -12,7 +12,7 @@ use serde_json::json;
 use weir_proto::cluster::{CreateJoinTokenRequest, RevokeJoinTokensRequest};
 
 use self::github::GithubArgs;
-use super::{NodeArgs, admin_client, block_on, duration, say, say_json};
+use super::{NodeArgs, Output, duration, terminal::json_help};
 
 /// Create and revoke the tokens with which machines join the cluster
 ///
@@ -23,6 +23,7 @@ use super::{NodeArgs, admin_client, block_on, duration, say, say_json};
 ///   (umask 077; weir join-token create --uses 2 > join.token)
 #[derive(Args)]
 #[command(verbatim_doc_comment, arg_required_else_help = true)]
+#[command(mut_args = json_help("Print the result of create or revoke as JSON"))]
 pub(super) struct Token {
     #[command(subcommand)]
     command: Option<TokenCommand>,
@@ -35,9 +36,8 @@ pub(super) struct Token {
     /// Program to run once the file is written, with its arguments; weir exits with its code
     #[arg(last = true, value_name = "PROGRAM", requires = "write")]
     program: Vec<OsString>,
-    /// Print the result of create or revoke as JSON
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -83,7 +83,7 @@ pub(super) fn hide_writing(arg: Arg) -> Arg {
 }
 
 impl Token {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let for_clients = |command: &str| {
             format!(
                 "join tokens have no names; for client tokens use `weir client-token {command}`"
@@ -98,42 +98,37 @@ impl Token {
             }
             (Some(TokenCommand::List), None) => bail!(for_clients("list")),
             (Some(TokenCommand::Create(Create { uses, valid, .. })), None) => {
-                ("token", block_on(create(&self.node, uses, valid))??)
+                ("token", create(&self.node, uses, valid).await?)
             }
             (Some(TokenCommand::Revoke { removal, .. }), None) if removal.dry_run => {
-                let (_, status) = block_on(admin_client::status(&self.node))??;
+                let status = self.node.status().await?;
                 let cluster = status.cluster;
                 let text =
                     format!("All join tokens and secrets of cluster {cluster} would be revoked.");
                 ("message", text)
             }
-            (Some(TokenCommand::Revoke { .. }), None) => {
-                ("message", block_on(revoke(&self.node))??)
-            }
+            (Some(TokenCommand::Revoke { .. }), None) => ("message", revoke(&self.node).await?),
             (None, Some(file)) => {
-                return write::run(&file, &self.node.credentials, &self.github, &self.program);
+                return write::run(&file, &self.node.credentials, &self.github, &self.program)
+                    .await;
             }
             _ => bail!("expected one of `create`, `revoke` and `--write FILE`"),
         };
-        match self.json {
-            true => say_json(&json!({ key: text })),
-            false => say(text),
-        }
-        Ok(ExitCode::SUCCESS)
+        self.output.report(&text, &json!({ key: text }));
+        Ok(())
     }
 }
 
 async fn revoke(node: &NodeArgs) -> anyhow::Result<String> {
-    let mut admin = admin_client::connect(node).await?;
-    let revoked = admin.revoke_join_tokens(RevokeJoinTokensRequest {}).await;
-    Ok(revoked.map_err(admin_client::explain)?.into_inner().message)
+    let mut admin = node.admin().await?;
+    let response = admin.revoke_join_tokens(RevokeJoinTokensRequest {}).await?;
+    Ok(response.into_inner().message)
 }
 
 /// Has a node create a join token.
 pub(super) async fn create(node: &NodeArgs, uses: u32, valid: Duration) -> anyhow::Result<String> {
-    let mut admin = admin_client::connect(node).await?;
+    let mut admin = node.admin().await?;
     let seconds = valid.as_secs();
     let created = admin.create_join_token(CreateJoinTokenRequest { uses, seconds });
-    let created = created.await.map_err(admin_client::explain)?;
-    Ok(created.into_inner().token)
+    Ok(created.await?.into_inner().token)
 }

@@ -1,6 +1,6 @@
 //! `weir upstream`: adds, lists and removes the caches that the cluster asks on a miss.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -12,7 +12,7 @@ use weir_proto::cluster::{
 };
 use weir_upstream::Address;
 
-use super::{NodeArgs, Output, admin_client, block_on, ca_option::read_ca};
+use super::{NodeArgs, Output, admin_client, ca_option::read_ca};
 
 /// Add, list or remove upstreams: other caches that are asked on a miss
 ///
@@ -115,45 +115,42 @@ pub(super) struct Add {
 }
 
 impl Upstream {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let Self {
             command,
             node,
             output,
         } = self;
-        block_on(async {
-            let connect = admin_client::connect(&node);
-            let changed = match command.unwrap_or(UpstreamCommand::List) {
-                UpstreamCommand::Add(add) => {
-                    let dropping = add.drop_absent.then(|| add.name.clone());
-                    let (request, mut admin) = (add.request()?, connect.await?);
-                    let added = admin.add_upstream(request).await;
-                    if let (Ok(_), Some(name)) = (&added, dropping) {
-                        anyhow::ensure!(
-                            find(admin, &name).await?.drop_absent,
-                            "the upstream {name} is set without --drop-absent, which this node does not \
+        let connect = node.admin();
+        let changed = match command.unwrap_or(UpstreamCommand::List) {
+            UpstreamCommand::Add(add) => {
+                let dropping = add.drop_absent.then(|| add.name.clone());
+                let (request, mut admin) = (add.request()?, connect.await?);
+                let added = admin.add_upstream(request).await?;
+                if let Some(name) = dropping {
+                    anyhow::ensure!(
+                        find(admin, &name).await?.drop_absent,
+                        "the upstream {name} is set without --drop-absent, which this node does not \
                              support; upgrade the cluster, run `weir finalize`, and repeat with --replace"
-                        );
-                    }
-                    added
+                    );
                 }
-                UpstreamCommand::Remove { name, removal } if removal.dry_run => {
-                    let url = find(connect.await?, &name).await?.url;
-                    output.confirm(&format!(
-                        "the upstream {name} ({url}) would be removed; nothing was changed"
-                    ));
-                    return Ok(ExitCode::SUCCESS);
-                }
-                UpstreamCommand::Remove { name, .. } => {
-                    let request = RemoveUpstreamRequest { name };
-                    connect.await?.remove_upstream(request).await
-                }
-                UpstreamCommand::List => return list(connect.await?, output).await,
-            };
-            let changed = changed.map_err(admin_client::explain)?;
-            output.confirm(&changed.into_inner().message);
-            Ok(ExitCode::SUCCESS)
-        })?
+                added
+            }
+            UpstreamCommand::Remove { name, removal } if removal.dry_run => {
+                let url = find(connect.await?, &name).await?.url;
+                output.confirm(&format!(
+                    "the upstream {name} ({url}) would be removed; nothing was changed"
+                ));
+                return Ok(());
+            }
+            UpstreamCommand::Remove { name, .. } => {
+                let request = RemoveUpstreamRequest { name };
+                connect.await?.remove_upstream(request).await?
+            }
+            UpstreamCommand::List => return list(connect.await?, output).await,
+        };
+        output.confirm(&changed.into_inner().message);
+        Ok(())
     }
 }
 
@@ -192,21 +189,23 @@ fn checked_url(url: &str) -> anyhow::Result<String> {
 }
 
 async fn find(mut admin: admin_client::Client, name: &str) -> anyhow::Result<proto::Upstream> {
-    let listed = admin.list_upstreams(ListUpstreamsRequest::default()).await;
-    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
+    let response = admin
+        .list_upstreams(ListUpstreamsRequest::default())
+        .await?;
+    let rows = response.into_inner().rows;
     let mut upstreams = rows.into_iter().filter_map(|row| row.upstream);
     let found = upstreams.find(|it| it.name == name);
     found.with_context(|| format!("there is no upstream named {name}"))
 }
 
-async fn list(mut admin: admin_client::Client, output: Output) -> anyhow::Result<ExitCode> {
-    let listed = admin
+async fn list(mut admin: admin_client::Client, output: Output) -> anyhow::Result<()> {
+    let response = admin
         .list_upstreams(ListUpstreamsRequest { check: true })
-        .await;
-    let rows = listed.map_err(admin_client::explain)?.into_inner().rows;
+        .await?;
+    let rows = response.into_inner().rows;
     let documents: Vec<_> = rows.iter().map(document).collect();
     output.report(text(&rows).trim_end(), &documents);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn text(rows: &[UpstreamRow]) -> String {

@@ -1,7 +1,5 @@
 //! `weir whoami`: asks a node what a client may do there.
 
-use std::process::ExitCode;
-
 use anyhow::Context;
 use clap::Args;
 use serde_json::json;
@@ -11,8 +9,9 @@ use weir_proto::reapi::CacheCapabilities;
 use weir_reapi::client::Client;
 
 use super::{
-    Output, block_on,
-    connection::{Address, ClientArgs, Connection, explain},
+    Output,
+    connection::{Address, ClientArgs, Connection},
+    errors::{RpcResult, Unsupported},
 };
 
 /// Show your identity and permissions, as a node sees them
@@ -46,18 +45,15 @@ pub(super) struct Introduction {
 }
 
 impl Whoami {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let url = &self.url;
-        let introduction = block_on(async {
-            let connection = self.client.connect(url).await?;
-            introduce(&connection, url, &self.client.instance).await
-        })??;
+        let connection = self.client.connect(url).await?;
         let Introduction {
             identity,
             may,
             rejection,
             ..
-        } = introduction;
+        } = introduce(&connection, url, &self.client.instance).await?;
         let document = json!({
             "identity": identity, "may": may, "url": url.to_string(), "rejection": rejection,
         });
@@ -65,7 +61,7 @@ impl Whoami {
         self.output.report(text, &document);
         match rejection {
             Some(why) => anyhow::bail!("the node rejects the token: {why}"),
-            None => Ok(ExitCode::SUCCESS),
+            None => Ok(()),
         }
     }
 }
@@ -77,7 +73,7 @@ pub(super) async fn introduce(
 ) -> anyhow::Result<Introduction> {
     let client = Client::new(connection.clone(), instance).without_retries();
     let response = client.capabilities().await;
-    let response = response.map_err(|status| explain(url, status))?;
+    let response = response.or_unsupported(Unsupported::ClientPort(url))?;
     let header = |key| {
         let value = response.metadata().get(key)?;
         Some(value.to_str().ok()?.to_owned())

@@ -11,7 +11,7 @@ use weir_auth::access::{
 };
 
 use super::{change, get, new_token};
-use crate::cli::{NodeArgs, removal::Immediate, say, say_json, terminal::note};
+use crate::cli::{NodeArgs, Output, removal::Immediate, say, say_json, terminal::note};
 
 /// Create, list and revoke the tokens of clients
 ///
@@ -84,19 +84,19 @@ fn others(text: &str) -> Result<Others, String> {
 }
 
 impl Tokens {
-    pub(super) async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    pub(super) async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         ensure!(
             self.command.is_none() || self.options == CreateOptions::default(),
             "the options of a new token belong after `create NAME`"
         );
         match (self.command, self.name) {
-            (None, Some(name)) => create(node, &name, self.options, json).await,
+            (None, Some(name)) => create(node, &name, self.options, output).await,
             (Some(TokenCommand::Create { name, options }), None) => {
-                create(node, &name, options, json).await
+                create(node, &name, options, output).await
             }
-            (Some(TokenCommand::List), None) => list(node, json).await,
+            (Some(TokenCommand::List), None) => list(node, output).await,
             (Some(TokenCommand::Revoke { name, removal }), None) => {
-                revoke(node, &name, removal, json).await
+                revoke(node, &name, removal, output).await
             }
             _ => bail!("expected one of `create NAME`, `list` and `revoke NAME`"),
         }
@@ -107,7 +107,7 @@ pub(in crate::cli) async fn create(
     node: &NodeArgs,
     name: &str,
     options: CreateOptions,
-    json: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let token = new_token();
@@ -121,7 +121,7 @@ pub(in crate::cli) async fn create(
         false => edit::add_token(rules, name, &token, grant.as_ref()),
     })
     .await?;
-    if json {
+    if output.json {
         say_json(&json!({"name": name, "token": token, "rules": access.rules_for_token(name)}));
         return Ok(());
     }
@@ -137,11 +137,11 @@ pub(in crate::cli) async fn create(
     Ok(())
 }
 
-pub(in crate::cli) async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+pub(in crate::cli) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     let access = Access::parse(&get(node).await?.text)?;
     let mut names: Vec<_> = access.token_names().collect();
     names.sort_unstable();
-    if json {
+    if output.json {
         let entry = |name| json!({"name": name, "rules": access.rules_for_token(name)});
         say_json(&Vec::from_iter(names.into_iter().map(entry)));
     } else if names.is_empty() {
@@ -158,31 +158,30 @@ pub(in crate::cli) async fn revoke(
     node: &NodeArgs,
     name: &str,
     removal: Immediate,
-    json: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     if removal.dry_run {
         let rules = get(node).await?.text;
         edit::remove_token(&rules, name)?;
         let rights = rights_text(&Access::parse(&rules)?, name);
-        match json {
-            true => say_json(&json!({"name": name, "revoked": false})),
-            false => say(format_args!(
-                "token:{name} would be revoked. It may: {rights}."
-            )),
-        }
+        let document = json!({"name": name, "revoked": false});
+        output.report(
+            format_args!("token:{name} would be revoked. It may: {rights}."),
+            &document,
+        );
         return Ok(());
     }
     let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
     if !access.has_rules() {
         note("warning: there are no rules, so everyone may do everything, also without a token");
     }
-    match json {
-        true => say_json(&json!({"name": name, "revoked": true})),
-        false => say(format_args!(
-            "token:{name} is revoked. To see what was pushed with it: weir ref list --by token:{name}"
-        )),
-    }
+    let document = json!({"name": name, "revoked": true});
+    let text = format!(
+        "token:{name} is revoked. To see what was pushed with it: \
+         weir ref list --by token:{name}"
+    );
+    output.report(text, &document);
     Ok(())
 }
 

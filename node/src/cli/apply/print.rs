@@ -9,27 +9,24 @@ use weir_proto::cluster::{
 };
 use weir_state::{archive::ArchiveConfig, upstreams::Upstream};
 
-use crate::cli::{
-    NodeArgs,
-    admin_client::{self, explain},
-    archive::current_config,
-    backup::ONLY_AT_FIRST,
-};
+use crate::cli::{NodeArgs, archive::current_config, backup::ONLY_AT_FIRST};
 
 pub(super) async fn current_document(node: &NodeArgs) -> anyhow::Result<String> {
     // All calls go to one node, and the first makes it catch up with the leader.
-    let mut admin = admin_client::connect(node).await?;
-    let access = admin.get_access(GetAccessRequest {}).await;
-    let access = StoredRules::parse(&access.map_err(explain)?.get_ref().text);
-    let retention = admin.get_retention(GetRetentionRequest {}).await;
-    let status = admin.status(StatusRequest {}).await.map_err(explain)?;
+    let mut admin = node.admin().await?;
+    let access = admin.get_access(GetAccessRequest {}).await?;
+    let access = StoredRules::parse(&access.get_ref().text);
+    let retention = admin.get_retention(GetRetentionRequest {}).await?;
+    let status = admin.status(StatusRequest {}).await?;
     let mut sections = vec![
         rules("access", &access.text)?,
-        rules("retention", &retention.map_err(explain)?.get_ref().text)?,
-        settings(&admin_client::parse(node, &status.get_ref().json)?),
+        rules("retention", &retention.get_ref().text)?,
+        settings(&node.parse(&status.get_ref().json)?),
     ];
-    let listed = admin.list_upstreams(ListUpstreamsRequest::default()).await;
-    let rows = listed.map_err(explain)?.into_inner().rows.into_iter();
+    let response = admin
+        .list_upstreams(ListUpstreamsRequest::default())
+        .await?;
+    let rows = response.into_inner().rows.into_iter();
     sections.extend(
         rows.filter_map(|row| row.upstream)
             .map(from_message)

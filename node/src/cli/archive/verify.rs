@@ -1,18 +1,13 @@
 //! `weir archive verify`: finds damage in the bucket.
 
-use std::process::ExitCode;
-
+use anyhow::ensure;
 use clap::Args;
 use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{VerifyArchiveRequest, VerifyArchiveResponse};
 
 use super::next;
-use crate::cli::{
-    Output,
-    admin_client::{self, Client},
-    terminal::ProgressLine,
-};
+use crate::cli::{Output, admin_client::Client, runner::Exit, terminal::ProgressLine};
 
 /// Check the packs and backups in the bucket, and that every archived ref has all its blobs there
 ///
@@ -35,10 +30,10 @@ pub(super) struct Verify {
 }
 
 impl Verify {
-    pub(super) async fn run(self, mut admin: Client, output: Output) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self, mut admin: Client, output: Output) -> anyhow::Result<()> {
         let Self { quick, repair } = self;
         let call = admin.verify_archive(VerifyArchiveRequest { quick, repair });
-        let mut updates = call.await.map_err(admin_client::explain)?.into_inner();
+        let mut updates = call.await?.into_inner();
         let (mut sum, mut progress) = (VerifyArchiveResponse::default(), ProgressLine::default());
         while let Some(mut update) = next(&mut updates).await? {
             let (packs, total, refs) = (update.packs, update.total_packs, update.refs);
@@ -49,10 +44,8 @@ impl Verify {
         }
         progress.end();
         output.report(text(&sum, repair), &document(&sum));
-        Ok(match is_intact(&sum) {
-            true => ExitCode::SUCCESS,
-            false => ExitCode::FAILURE,
-        })
+        ensure!(is_intact(&sum), Exit::FAILURE);
+        Ok(())
     }
 }
 

@@ -94,11 +94,11 @@ impl Caveats {
 }
 
 impl Restorable {
-    pub(in crate::cli) fn open(source: &Source) -> anyhow::Result<Self> {
+    pub(in crate::cli) async fn open(source: &Source<'_>) -> anyhow::Result<Self> {
         let Opened {
             backup,
             is_authentic,
-        } = source.open()?;
+        } = source.open().await?;
         let access = Access::parse(&backup.summary.head.access);
         let is_open = access.context("the access rules of the backup")?.is_open();
         let mut purges = BlobPurges::default();

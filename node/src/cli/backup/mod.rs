@@ -13,13 +13,12 @@ use std::{
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
-use tonic::Code;
+use tonic::{Code, Response};
 use weir_archive::backup_format::{BackupPurge, Head, Writer};
 use weir_core::{
     clock::unix_now,
@@ -36,8 +35,9 @@ use weir_state::{
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
 use super::{
-    NodeArgs, admin_client, block_on, say,
-    terminal::{ProgressLine, note, say_json},
+    NodeArgs, Output, admin_client,
+    errors::RpcResult,
+    terminal::{ProgressLine, note},
 };
 use crate::data_dir::{DataDir, Salvaged};
 pub(super) use weir_archive::backup_format::BackupRef;
@@ -47,6 +47,9 @@ pub(super) const ONLY_AT_FIRST: &str = "initial_nodes";
 
 /// The name of standard input and standard output.
 const STANDARD: &str = "-";
+
+const CANNOT_LIST_REFS: &str =
+    "the node cannot list its refs; stop it, and use `weir backup --data DIR`";
 
 /// Refs between two lines of progress.
 const STEP: u64 = 1_000;
@@ -74,9 +77,8 @@ pub(super) struct Backup {
     /// Fail unless a majority confirms that the state is current
     #[arg(long, conflicts_with = "data")]
     require_quorum: bool,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The new file, or - for standard output
     file: PathBuf,
 }
@@ -88,27 +90,26 @@ struct Saved {
 }
 
 impl Backup {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let Saved { counts, is_stale } = if self.file == Path::new(STANDARD) {
             ensure!(
-                !self.json,
+                !self.output.json,
                 "--json needs a file: the backup itself goes to standard output"
             );
-            let saved = self.write(&mut io::stdout().lock())?;
+            let saved = self.write(&mut io::stdout().lock()).await?;
             note(&format!("{} refs were written", saved.counts.refs));
             saved
         } else {
-            let saved = self.write_file()?;
+            let saved = self.write_file().await?;
             let (refs, file) = (saved.counts.refs, self.file.display().to_string());
-            match self.json {
-                true => say_json(&json!({
-                    "file": file,
-                    "refs": refs,
-                    "pinned_refs": saved.counts.pinned,
-                    "stale": saved.is_stale,
-                })),
-                false => say(format_args!("{refs} refs are in {file}")),
-            }
+            let document = json!({
+                "file": file,
+                "refs": refs,
+                "pinned_refs": saved.counts.pinned,
+                "stale": saved.is_stale,
+            });
+            self.output
+                .report(format_args!("{refs} refs are in {file}"), &document);
             saved
         };
         if is_stale {
@@ -117,16 +118,16 @@ impl Backup {
                 age_text(&counts)
             ));
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     /// Writes under another name, and renames the file once it is complete.
-    fn write_file(&self) -> anyhow::Result<Saved> {
+    async fn write_file(&self) -> anyhow::Result<Saved> {
         let mut part = self.file.clone().into_os_string();
         part.push(".part");
         let part = PathBuf::from(part);
         let mut file = File::create(&part).with_context(|| part.display().to_string())?;
-        let saved = self.write(&mut file).and_then(|saved| {
+        let saved = self.write(&mut file).await.and_then(|saved| {
             file.sync_all()?;
             fs::rename(&part, &self.file).with_context(|| self.file.display().to_string())?;
             Ok(saved)
@@ -134,22 +135,22 @@ impl Backup {
         saved.inspect_err(|_| drop(fs::remove_file(&part)))
     }
 
-    fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
+    async fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
         match &self.data {
             Some(dir) => from_directory(dir, out),
-            None => block_on(self.query_node(out))?,
+            None => self.query_node(out).await,
         }
     }
 
     async fn query_node(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         // After this read barrier the node's own state is current.
         let is_stale = match admin.get_access(GetAccessRequest {}).await {
             Ok(_) => false,
             Err(status) if status.code() == Code::Unavailable && !self.require_quorum => true,
-            Err(status) => return Err(admin_client::explain(status)),
+            Err(status) => return Err(status.into()),
         };
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         // An empty backup must not replace the last good one.
         ensure!(
             !status.nodes.is_empty(),
@@ -162,15 +163,11 @@ impl Backup {
             let mut parts = backups.write_backup(request).await?.into_inner();
             Ok::<_, tonic::Status>((parts.message().await?, parts))
         };
-        let parts = match first.await {
-            Err(error) if error.code() == Code::Unimplemented => {
-                let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
-                return Ok(Saved { counts, is_stale });
-            }
-            parts => parts.map_err(admin_client::explain),
+        let first = first.await.if_implemented().context(CANNOT_LIST_REFS)?;
+        let Some((mut next, mut parts)) = first else {
+            let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
+            return Ok(Saved { counts, is_stale });
         };
-        let (mut next, mut parts) = parts
-            .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?;
         let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
         while let Some(part) = next {
             out.write_all(&part.data)
@@ -181,7 +178,7 @@ impl Backup {
                 newest_push: part.newest_push,
             };
             show_progress(&mut progress, counts);
-            next = parts.message().await.map_err(admin_client::explain)?;
+            next = parts.message().await?;
         }
         out.flush().context("cannot write the backup")?;
         Ok(Saved { counts, is_stale })
@@ -197,10 +194,9 @@ fn show_progress(progress: &mut ProgressLine, RefCounts { refs, .. }: RefCounts)
 /// The purges that are in force, and the list of their chunks; none if the node's version has no
 /// purges.
 async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<(Vec<BackupPurge>, String)> {
-    let listed = match admin.list_purges(ListPurgesRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => Default::default(),
-        listed => listed.map_err(admin_client::explain)?.into_inner(),
-    };
+    let listed = admin.list_purges(ListPurgesRequest {}).await;
+    let listed = listed.if_implemented()?.map(Response::into_inner);
+    let listed = listed.unwrap_or_default();
     let purges = listed.purges.into_iter().map(|purge| BackupPurge {
         hashes: purge.hashes,
         at: purge.at,

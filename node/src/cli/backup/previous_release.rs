@@ -3,15 +3,16 @@
 use std::io::{BufWriter, Write};
 
 use anyhow::Context;
-use tonic::Code;
 use weir_admin::{sources::upstreams, status::ClusterStatus};
 use weir_archive::backup_format::{BackupNode, Head, INLINE_PINS_VERSION, Writer};
 use weir_core::clock::unix_now;
 use weir_proto::cluster::{DiagnosticsRequest, ListUpstreamsRequest, RefFilter};
 use weir_state::{refs::RefCounts, upstreams::Upstreams};
 
-use super::{purges, show_progress};
-use crate::cli::{admin_client, archive::current_config, terminal::ProgressLine};
+use super::{CANNOT_LIST_REFS, purges, show_progress};
+use crate::cli::{
+    admin_client, archive::current_config, errors::RpcResult, terminal::ProgressLine,
+};
 
 pub(super) async fn write(
     admin: &mut admin_client::Client,
@@ -19,8 +20,7 @@ pub(super) async fn write(
     is_stale: bool,
     out: &mut dyn Write,
 ) -> anyhow::Result<RefCounts> {
-    let rules = admin.diagnostics(DiagnosticsRequest {}).await;
-    let rules = rules.map_err(admin_client::explain)?.into_inner();
+    let rules = admin.diagnostics(DiagnosticsRequest {}).await?.into_inner();
     let (purges, purged_chunks) = purges(admin).await?;
     let upstreams = list_upstreams(admin).await?;
     let archive = current_config(admin).await?;
@@ -28,10 +28,8 @@ pub(super) async fn write(
         stale: is_stale,
         ..RefFilter::default()
     };
-    let rows = admin.list_refs(filter).await.map_err(admin_client::explain);
-    let mut rows = rows
-        .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?
-        .into_inner();
+    let rows = admin.list_refs(filter).await;
+    let mut rows = rows.context(CANNOT_LIST_REFS)?.into_inner();
     let settings = status.settings.into_iter();
     let nodes = status.nodes.into_iter().map(|node| BackupNode {
         name: node.name,
@@ -58,7 +56,7 @@ pub(super) async fn write(
     };
     let mut writer = Writer::begin(BufWriter::new(out), &head)?;
     let mut progress = ProgressLine::default();
-    while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+    while let Some(row) = rows.message().await? {
         writer.add(row)?;
         show_progress(&mut progress, writer.counts());
     }
@@ -70,10 +68,8 @@ pub(super) async fn write(
 /// The upstreams; none if the node's version has none.
 async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upstreams> {
     let request = ListUpstreamsRequest { check: false };
-    let rows = match admin.list_upstreams(request).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        listed => listed.map_err(admin_client::explain)?.into_inner().rows,
-    };
+    let listed = admin.list_upstreams(request).await.if_implemented()?;
+    let rows = listed.map(|it| it.into_inner().rows).unwrap_or_default();
     let messages = rows.into_iter().filter_map(|row| row.upstream);
     Ok(messages.map(upstreams::from_message).collect())
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use tonic::Code;
 use weir_archive::{
     authenticity::Authenticator,
     backup_format::{Positions, ReleaseTable, SavedRecord, Verified},
@@ -22,8 +21,8 @@ use weir_state::{
 
 use crate::cli::{
     NodeArgs,
-    admin_client::{self, explain},
     connection::Connection,
+    errors::RpcResult,
     terminal::{ProgressLine, note},
 };
 
@@ -39,19 +38,16 @@ pub(super) struct Records {
 impl Records {
     pub(super) async fn connect(node: &NodeArgs, from_archive: bool) -> anyhow::Result<Self> {
         let mut client = BackupsClient::new(node.connect().await?);
-        let (client, prepared) = match client
-            .prepare_restore(PrepareRestoreRequest { from_archive })
-            .await
-        {
-            Err(status) if status.code() == Code::Unimplemented => (None, Default::default()),
-            prepared => (Some(client), prepared.map_err(explain)?.into_inner()),
-        };
+        let request = PrepareRestoreRequest { from_archive };
+        let response = client.prepare_restore(request).await.if_implemented()?;
+        let client = response.is_some().then_some(client);
+        let prepared = response.map(|it| it.into_inner()).unwrap_or_default();
         Ok(Self {
             client,
             has_releases: prepared.has_releases,
             authenticator: match &*prepared.authenticator {
                 "" => Authenticator::default(),
-                json => admin_client::parse(node, json)?,
+                json => node.parse(json)?,
             },
         })
     }
@@ -72,8 +68,8 @@ impl Records {
         };
         let mut results = Vec::new();
         for values in values.chunks(MAX_BATCH_REFS).map(<[_]>::to_vec) {
-            let inspected = client.inspect_values(InspectValuesRequest { values }).await;
-            results.extend(inspected.map_err(explain)?.into_inner().values);
+            let inspected = client.inspect_values(InspectValuesRequest { values });
+            results.extend(inspected.await?.into_inner().values);
         }
         Ok(results)
     }
@@ -104,7 +100,7 @@ impl Records {
             for values in blocked.chunks(MAX_BATCH_REFS) {
                 let (values, writer) = (values.iter().map(blocked_value).collect(), writer.clone());
                 let restored = client.restore_blocks(RestoreBlocksRequest { values, writer, at });
-                count += restored.await.map_err(explain)?.into_inner().count;
+                count += restored.await?.into_inner().count;
             }
         }
         Ok(count)
@@ -141,7 +137,7 @@ impl Records {
                 .collect();
             for positions in used.chunks(MAX_BATCH_PINS) {
                 let request = pins_request(&batch, table, positions);
-                client.restore_pins(request).await.map_err(explain)?;
+                client.restore_pins(request).await?;
             }
             done += batch.len();
             progress.show(&format!("the releases of {done} refs"));

@@ -42,9 +42,11 @@ struct Candidate {
 impl Release {
     /// Searches all backups of the source, since a later one may have lost the pin, and then the
     /// content. Also returns the newest intact backup.
-    pub(super) fn find(source: &Source, name: &str) -> anyhow::Result<(Self, Opened)> {
+    pub(super) async fn find(source: &Source<'_>, name: &str) -> anyhow::Result<(Self, Opened)> {
         let (mut release, mut names) = (Self::default(), BTreeSet::new());
-        let newest = source.open_all(&mut |backup| release.search(backup, name, &mut names))?;
+        let newest = source
+            .open_all(&mut |backup| release.search(backup, name, &mut names))
+            .await?;
         if release.values.is_empty() {
             names.remove("");
             bail!(

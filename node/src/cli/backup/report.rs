@@ -1,17 +1,13 @@
 //! What `weir restore` reports.
 
-use std::process::ExitCode;
-
+use anyhow::bail;
 use serde::Serialize;
 use weir_auth::access::AccessChanges;
 use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
 use weir_state::RefKey;
 
-use crate::cli::{
-    say,
-    terminal::{note, say_json},
-};
+use crate::cli::{Output, runner::Exit, terminal::note};
 
 #[derive(Default, Serialize)]
 pub(super) struct Report {
@@ -62,8 +58,8 @@ impl Report {
         self.lost_pins.push(LostPin { instance, uri, why });
     }
 
-    /// Returns the exit code of the command.
-    pub(super) fn print(&self, json: bool) -> ExitCode {
+    /// Prints the report, and fails if a pin was not restored.
+    pub(super) fn print(&self, output: Output) -> anyhow::Result<()> {
         for hash in &self.missing_purges {
             note(&format!(
                 "The backup has a purge that is not active here: weir blob purge {}",
@@ -73,18 +69,15 @@ impl Report {
         if let Some(warning) = &self.unknown_history {
             note(warning);
         }
-        match json {
-            true => say_json(self),
-            false => say(self.text()),
-        }
+        output.report(self.text(), self);
         if self.lost_pins.is_empty() {
-            return ExitCode::SUCCESS;
+            return Ok(());
         }
         for lost in &self.lost_pins {
             note(&format!("{}: {}", printable(&lost.uri), lost.why));
         }
         note(&format!("{} pins were not restored", self.lost_pins.len()));
-        ExitCode::FAILURE
+        bail!(Exit::FAILURE)
     }
 
     fn text(&self) -> String {

@@ -1,6 +1,6 @@
 //! `weir restore`: brings a backup into a running cluster.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
@@ -28,10 +28,11 @@ use super::{
     unknown_history,
 };
 use crate::cli::{
-    NodeArgs,
-    admin_client::{self, Client},
+    NodeArgs, Output,
+    admin_client::Client,
     archive::{BucketArgs, current_config},
-    block_on, say,
+    errors::{explain, explain_status},
+    say,
     terminal::{ProgressLine, note},
 };
 
@@ -67,9 +68,8 @@ const PINNED_WEIGHT: usize = 25;
 pub(in crate::cli) struct Restore {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// Restore only the refs with a pin of this name, or the archived ref with this URI
     ///
     /// Searches every backup in an archive, and prefers a successful build to a newer failure.
@@ -90,24 +90,24 @@ pub(in crate::cli) struct Restore {
 }
 
 impl Restore {
-    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(in crate::cli) async fn run(self) -> anyhow::Result<()> {
         let mut source = Source::parse(&self.file, &self.bucket, self.fingerprint.clone())?;
         if self.fingerprint.is_none() && source.is_bucket() {
-            block_on(self.use_keys_of_cluster(&mut source))??;
+            self.use_keys_of_cluster(&mut source).await?;
         }
         let report = match &self.release {
-            None => block_on(self.restore(&source.open()?))??,
+            None => self.restore(&source.open().await?).await?,
             Some(name) => {
-                let (release, newest) = Release::find(&source, name)?;
-                block_on(self.restore_release(release, &newest))??
+                let (release, newest) = Release::find(&source, name).await?;
+                self.restore_release(release, &newest).await?
             }
         };
-        Ok(report.print(self.json))
+        report.print(self.output)
     }
 
     /// Has the backups checked as the cluster checks them, if the source is its archive.
     async fn use_keys_of_cluster(&self, source: &mut Source<'_>) -> anyhow::Result<()> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         if let Some(archive) = current_config(&mut admin).await?
             && source.is_archive(&archive).await
         {
@@ -126,7 +126,7 @@ impl Restore {
 
     async fn restore(&self, opened: &Opened) -> anyhow::Result<Report> {
         let (backup, head) = (&opened.backup, &opened.backup.summary.head);
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, opened).await?;
         let mut records = self.connect_records().await?;
         // The access rules come first, unless they might lock the caller out: one on loopback
@@ -140,10 +140,9 @@ impl Restore {
         let settings = settings.filter(|(name, _)| *name != ONLY_AT_FIRST);
         let settings = settings.map(|(name, value)| format!("{name}={value}"));
         let settings = settings.collect();
-        let settled = admin.settle(SettleRequest { settings }).await;
-        settled.map_err(admin_client::explain)?;
+        admin.settle(SettleRequest { settings }).await?;
         report.node_warnings = self.relabel(&mut admin, &head.nodes).await?;
-        if !self.json {
+        if !self.output.json {
             report.node_warnings.iter().for_each(say);
         }
         // Before the refs, whose blobs may be in the archive alone.
@@ -164,11 +163,10 @@ impl Restore {
             .await?;
         records.restore_releases(backup).await?;
         if !head.retention.is_empty() {
-            let now = admin.get_retention(GetRetentionRequest {}).await;
-            let revision = now.map_err(admin_client::explain)?.into_inner().revision;
+            let response = admin.get_retention(GetRetentionRequest {}).await?;
+            let revision = response.into_inner().revision;
             let text = head.retention.clone();
-            let set = admin.set_retention(Rules { text, revision }).await;
-            set.map_err(admin_client::explain)?;
+            admin.set_retention(Rules { text, revision }).await?;
         }
         if !is_local {
             report.access = set_access(&mut admin, &head.access).await?;
@@ -181,7 +179,7 @@ impl Restore {
         mut release: Release,
         newest: &Opened,
     ) -> anyhow::Result<Report> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, newest).await?;
         let mut records = self.connect_records().await?;
         if release.is_archived() {
@@ -192,7 +190,7 @@ impl Restore {
             release.exclude_blocks_of(&newest.backup)?;
         }
         let rows = release.choose(&mut records, &mut report).await?;
-        let now = admin_client::cluster_time(&self.node).await?;
+        let now = self.node.cluster_time().await?;
         let pins = rows.iter().filter_map(|row| row.pin.as_ref());
         report.ended_pins = pins.filter(|pin| (1..=now).contains(&pin.until)).count() as u64;
         let (count, rows) = (rows.len() as u64, rows.into_iter().map(Ok));
@@ -205,7 +203,7 @@ impl Restore {
     /// lifted since, and it would remove refs that are newer.
     async fn begin_report(&self, admin: &mut Client, opened: &Opened) -> anyhow::Result<Report> {
         let head = &opened.backup.summary.head;
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         let (in_force, _) = purges(admin).await?;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
         let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
@@ -226,7 +224,7 @@ impl Restore {
         count: u64,
         report: &mut Report,
     ) -> anyhow::Result<()> {
-        let now = admin_client::cluster_time(&self.node).await?;
+        let now = self.node.cluster_time().await?;
         let archive = current_config(admin).await?.map(|config| config.id.0);
         let is_checked = |row: &RefRow| {
             let holds = |pin: &Pin| pin.until == 0 || pin.until > now;
@@ -247,8 +245,7 @@ impl Restore {
             }
             report.blocked_refs += remove_blocked(records, &mut call).await?;
             report.unchecked_refs += call.iter().filter(|row| !is_checked(row)).count() as u64;
-            let done = admin.restore_refs(stream::iter(call)).await;
-            report.add(done.map_err(admin_client::explain)?.into_inner());
+            report.add(admin.restore_refs(stream::iter(call)).await?.into_inner());
             let so_far = report.restored + report.kept;
             progress.show(&format!("{so_far} of {count} refs"));
         }
@@ -262,7 +259,7 @@ impl Restore {
         nodes: &[BackupNode],
     ) -> anyhow::Result<Vec<String>> {
         let mut warnings = Vec::new();
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         for BackupNode {
             name,
             id,
@@ -292,7 +289,7 @@ impl Restore {
                         // An old backup may have a larger one, which counted as this.
                         weight: Some(WEIGHT_LIMIT.min(*weight)),
                     });
-                    relabelled.await.map_err(admin_client::explain)?;
+                    relabelled.await?;
                 }
             }
         }
@@ -321,9 +318,10 @@ async fn restore_upstreams(admin: &mut Client, head: &Head) {
             replace: true,
             skip_check: true,
         });
-        if let Err(error) = added.await.map_err(admin_client::explain) {
+        if let Err(status) = added.await {
+            let reason = explain_status(&status);
             note(&format!(
-                "warning: the upstream {name} was not restored: {error:#}"
+                "warning: the upstream {name} was not restored: {reason}"
             ));
         }
     }
@@ -334,9 +332,9 @@ async fn restore_archive(admin: &mut Client, head: &Head) {
     if let Some(config) = &head.archive
         && let Err(error) = set_archive(admin, config).await
     {
-        let url = &config.bucket.url;
+        let (url, reason) = (&config.bucket.url, explain(&error));
         note(&format!(
-            "warning: the archive {url} was not restored: {error:#}"
+            "warning: the archive {url} was not restored: {reason}"
         ));
     }
 }
@@ -357,8 +355,7 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
         discard_later_history: false,
         new_key: false,
     });
-    let set = set.await.map_err(admin_client::explain)?;
-    note(&set.into_inner().message);
+    note(&set.await?.into_inner().message);
     Ok(())
 }
 
@@ -369,14 +366,12 @@ async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<AccessChan
     if text.is_empty() {
         return Ok(AccessChanges::default());
     }
-    let current = admin.get_access(GetAccessRequest {}).await;
-    let current = current.map_err(admin_client::explain)?.into_inner();
+    let current = admin.get_access(GetAccessRequest {}).await?.into_inner();
     let rules = Rules {
         text: text.to_owned(),
         revision: current.revision,
     };
-    let set = admin.set_access(rules).await;
-    set.map_err(admin_client::explain)?;
+    admin.set_access(rules).await?;
     let changes = AccessChanges::between(&current.text, text).unwrap_or_else(|error| {
         note(&format!(
             "warning: this weir cannot read the access rules, so it cannot know which \

@@ -21,7 +21,6 @@ use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 use super::STANDARD;
 use crate::cli::{
     archive::BucketArgs,
-    block_on,
     terminal::{ProgressLine, note},
 };
 
@@ -96,16 +95,16 @@ impl<'a> Source<'a> {
     }
 
     /// The newest intact backup.
-    pub(super) fn open(&self) -> anyhow::Result<Opened> {
-        self.read(None)
+    pub(super) async fn open(&self) -> anyhow::Result<Opened> {
+        self.read(None).await
     }
 
     /// Like [`Self::open`], but also shows every intact backup to `visit`, the newest first.
-    pub(super) fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
-        self.read(Some(visit))
+    pub(super) async fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
+        self.read(Some(visit)).await
     }
 
-    fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
+    async fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
         match &self.place {
             Place::File(path) => {
                 let name = match *path == Path::new(STANDARD) {
@@ -117,12 +116,12 @@ impl<'a> Source<'a> {
                     .context(name)
             }
             Place::Bucket { config, object } => {
-                let found = block_on(async {
+                let found = async {
                     let (bucket, authenticator) =
                         (Bucket::open(config).await?, self.authenticator.clone());
                     newest_intact(&bucket, authenticator, object.as_deref(), visit).await
-                })?;
-                let mut opened = found.with_context(|| config.url.clone())?;
+                };
+                let mut opened = found.await.with_context(|| config.url.clone())?;
                 if !opened.is_authentic {
                     note(
                         "Without --fingerprint, Weir cannot tell whether somebody with access to \

@@ -3,8 +3,6 @@
 mod argument;
 mod purge;
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use weir_core::types::units::display::time_text;
@@ -12,7 +10,12 @@ use weir_proto::cluster::{
     LiftPurgesRequest, ListPurgesRequest, ListPurgesResponse, list_purges_response::Node,
 };
 
-use super::{NodeArgs, Output, admin_client, block_on, say, terminal::note};
+use super::{
+    NodeArgs, Output, admin_client,
+    errors::{RpcResult, Unsupported},
+    say,
+    terminal::{json_help, note},
+};
 
 /// Erase blobs from every disk, such as a file with a leaked secret
 #[derive(Args)]
@@ -27,10 +30,10 @@ pub(super) struct Blob {
 enum BlobCommand {
     Purge(purge::Purge),
     /// List active purges, and the nodes or the bucket that have not erased their blobs yet
+    #[command(mut_args = json_help("Print one JSON document per purge"))]
     Purges {
-        /// Print one JSON document per purge
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        output: Output,
     },
     /// Lift purges, so that clients can upload the blobs again. Nothing is restored
     Unpurge {
@@ -43,20 +46,20 @@ enum BlobCommand {
 }
 
 impl Blob {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.command {
-            BlobCommand::Purge(purge) => block_on(purge.run(&self.node))?,
-            BlobCommand::Purges { json } => block_on(list(&self.node, json))?,
-            BlobCommand::Unpurge { blobs, output } => block_on(lift(&self.node, &blobs, output))?,
+            BlobCommand::Purge(purge) => purge.run(&self.node).await,
+            BlobCommand::Purges { output } => list(&self.node, output).await,
+            BlobCommand::Unpurge { blobs, output } => lift(&self.node, &blobs, output).await,
         }
     }
 }
 
-async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<ExitCode> {
-    let list = fetch_list(&mut admin_client::connect(node).await?).await?;
+async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
+    let list = fetch_list(&mut node.admin().await?).await?;
     for purge in &list.purges {
         let at = time_text(purge.at);
-        if json {
+        if output.json {
             let nodes = list
                 .nodes
                 .iter()
@@ -87,30 +90,21 @@ async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<ExitCode> {
     if list.unconfirmed {
         note("this node reaches no majority, so the list may be out of date");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-async fn lift(node: &NodeArgs, blobs: &[String], output: Output) -> anyhow::Result<ExitCode> {
+async fn lift(node: &NodeArgs, blobs: &[String], output: Output) -> anyhow::Result<()> {
     let blobs = argument::resolve(blobs)?;
-    let mut admin = admin_client::connect(node).await?;
+    let mut admin = node.admin().await?;
     let lifted = admin.lift_purges(LiftPurgesRequest { blobs }).await;
-    output.confirm(&lifted.map_err(explain)?.into_inner().message);
-    Ok(ExitCode::SUCCESS)
+    let lifted = lifted.or_unsupported(Unsupported::Purges)?;
+    output.confirm(&lifted.into_inner().message);
+    Ok(())
 }
 
 async fn fetch_list(admin: &mut admin_client::Client) -> anyhow::Result<ListPurgesResponse> {
     let list = admin.list_purges(ListPurgesRequest {}).await;
-    Ok(list.map_err(explain)?.into_inner())
-}
-
-/// As [`admin_client::explain`], for calls that nodes of earlier versions do not have.
-fn explain(status: tonic::Status) -> anyhow::Error {
-    let is_unknown = status.code() == tonic::Code::Unimplemented;
-    let error = admin_client::explain(status);
-    match is_unknown {
-        true => anyhow::anyhow!("either this node runs a weir that cannot purge blobs, or {error}"),
-        false => error,
-    }
+    Ok(list.or_unsupported(Unsupported::Purges)?.into_inner())
 }
 
 /// The progress of a node with the purge of this number.

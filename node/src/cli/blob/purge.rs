@@ -1,11 +1,8 @@
 //! `weir blob purge`: finds the refs that contain blobs, purges the blobs, and waits for the nodes.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
 use weir_proto::cluster::{
@@ -13,16 +10,18 @@ use weir_proto::cluster::{
     purge_blobs_response::Event, purged_chunks,
 };
 
-use super::{
-    archive_document, argument, explain, fetch_list, node_document, node_line, note_remains,
-};
+use super::{archive_document, argument, fetch_list, node_document, node_line, note_remains};
 use crate::cli::{
-    NodeArgs, admin_client, duration, refs, say,
-    terminal::{ProgressLine, note},
+    NodeArgs, Output, admin_client, duration,
+    errors::{RpcResult, Unsupported},
+    refs,
+    runner::Exit,
+    say,
+    terminal::{ProgressLine, json_help, note},
 };
 
 /// Exit status if the purge is in force, but some node or the bucket may still have the bytes.
-const PENDING: u8 = 3;
+const PENDING: Exit = Exit(3);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -43,6 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///   weir blob purge deploy-key.pem --yes
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
+#[command(mut_args = json_help("Print one JSON document for each blob, ref and node"))]
 pub(super) struct Purge {
     /// A digest (HASH, HASH/SIZE, HASH-SIZE, sha256:HASH), a file to hash, or - for standard input
     #[arg(value_name = "DIGEST|FILE", required = true)]
@@ -58,9 +58,8 @@ pub(super) struct Purge {
     /// How long to wait for the running nodes and the archive to erase the blobs
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     timeout: Duration,
-    /// Print one JSON document for each blob, ref and node
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// What the search of the refs has reported.
@@ -74,9 +73,9 @@ struct Findings {
 }
 
 impl Purge {
-    pub(super) async fn run(self, node: &NodeArgs) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self, node: &NodeArgs) -> anyhow::Result<()> {
         let blobs = argument::resolve(&self.blobs)?;
-        let mut admin = admin_client::connect(node).await?;
+        let mut admin = node.admin().await?;
         let found = self.search(&mut admin, blobs).await?;
         if found.unchecked > 0 {
             note(&format!(
@@ -93,7 +92,7 @@ impl Purge {
                 "{} refs would be removed, {} of them pinned. Nothing was changed: add {flags} to purge",
                 found.containing, found.pinned
             ));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         note(&format!("purged; {} refs were removed", found.removed));
         if found.containing > 0 {
@@ -103,11 +102,9 @@ impl Purge {
             ));
         }
         let is_erased = self.wait_for_nodes(&mut admin, &found.hashes).await?;
-        Ok(match (found.containing + found.unchecked, is_erased) {
-            (0, true) => ExitCode::SUCCESS,
-            (0, false) => ExitCode::from(PENDING),
-            _ => ExitCode::FAILURE,
-        })
+        ensure!(found.containing + found.unchecked == 0, Exit::FAILURE);
+        ensure!(is_erased, PENDING);
+        Ok(())
     }
 
     /// Sends the request, and prints the blobs and refs of the response.
@@ -124,7 +121,7 @@ impl Purge {
         let mut events = admin
             .purge_blobs(request)
             .await
-            .map_err(explain)?
+            .or_unsupported(Unsupported::Purges)?
             .into_inner();
         let (mut found, mut progress) = (Findings::default(), ProgressLine::default());
         loop {
@@ -133,7 +130,7 @@ impl Purge {
             if !matches!(event, Ok(Some(Some(Event::SearchedRefs(_))))) {
                 progress.end();
             }
-            let Some(event) = event.map_err(explain)? else {
+            let Some(event) = event.or_unsupported(Unsupported::Purges)? else {
                 return Ok(found);
             };
             match event {
@@ -193,15 +190,12 @@ impl Purge {
         };
         progress.end();
         for node in &list.nodes {
-            match self.json {
-                true => say(node_document(node, number)),
-                false => say(node_line(node, number)),
-            }
+            self.output
+                .report(node_line(node, number), &node_document(node, number));
         }
-        match (&list.archive, self.json) {
-            (None, _) => {}
-            (Some(_), true) => say(json!({ "archive": archive_document(&list, number) })),
-            (Some(archive), false) => say(node_line(archive, number)),
+        if let Some(archive) = &list.archive {
+            let document = json!({ "archive": archive_document(&list, number) });
+            self.output.report(node_line(archive, number), &document);
         }
         note_remains(&list);
         let mut places = list.nodes.iter().chain(&list.archive);
@@ -216,15 +210,16 @@ impl Purge {
 
     fn print_blob(&self, blob: &BlobHashes) {
         let hashes = blob.hashes.join(" ");
-        match (self.json, blob.size) {
-            (true, size) => say(json!({ "hashes": blob.hashes, "size": size })),
-            (false, Some(size)) => say(format!("blob {hashes}: {size} bytes")),
-            (false, None) => say(format!("blob {hashes}: no running node serves it")),
-        }
+        let text = match blob.size {
+            Some(size) => format!("blob {hashes}: {size} bytes"),
+            None => format!("blob {hashes}: no running node serves it"),
+        };
+        let document = json!({ "hashes": blob.hashes, "size": blob.size });
+        self.output.report(text, &document);
     }
 
     fn print_chunks(&self, chunks: &PurgedChunks) {
-        if self.json {
+        if self.output.json {
             let documents = |blobs: &[purged_chunks::Blob]| -> Vec<_> {
                 let documents = blobs.iter().map(
                     |blob| json!({ "hash": blob.hash, "size": blob.size, "chunks": blob.chunks }),
@@ -265,7 +260,7 @@ impl Purge {
     }
 
     fn print_ref(&self, status: &str, row: &RefRow) -> anyhow::Result<()> {
-        if self.json {
+        if self.output.json {
             let document: serde_json::Value = serde_json::from_str(&refs::document(row))?;
             say(json!({ "ref": document, "status": status }));
         } else {

@@ -8,9 +8,9 @@ use weir_auth::tls::{CertificateNames, authority, certificate_expiry};
 use weir_core::{clock::seconds_until, types::units::display::duration_text};
 use weir_net::pem::read_certificates;
 
-use crate::cli::say;
+use crate::cli::Output;
 
-pub(super) fn show(dir: &Path, json: bool) -> anyhow::Result<()> {
+pub(super) fn show(dir: &Path, output: Output) -> anyhow::Result<()> {
     let entries = dir.read_dir();
     let entries = entries.with_context(|| format!("cannot read {}", dir.display()))?;
     let mut files: Vec<_> = entries
@@ -20,10 +20,8 @@ pub(super) fn show(dir: &Path, json: bool) -> anyhow::Result<()> {
     files.sort();
     let listed: Vec<_> = files.iter().filter_map(|file| Listed::read(file)).collect();
     let rows = listed.iter().map(Listed::row).collect();
-    match json {
-        true => say(serde_json::to_string_pretty(&listed)?),
-        false => say(table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows).trim_end()),
-    }
+    let text = table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows);
+    output.report_indented(text.trim_end(), &listed);
     Ok(())
 }
 

@@ -2,11 +2,9 @@
 
 mod machine;
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::path::{Path, PathBuf};
 
+use anyhow::{bail, ensure};
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -16,7 +14,9 @@ use weir_net::outbound::Outbound;
 use weir_replication::retention::rules::Rules;
 use weir_state::Settings;
 
-use super::{ConfigArgs, Output, init::apply_setting, say, say_json, terminal::note, variables};
+use super::{
+    ConfigArgs, Output, init::apply_setting, runner::Exit, say, say_json, terminal::note, variables,
+};
 use crate::config::{Config, ConfigError};
 
 /// Check a configuration file and print it with every default filled in
@@ -63,7 +63,7 @@ struct Findings {
 }
 
 impl CheckConfig {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let mut findings = Findings::default();
         let config = findings.check_config(self.config.load_quietly());
         findings.warnings.extend(variables::misspelt());
@@ -91,10 +91,11 @@ impl CheckConfig {
             }
             match config.filter(|_| errors.is_empty()) {
                 Some(config) => say(config.to_toml().trim_end()),
-                None => anyhow::bail!(ConfigError::summary(&errors)),
+                None => bail!(ConfigError::summary(&errors)),
             }
         }
-        Ok(ExitCode::from(u8::from(!is_ok)))
+        ensure!(is_ok, Exit::FAILURE);
+        Ok(())
     }
 }
 

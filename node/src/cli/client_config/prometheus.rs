@@ -11,9 +11,7 @@ use weir_auth::access::Permission;
 use weir_net::address::host_and_port;
 
 use super::ClientConfig;
-use crate::cli::{
-    NodeArgs, admin_client, connection::members::Members, say, say_json, terminal::warn_once,
-};
+use crate::cli::{NodeArgs, connection::members::Members, errors::explain, terminal::warn_once};
 
 const DEFAULT_DIR: &str = "/etc/prometheus";
 
@@ -38,12 +36,9 @@ pub(super) async fn print(options: &ClientConfig) -> anyhow::Result<()> {
         "--push, --instance, --index and --storage are for build tools, not for Prometheus"
     );
     let job = Job::query(options).await?;
-    match options.json {
-        true => {
-            say_json(&json!({ "tool": "prometheus", "auth": job.auth, "config": job.to_yaml() }))
-        }
-        false => say(job.to_yaml().trim_end()),
-    }
+    let yaml = job.to_yaml();
+    let document = json!({ "tool": "prometheus", "auth": job.auth, "config": yaml });
+    options.output.report(yaml.trim_end(), &document);
     Ok(())
 }
 
@@ -53,7 +48,7 @@ impl Job {
             node: options.url.as_ref().unwrap_or(&options.node.node).clone(),
             ..options.node.clone()
         };
-        let (status, ca) = admin_client::status_and_ca(&node).await?;
+        let (status, ca) = node.status_and_ca().await?;
         let members = Members::locate(&node, &status).await?;
         report_missing(&members, &status)?;
         let Some(sample) = members.get(&status.seen_by).or(members.found.first()) else {
@@ -183,8 +178,9 @@ fn report_missing(members: &Members, status: &ClusterStatus) -> anyhow::Result<(
         warn_once(&text);
     }
     for (socket, error) in &members.unidentified {
+        let reason = explain(error);
         warn_once(&format!(
-            "{socket} is listed without a name and zone: {error:#}"
+            "{socket} is listed without a name and zone: {reason}"
         ));
     }
     Ok(())

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use weir_admin::status::{ClusterStatus, NodeStatus};
 
 use super::{NodeArgs, Target};
-use crate::cli::{admin_client, whoami};
+use crate::cli::whoami;
 
 /// Timeout for one address to name its node. A status can take five seconds.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -113,7 +113,7 @@ impl Members {
         sockets.sort_unstable();
         let identify = async |socket: SocketAddr| {
             let target = target.at(socket);
-            let query = async { admin_client::status_on(node, target.open().await?).await };
+            let query = async { node.status_on(target.open().await?).await };
             let own = timeout(IDENTIFY_TIMEOUT, query)
                 .await
                 .ok()

@@ -319,17 +319,6 @@ fn bearer(token: &str) -> anyhow::Result<MetadataValue<Ascii>> {
     Ok(value)
 }
 
-/// Converts the failure of a call to the client port into an error for people.
-pub(super) fn explain(url: &Address, status: Status) -> anyhow::Error {
-    match status.code() {
-        tonic::Code::Unimplemented => anyhow::anyhow!(
-            "{url} is not the client address of a node, which has port 8980 unless listen.client \
-             says otherwise"
-        ),
-        _ => super::admin_client::explain(status),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{Encryption::*, *};

@@ -6,7 +6,6 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, bail};
@@ -103,7 +102,7 @@ pub(in crate::cli) struct PushToken {
 }
 
 impl PushToken {
-    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
         let file = self.config.load()?.node.data.join(INITIAL_TOKEN_FILE);
         match text_file::read(&file) {
             Ok(token) => {
@@ -118,6 +117,6 @@ impl PushToken {
             ),
             Err(error) => bail!("cannot read {}: {error}", file.display()),
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

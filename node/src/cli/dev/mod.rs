@@ -11,7 +11,6 @@ mod processes;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    process::ExitCode,
     time::{Duration, Instant},
 };
 
@@ -32,7 +31,7 @@ use self::{
     processes::NodeProcesses,
 };
 use super::{
-    admin_client, init,
+    init,
     join::{self, JoinWait},
     say,
 };
@@ -107,12 +106,9 @@ struct DevFileNode {
 }
 
 impl Dev {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        // One thread: children are tied to the life of the thread that starts them.
-        super::block_on(self.run_cluster())?
-    }
-
-    async fn run_cluster(self) -> anyhow::Result<ExitCode> {
+    /// Needs a runtime with one thread, because each child stops when the thread that started it
+    /// exits.
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut processes = NodeProcesses::default();
@@ -124,8 +120,7 @@ impl Dev {
         say("stopping");
         let stopped = processes.stop().await;
         outcome?;
-        stopped?;
-        Ok(ExitCode::SUCCESS)
+        stopped
     }
 
     async fn start_and_watch(&self, processes: &mut NodeProcesses) -> anyhow::Result<()> {
@@ -210,7 +205,7 @@ impl Dev {
 async fn wait_for_leader(node: &DevNode, processes: &mut NodeProcesses) -> anyhow::Result<()> {
     let what = format!("{} has no leader yet", node.name());
     wait(processes, &what, async || {
-        let status = admin_client::status(&node.admin()).await.ok()?.1;
+        let status = node.admin().status().await.ok()?;
         status.leader.map(drop)
     })
     .await
@@ -225,7 +220,7 @@ async fn wait_until_ready(
     let mut last = None;
     for node in &layout.nodes {
         let status = wait(processes, what, async || {
-            let status = admin_client::status(&node.admin()).await.ok()?.1;
+            let status = node.admin().status().await.ok()?;
             let all_active = status.nodes.len() >= layout.nodes.len()
                 && status.nodes.iter().all(|node| node.state == "active");
             (status.leader.is_some() && all_active && status.under_replicated == 0)
@@ -312,7 +307,7 @@ async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result
 async fn any_status(layout: &Layout) -> Option<ClusterStatus> {
     let mut leaderless = None;
     for node in &layout.nodes {
-        if let Ok((_, status)) = admin_client::status(&node.admin()).await {
+        if let Ok(status) = node.admin().status().await {
             if status.leader.is_some() {
                 return Some(status);
             }

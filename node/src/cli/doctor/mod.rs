@@ -5,8 +5,6 @@ mod calls;
 mod network;
 mod report;
 
-use std::process::ExitCode;
-
 use clap::Args;
 
 use self::{
@@ -14,7 +12,7 @@ use self::{
     report::{Failed, Report},
 };
 use super::{
-    Output, block_on,
+    Output,
     connection::{Address, ClientArgs},
 };
 
@@ -49,11 +47,11 @@ pub(super) struct Doctor {
 }
 
 impl Doctor {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut report = Report::new(self.output);
         // The report has the failure.
-        let _ = block_on(self.check(&mut report))?;
-        Ok(report.finish(&self.url))
+        let _ = self.check(&mut report).await;
+        report.finish(&self.url)
     }
 
     /// Ends at the first failure that the later checks would only repeat.

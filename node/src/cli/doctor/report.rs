@@ -1,12 +1,13 @@
 //! The results of the checks: a line for each as it ends, or one JSON document.
 
-use std::{fmt::Display, process::ExitCode};
+use std::fmt::Display;
 
+use anyhow::ensure;
 use serde::Serialize;
 use serde_json::json;
 use weir_core::types::printable::printable;
 
-use crate::cli::{Output, connection::Address, say};
+use crate::cli::{Output, connection::Address, runner::Exit, say};
 
 pub(super) struct Report {
     output: Output,
@@ -77,17 +78,19 @@ impl Report {
         });
     }
 
-    pub(super) fn finish(self, url: &Address) -> ExitCode {
+    pub(super) fn finish(self, url: &Address) -> anyhow::Result<()> {
         let failed = self.checks.iter().filter(|check| check.result == FAILED);
         let mut failed: Vec<_> = failed.map(|check| check.name).collect();
         failed.dedup();
-        let (summary, code) = match failed.is_empty() {
-            true => (format!("{url} works from here."), ExitCode::SUCCESS),
-            false => (format!("Failed: {}.", failed.join(", ")), ExitCode::FAILURE),
+        let summary = if failed.is_empty() {
+            format!("{url} works from here.")
+        } else {
+            format!("Failed: {}.", failed.join(", "))
         };
         let document =
             json!({ "url": url.to_string(), "ok": failed.is_empty(), "checks": self.checks });
         self.output.report(format_args!("\n{summary}"), &document);
-        code
+        ensure!(failed.is_empty(), Exit::FAILURE);
+        Ok(())
     }
 }

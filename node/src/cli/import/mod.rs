@@ -6,7 +6,7 @@ mod refs;
 mod totals;
 mod upload;
 
-use std::{fs, path::PathBuf, process::ExitCode};
+use std::{fs, path::PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -55,16 +55,15 @@ pub(super) struct Import {
 }
 
 impl Import {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let runtime = tokio::runtime::Runtime::new()?;
-        let imported = runtime.block_on(self.import())?;
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let imported = self.import().await?;
         self.output.report(imported.text(), &imported);
         ensure!(
             imported.failed_refs.is_empty(),
             "{} refs were not imported; keep the source if you need them",
             imported.failed_refs.len()
         );
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     async fn import(&self) -> anyhow::Result<Imported> {

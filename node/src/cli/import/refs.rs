@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{Digest, clock::unix_now, task::spawn_blocking};
@@ -27,7 +27,7 @@ use super::{
     totals::{FailedRef, Imported, Sum},
     upload::Uploader,
 };
-use crate::cli::{admin_client, blob_directory::Closure, terminal::ProgressLine};
+use crate::cli::{blob_directory::Closure, errors::explain_status, terminal::ProgressLine};
 
 /// Refs that are under way at once.
 const MAX_CONCURRENT_REFS: usize = 8;
@@ -156,14 +156,12 @@ impl Uploader {
             ),
             Ok(None) => anyhow!(DROPPED),
             Err(status) => match status.code() {
-                Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => {
-                    admin_client::explain(status)
-                }
+                Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => status.into(),
                 Code::PermissionDenied => {
-                    let error = admin_client::explain(status);
-                    return Err(anyhow!("{error}\nTo import no refs, add --blobs-only"));
+                    let reason = explain_status(&status);
+                    bail!("{reason}\nTo import no refs, add --blobs-only");
                 }
-                _ => return Err(admin_client::explain(status)),
+                _ => return Err(status.into()),
             },
         };
         Ok(Outcome::Failed(why))

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use weir_core::types::{printable::printable, units::display::bytes_text};
 
-use crate::cli::terminal::note;
+use crate::cli::{errors::explain, terminal::note};
 
 /// Totals of the imported blobs.
 #[derive(Clone, Copy, Default, Serialize)]
@@ -45,7 +45,7 @@ pub(super) struct FailedRef {
 impl FailedRef {
     /// Tells the operator at once, since an import may take hours.
     pub(super) fn report(instance: &str, uri: &str, error: &anyhow::Error) -> Self {
-        let why = format!("{error:#}");
+        let why = explain(error);
         note(&format!("{} is not imported: {why}", printable(uri)));
         Self {
             instance: instance.to_owned(),

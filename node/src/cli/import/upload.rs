@@ -17,8 +17,8 @@ use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
 
 use super::{layout::BlobFile, totals::Sum};
 use crate::cli::{
-    admin_client,
-    connection::{Address, explain},
+    connection::Address,
+    errors::{RpcResult, Unsupported},
     terminal::{ProgressLine, note},
 };
 
@@ -126,7 +126,7 @@ impl Uploader {
         let mut missing = HashSet::new();
         for blobs in blobs.chunks(MAX_CALL_DIGESTS) {
             let found = self.client.find_missing(blobs).await;
-            missing.extend(found.map_err(|status| explain(&self.url, status))?);
+            missing.extend(found.or_unsupported(Unsupported::ClientPort(&self.url))?);
         }
         Ok(missing)
     }
@@ -159,7 +159,7 @@ impl Uploader {
                     sum.damaged += 1;
                     note(&format!("{}: {}", blob.path.display(), why.message()));
                 }
-                Some(Err(why)) => return Err(admin_client::explain(why)),
+                Some(Err(why)) => return Err(why.into()),
             }
         }
         Ok(sum)
@@ -186,8 +186,7 @@ impl Uploader {
             });
             requests.collect::<io::Result<Vec<_>>>()
         });
-        let written = self.client.write_encoded(&reading.await??).await;
-        let mut outcomes = written.map_err(admin_client::explain)?;
+        let mut outcomes = self.client.write_encoded(&reading.await??).await?;
         Ok(group.iter().map(|it| outcomes.remove(&it.digest)).collect())
     }
 

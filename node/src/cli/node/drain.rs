@@ -1,17 +1,18 @@
 //! `weir node drain`: moves a node's blobs to the others.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
 use weir_admin::status::{ClusterStatus, NodeStatus};
 use weir_proto::cluster::DrainRequest;
 
 use super::{
     super::{
-        NodeArgs, Output, admin_client, block_on, duration, say,
+        NodeArgs, Output, duration,
+        errors::explain,
+        runner::Exit,
+        say,
         terminal::{ProgressLine, note},
     },
     progress::Progress,
@@ -69,21 +70,17 @@ enum DrainState {
 }
 
 impl Drain {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.drain())?
-    }
-
-    async fn drain(self) -> anyhow::Result<ExitCode> {
-        let mut admin = admin_client::connect(&self.node).await?;
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut admin = self.node.admin().await?;
         let request = DrainRequest {
             node: self.member.clone(),
             cancel: self.cancel,
         };
-        let answer = admin.drain(request).await.map_err(admin_client::explain)?;
+        let answer = admin.drain(request).await?;
         let message = answer.into_inner().message;
         if !self.wait {
             self.output.confirm(&message);
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         if !self.output.json {
             say(message);
@@ -96,9 +93,9 @@ impl Drain {
         let mut not_draining = 0;
         loop {
             // The node that answers may be restarted meanwhile.
-            let text = match admin_client::status(&self.node).await {
-                Err(error) => format!("{error:#}; trying again"),
-                Ok((_, status)) => {
+            let text = match self.node.status().await {
+                Err(error) => format!("{}; trying again", explain(&error)),
+                Ok(status) => {
                     if let Some(node) = status.node(&member) {
                         member.clone_from(&node.id);
                     }
@@ -106,11 +103,11 @@ impl Drain {
                         DrainState::Done(text) => {
                             line.end();
                             self.output.confirm(&text);
-                            return Ok(ExitCode::SUCCESS);
+                            return Ok(());
                         }
                         DrainState::NotDraining if not_draining == NOT_DRAINING_POLLS => {
                             line.end();
-                            anyhow::bail!("the drain of {} was cancelled", self.member);
+                            bail!("the drain of {} was cancelled", self.member);
                         }
                         DrainState::NotDraining => {
                             not_draining += 1;
@@ -128,7 +125,7 @@ impl Drain {
             if self.timeout.is_some_and(|limit| began.elapsed() >= limit) {
                 line.end();
                 note("timed out; the drain continues, and the same command shows its progress");
-                return Ok(ExitCode::FAILURE);
+                bail!(Exit::FAILURE);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -3,12 +3,10 @@
 mod drain;
 mod progress;
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use weir_proto::cluster::{RelabelRequest, RemoveRequest};
 
-use super::{NodeArgs, Output, admin_client, block_on, say};
+use super::{NodeArgs, Output, terminal::json_help};
 
 /// List, change, drain and remove nodes
 ///
@@ -37,12 +35,12 @@ enum NodeCommand {
 }
 
 impl Node {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.command {
-            NodeCommand::List(command) => command.run(),
-            NodeCommand::Set(command) => command.run(),
-            NodeCommand::Drain(command) => command.run(),
-            NodeCommand::Remove(command) => command.run(),
+            NodeCommand::List(command) => command.run().await,
+            NodeCommand::Set(command) => command.run().await,
+            NodeCommand::Drain(command) => command.run().await,
+            NodeCommand::Remove(command) => command.run().await,
         }
     }
 }
@@ -58,24 +56,20 @@ impl Node {
 ///   weir node list
 ///   weir node list --json
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print one JSON document"))]
 struct List {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print one JSON document
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl List {
-    fn run(self) -> anyhow::Result<ExitCode> {
-        let (_, status) = block_on(admin_client::status(&self.node))??;
-        if self.json {
-            say(serde_json::to_string_pretty(&status.nodes)?);
-        } else {
-            say(status.nodes_text().trim_end());
-        }
-        Ok(ExitCode::SUCCESS)
+    async fn run(self) -> anyhow::Result<()> {
+        let status = self.node.status().await?;
+        self.output
+            .report_indented(status.nodes_text().trim_end(), &status.nodes);
+        Ok(())
     }
 }
 
@@ -127,15 +121,12 @@ impl Labels {
 }
 
 impl Set {
-    fn run(self) -> anyhow::Result<ExitCode> {
+    async fn run(self) -> anyhow::Result<()> {
         let request = self.labels.into_request();
-        block_on(async {
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.relabel(request).await;
-            let response = response.map_err(admin_client::explain)?;
-            self.output.confirm(&response.into_inner().message);
-            Ok(ExitCode::SUCCESS)
-        })?
+        let mut admin = self.node.admin().await?;
+        let response = admin.relabel(request).await?;
+        self.output.confirm(&response.into_inner().message);
+        Ok(())
     }
 }
 
@@ -172,22 +163,21 @@ struct Remove {
 }
 
 impl Remove {
-    fn run(self) -> anyhow::Result<ExitCode> {
+    async fn run(self) -> anyhow::Result<()> {
         if self.removal.dry_run {
             super::terminal::note("nothing is changed; this is the plan for the node's removal");
-            return super::plan::Plan::of_removal(self.node, self.member, self.output.json).run();
+            return super::plan::Plan::of_removal(self.node, self.member, self.output)
+                .run()
+                .await;
         }
         let request = RemoveRequest {
             node: self.member,
             dead: self.dead,
             force_lose: self.force_lose,
         };
-        block_on(async {
-            let mut admin = admin_client::connect(&self.node).await?;
-            let response = admin.remove(request).await;
-            let response = response.map_err(admin_client::explain)?;
-            self.output.confirm(&response.into_inner().message);
-            Ok(ExitCode::SUCCESS)
-        })?
+        let mut admin = self.node.admin().await?;
+        let response = admin.remove(request).await?;
+        self.output.confirm(&response.into_inner().message);
+        Ok(())
     }
 }

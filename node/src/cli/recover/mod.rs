@@ -3,7 +3,7 @@
 
 mod survey;
 
-use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -18,8 +18,8 @@ use weir_state::{
 
 use self::survey::Survey;
 use super::{
-    ConfigArgs, Output, backup::age_text, block_on, create::start_hint,
-    create_files_for_owner_alone, say, terminal::note,
+    ConfigArgs, Output, backup::age_text, create::start_hint, create_files_for_owner_alone, runner,
+    say, terminal::note,
 };
 use crate::{
     config::Config,
@@ -71,7 +71,7 @@ pub(super) struct Recover {
 }
 
 impl Recover {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
         let data = match self.yes {
@@ -82,7 +82,7 @@ impl Recover {
         if !data.identity().former.is_empty() && !boots.has_started {
             let text = format!("This node is recovered already.\n{}", self.next_steps(&[]));
             self.output.report(text, &json!({ "recovered": true }));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let Salvaged {
             salvage,
@@ -93,7 +93,7 @@ impl Recover {
             salvage.state.members.contains_key(&me),
             "this node is not a member of the cluster whose state it has; recover another node"
         );
-        let survey = block_on(Survey::take(&config, &data, &salvage.state))??;
+        let survey = Survey::take(&config, &data, &salvage.state).await?;
         survey.check_majority_is_lost(&salvage, boots.may_vote.then_some(me))?;
         let mut survivors: BTreeSet<NodeId> = survey.nodes.keys().copied().chain([me]).collect();
         for name in &self.survivors {
@@ -126,12 +126,14 @@ impl Recover {
             (true, false) => {
                 let others = survivors.iter().filter(|id| **id != me);
                 let others = names(&salvage.state, others);
-                let done = recover(&config, data, salvage, &survey, &survivors)?;
+                let done =
+                    runner::blocking(|| recover(&config, data, salvage, &survey, &survivors))
+                        .await?;
                 format!("{done}\n{}", self.next_steps(&others))
             }
         };
         self.output.report(format_args!("\n{outcome}"), &document);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     fn next_steps(&self, survivors: &[String]) -> String {

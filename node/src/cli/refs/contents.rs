@@ -5,7 +5,6 @@ use std::{
     io::{self, IsTerminal, Write},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::ExitCode,
     sync::Arc,
 };
 
@@ -19,7 +18,10 @@ use weir_reapi::inspect::{
 };
 
 use super::remote::{Remote, RemoteArgs};
-use crate::cli::terminal::try_say;
+use crate::cli::{
+    Output,
+    terminal::{json_help, try_say},
+};
 
 /// A longer line of a log is printed in pieces.
 const LINE_BYTES: usize = 1 << 20;
@@ -49,13 +51,12 @@ struct Place {
 ///   weir ref files app.bst
 ///   weir ref files 3f9a01c2 usr/bin --node grpcs://cache.example:8980
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON, one document per line"))]
 pub(super) struct Files {
     #[command(flatten)]
     place: Place,
-    /// Print JSON, one document per line
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Print the build log of a BuildStream artifact
@@ -110,12 +111,12 @@ impl Place {
 }
 
 impl Files {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let (remote, node) = self.place.find().await?;
         let start = self.place.path.trim_matches('/');
         let Node::Directory(root) = node else {
             let _ = try_say(self.line(start, &node));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         };
         let mut walk = Walk::new(root);
         while let Some(Entry { name, node }) = walk.next(&remote).await? {
@@ -125,7 +126,7 @@ impl Files {
                 break;
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     fn line(&self, path: &str, node: &Node) -> String {
@@ -150,7 +151,7 @@ impl Files {
                 json!({ "path": path, "type": "symlink", "target": target }),
             ),
         };
-        match self.json {
+        match self.output.json {
             true => document.to_string(),
             false => printable(&text).into_owned(),
         }
@@ -158,7 +159,7 @@ impl Files {
 }
 
 impl Log {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let remote = self.remote.connect().await?;
         let artifact = remote.select(&self.artifact).await?.read(&remote).await?;
         let content = remote.open(artifact.log()?).await?;
@@ -183,7 +184,7 @@ async fn print_as_text(mut log: Content) -> anyhow::Result<()> {
 }
 
 impl Get {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         ensure!(
             self.output.is_some() || !io::stdout().is_terminal(),
             "this would write to the terminal: add --output FILE, or --output - to do it anyway"
@@ -229,10 +230,10 @@ async fn copy(mut content: Content, to: &mut impl Write) -> anyhow::Result<()> {
     Ok(to.flush()?)
 }
 
-fn ignore_closed_pipe(outcome: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
+fn ignore_closed_pipe(outcome: anyhow::Result<()>) -> anyhow::Result<()> {
     let is_closed = |it: &io::Error| it.kind() == io::ErrorKind::BrokenPipe;
     match outcome {
         Err(error) if !error.downcast_ref().is_some_and(is_closed) => Err(error),
-        _ => Ok(ExitCode::SUCCESS),
+        _ => Ok(()),
     }
 }

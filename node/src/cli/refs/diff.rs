@@ -1,6 +1,6 @@
 //! `weir ref diff`: why an element was built again.
 
-use std::{fmt::Write, process::ExitCode};
+use std::fmt::Write;
 
 use clap::Args;
 use serde_json::json;
@@ -11,7 +11,7 @@ use weir_reapi::inspect::{
 };
 
 use super::remote::RemoteArgs;
-use crate::cli::{say, say_json};
+use crate::cli::{Output, terminal::json_help};
 
 /// Explain why an element was built again, and list the files that differ
 ///
@@ -24,7 +24,7 @@ use crate::cli::{say, say_json};
 ///   weir ref diff app.bst
 ///   weir ref diff 3f9a01c2 77d0be54 --json
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON"))]
 pub(super) struct Diff {
     /// PROJECT/ELEMENT/KEY, a cache key, or an element for its newest artifact
     artifact: String,
@@ -33,15 +33,14 @@ pub(super) struct Diff {
     /// List at most this many files
     #[arg(long, value_name = "NUMBER", default_value_t = 1_000)]
     max_files: usize,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
 impl Diff {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let remote = self.remote.connect().await?;
         let first = remote.select(&self.artifact).await?;
         let (old, new) = match &self.new {
@@ -53,11 +52,11 @@ impl Diff {
         let mut changes = FileChanges::new(before.files, after.files, "");
         let files = changes.take(&remote, self.max_files).await?;
         let has_more = changes.next(&remote).await?.is_some();
-        match self.json {
-            true => say_json(&document(&comparison, &files, has_more)),
-            false => say(text(&comparison, &files, has_more).trim_end()),
-        }
-        Ok(ExitCode::SUCCESS)
+        self.output.report(
+            text(&comparison, &files, has_more).trim_end(),
+            &document(&comparison, &files, has_more),
+        );
+        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
 use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 use super::Selection;
-use crate::cli::{say, terminal::note};
+use crate::cli::{Output, say, terminal::note};
 
 /// Widths of the columns for identity and instance on a terminal. Rows are printed as they come.
 const WIDTHS: (usize, usize) = (16, 10);
@@ -36,7 +36,7 @@ impl<'a> Lines<'a> {
     }
 
     pub(super) fn print(&mut self, row: &RefRow) {
-        if self.selection.json {
+        if self.selection.output.json {
             return say(document(row));
         }
         if !std::mem::replace(&mut self.has_header, true) {
@@ -137,19 +137,19 @@ pub(super) fn details(row: &RefRow) -> String {
     format!("{}{}", printable(&row.uri), fields.concat())
 }
 
-pub(super) fn removed(gone: &RemovedRef, as_json: bool) -> String {
-    let at = time_text(gone.at);
-    if !as_json {
-        let (uri, why) = (printable(&gone.uri), printable(&gone.why));
-        return format!("{uri}\n  removed   {at}: {why}");
-    }
-    json!({
+pub(super) fn print_removed(gone: &RemovedRef, output: Output) {
+    let (at, uri, why) = (
+        time_text(gone.at),
+        printable(&gone.uri),
+        printable(&gone.why),
+    );
+    let document = json!({
         "instance": gone.instance,
         "uri": gone.uri,
         "removed_at": at,
         "why": gone.why,
-    })
-    .to_string()
+    });
+    output.report(format_args!("{uri}\n  removed   {at}: {why}"), &document);
 }
 
 pub(super) fn pin_document(pin: &NamedPin) -> Value {

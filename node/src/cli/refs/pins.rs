@@ -3,12 +3,12 @@
 mod list;
 mod previous_release;
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use clap::Args;
 use futures::{TryStreamExt, stream::BoxStream};
-use tonic::{Code, Status};
+use tonic::Status;
 use weir_proto::cluster::{
     AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
 };
@@ -28,6 +28,7 @@ use super::{
 };
 use crate::cli::{
     admin_client,
+    errors::{RpcResult, Unsupported},
     terminal::{note, say_json, warn_once},
     times,
 };
@@ -159,7 +160,7 @@ impl PinCounts {
 }
 
 impl Add {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
         // An unset variable of a script must not turn a release's pin into the shared one.
@@ -171,8 +172,8 @@ impl Add {
                 warn_once(&warning);
             }
         }
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let request = AddPinRequest {
             filter: Some(tally.filter.clone()),
@@ -185,15 +186,14 @@ impl Add {
         let connection = selection.node.connect().await?;
         let mut client = PinsClient::new(connection.clone())
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
-        let mut outcomes = match started(client.add_pin(request.clone()).await).await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                previous_release::add_pin(connection, request.clone()).await?
-            }
-            added => added.map_err(admin_client::explain)?,
+        let added = started(client.add_pin(request.clone()).await).await;
+        let mut outcomes = match added.if_implemented()? {
+            Some(outcomes) => outcomes,
+            None => previous_release::add_pin(connection, request.clone()).await?,
         };
         let mut lines = Lines::new(selection, false);
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
-        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+        while let Some(outcome) = outcomes.try_next().await? {
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             replaced.add(&outcome.removed);
@@ -229,7 +229,7 @@ impl Add {
 }
 
 impl Unpin {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         let name = self.name.clone().unwrap_or_default();
         ensure!(self.owner.as_deref() != Some(""), "--owner is empty");
@@ -241,8 +241,8 @@ impl Unpin {
         if name.is_empty() {
             selection.require_condition()?;
         }
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let mut filter = tally.filter.clone();
         // With keys, a ref without the pin has to be told from a key without a ref.
@@ -261,21 +261,15 @@ impl Unpin {
             true => client.preview_remove_pins(request.clone()).await,
             false => client.remove_pins(request.clone()).await,
         };
-        let mut outcomes = match started(response).await {
-            Err(status) if status.code() == Code::Unimplemented && self.removal.dry_run => {
-                bail!(
-                    "this node is too old for --dry-run; `weir ref list --pin NAME` shows the refs"
-                )
-            }
-            Err(status) if status.code() == Code::Unimplemented => {
-                previous_release::remove_pins(connection, request).await?
-            }
-            removed => removed.map_err(admin_client::explain)?,
+        let mut outcomes = match started(response).await.if_implemented()? {
+            Some(outcomes) => outcomes,
+            None if self.removal.dry_run => bail!("{}", Unsupported::UnpinDryRun),
+            None => previous_release::remove_pins(connection, request).await?,
         };
         let mut lines = Lines::new(selection, false);
         let (mut removed, mut left) = (PinCounts::default(), PinCounts::default());
         let mut unpinned = 0;
-        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+        while let Some(outcome) = outcomes.try_next().await? {
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             if outcome.removed.is_empty() && !name.is_empty() {
@@ -286,7 +280,7 @@ impl Unpin {
             unpinned += u64::from(pins.is_empty() && !outcome.removed.is_empty());
             left.add(&pins);
             removed.add(&outcome.removed);
-            if selection.json {
+            if selection.output.json {
                 let mut document = row_document(&row);
                 // Here `pin` has always been what was removed.
                 document["pin"] = outcome.removed.first().map(pin_document).into();

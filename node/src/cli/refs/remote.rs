@@ -15,7 +15,11 @@ use weir_proto::cluster::{
 use weir_reapi::inspect::closest::closest;
 use weir_reapi::inspect::{Artifact, Content, Error, Source, Target};
 
-use crate::cli::{NodeArgs, connection::Connection};
+use crate::cli::{
+    NodeArgs,
+    connection::Connection,
+    errors::{Unsupported, explain_status, is_unimplemented},
+};
 
 #[derive(Args)]
 pub(super) struct RemoteArgs {
@@ -79,7 +83,7 @@ impl Remote {
         let instance = self.instance.clone();
         let request = FindPreviousRequest { instance, entry };
         let response = self.client.clone().find_previous(request).await;
-        let previous = response.map_err(explain)?.into_inner();
+        let previous = response.map_err(browse_error)?.into_inner();
         let blob = digest::unpack(&previous.digest)?.pop();
         let blob = blob.context("the node's response has no digest")?;
         Ok(Some(Found {
@@ -158,7 +162,7 @@ impl Remote {
             key: selector.key,
         };
         let response = self.client.clone().find_artifacts(request).await;
-        let artifacts = response.map_err(explain)?.into_inner().artifacts;
+        let artifacts = response.map_err(browse_error)?.into_inner().artifacts;
         let found = artifacts.into_iter().filter_map(|it| {
             let blob = digest::unpack(&it.digest).ok()?.pop()?;
             let target = match it.buildstream1 {
@@ -179,7 +183,7 @@ impl Remote {
             digests: digest::pack(blobs).into(),
         };
         let response = self.client.clone().peek_blobs(request).await;
-        Ok(response.map_err(explain)?.into_inner())
+        Ok(response.map_err(browse_error)?.into_inner())
     }
 }
 
@@ -197,7 +201,7 @@ impl Source for Remote {
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
         let (mut pieces, mut contents, mut content) =
             (self.peek(blobs).await?, Vec::new(), Vec::new());
-        while let Some(piece) = pieces.message().await.map_err(explain)? {
+        while let Some(piece) = pieces.message().await.map_err(browse_error)? {
             content.extend_from_slice(&piece.data);
             if piece.ends {
                 contents.push(Bytes::from(std::mem::take(&mut content)));
@@ -213,19 +217,17 @@ impl Source for Remote {
 
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
         let pieces = self.peek(&[blob]).await?;
-        Ok(pieces.map_ok(|piece| piece.data).map_err(explain).boxed())
+        Ok(pieces
+            .map_ok(|piece| piece.data)
+            .map_err(browse_error)
+            .boxed())
     }
 }
 
-fn explain(status: Status) -> Error {
+fn browse_error(status: Status) -> Error {
     match status.code() {
         Code::NotFound => Error::NotFound(status.message().to_owned()),
-        Code::Unimplemented => Error::Unavailable(
-            "this port does not serve artifacts: the node is older than this command, or has \
-             api.browsing = false"
-                .into(),
-        ),
-        code if status.message().is_empty() => Error::Unavailable(code.to_string()),
-        _ => Error::Unavailable(status.message().to_owned()),
+        _ if is_unimplemented(&status) => Error::Unavailable(Unsupported::Browsing.to_string()),
+        _ => Error::Unavailable(explain_status(&status)),
     }
 }

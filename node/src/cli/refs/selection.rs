@@ -1,6 +1,6 @@
 //! The options that select refs, and the check that a command found what they name.
 
-use std::{collections::BTreeSet, path::PathBuf, process::ExitCode};
+use std::{collections::BTreeSet, path::PathBuf};
 
 use anyhow::{bail, ensure};
 use clap::Args;
@@ -18,14 +18,17 @@ use weir_state::refs::{
 
 use super::{instances::Instances, key_list, output::has_flag};
 use crate::cli::{
-    NodeArgs,
-    admin_client::{self, Client},
+    NodeArgs, Output,
+    admin_client::Client,
+    errors::explain_status,
     identity,
-    terminal::{note, warn_once},
+    runner::Exit,
+    terminal::{json_help, note, warn_once},
     times::Moment,
 };
 
 #[derive(Args)]
+#[command(mut_args = json_help("Print JSON, one document per line"))]
 pub(in crate::cli) struct Selection {
     #[command(flatten)]
     pub(in crate::cli) node: NodeArgs,
@@ -61,9 +64,8 @@ pub(in crate::cli) struct Selection {
     /// Only BuildStream artifacts of failed builds
     #[arg(long)]
     pub(super) failed: bool,
-    /// Print JSON, one document per line
-    #[arg(long)]
-    pub(in crate::cli) json: bool,
+    #[command(flatten)]
+    pub(in crate::cli) output: Output,
     #[arg(skip)]
     pub(super) stale: bool,
 }
@@ -171,14 +173,13 @@ impl Selection {
         pins
     }
 
-    /// As [`admin_client::explain`], with advice for a command that only reads.
+    /// Converts the failure of a read into an error, which suggests `--stale` if that could help.
     pub(super) fn explain_read(&self, status: Status) -> anyhow::Error {
-        let needs_quorum = status.code() == Code::Unavailable && !self.stale;
-        let error = admin_client::explain(status);
-        match needs_quorum {
-            true => anyhow::anyhow!("{error}\nTo read the refs that this node has, add --stale"),
-            false => error,
+        if status.code() != Code::Unavailable || self.stale {
+            return status.into();
         }
+        let reason = explain_status(&status);
+        anyhow::anyhow!("{reason}\nTo read the refs that this node has, add --stale")
     }
 
     /// The likely mistakes in a selection that matches nothing.
@@ -241,7 +242,7 @@ impl Tally<'_> {
         &mut self,
         rows: &mut Streaming<RefRow>,
     ) -> anyhow::Result<Option<RefRow>> {
-        while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+        while let Some(row) = rows.message().await? {
             self.check_row(&row)?;
             // A node of the previous release ignores this condition.
             if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
@@ -266,15 +267,8 @@ impl Tally<'_> {
             ..RemovePinsRequest::default()
         };
         let mut client = PinsClient::new(self.selection.node.connect().await?);
-        let outcomes = client
-            .preview_remove_pins(request)
-            .await
-            .map_err(admin_client::explain)?;
-        let first = outcomes
-            .into_inner()
-            .message()
-            .await
-            .map_err(admin_client::explain)?;
+        let outcomes = client.preview_remove_pins(request).await?;
+        let first = outcomes.into_inner().message().await?;
         first
             .and_then(|it| it.row)
             .map_or(Ok(()), |row| self.check_row(&row))
@@ -314,8 +308,8 @@ impl Tally<'_> {
         self.selected - self.failed
     }
 
-    /// Reports what was not found, and returns the exit status.
-    pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<ExitCode> {
+    /// Reports what was not found. Fails if a ref has failed, or if `empty` does not allow the result.
+    pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<()> {
         // A plain listing of everything is expected to span instances.
         if self.selection.require_condition().is_ok() {
             self.instances
@@ -335,10 +329,8 @@ impl Tally<'_> {
             }
         }
         let lacks_keys = !self.unmatched_keys.is_empty() && empty != Empty::Expected;
-        Ok(match self.failed > 0 || lacks_keys {
-            true => ExitCode::FAILURE,
-            false => ExitCode::SUCCESS,
-        })
+        ensure!(self.failed == 0 && !lacks_keys, Exit::FAILURE);
+        Ok(())
     }
 }
 

@@ -1,20 +1,17 @@
 //! `weir ref verify`: checks that refs can be pulled, and how safe they are.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
-use serde_json::json;
-use tonic::Code;
+use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 use weir_state::refs::RefFlags;
 
 use super::{Empty, Reading, Selection, output};
 use crate::cli::{
-    admin_client, say,
+    errors::{RpcResult, Unsupported},
     terminal::{ProgressLine, note},
 };
 
@@ -49,31 +46,24 @@ pub(super) struct Verify {
 }
 
 impl Verify {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = Selection::from(self.reading);
         let mut tally = selection.begin(false).await?;
-        tally.filter.brief = !selection.json;
+        tally.filter.brief = !selection.output.json;
         let allows_failed = self.allow_failed || tally.filter.failed;
-        let mut admin = admin_client::connect(&selection.node).await?;
+        let mut admin = selection.node.admin().await?;
         let request = VerifyRefsRequest {
             filter: Some(tally.filter.clone()),
             read: self.read,
         };
-        let explain = |status: tonic::Status| match status.code() {
-            Code::Unimplemented => anyhow::anyhow!(
-                "either this node runs a weir that cannot verify refs, or {}",
-                admin_client::explain(status)
-            ),
-            _ => selection.explain_read(status),
+        let updates = admin.verify_refs(request).await.if_implemented();
+        let Some(updates) = updates.map_err(|status| selection.explain_read(status))? else {
+            bail!("{}", Unsupported::Verify);
         };
-        let mut updates = admin
-            .verify_refs(request)
-            .await
-            .map_err(explain)?
-            .into_inner();
+        let mut updates = updates.into_inner();
         let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
         let started = Instant::now();
-        while let Some(update) = updates.message().await.map_err(admin_client::explain)? {
+        while let Some(update) = updates.message().await? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
                 let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
@@ -81,10 +71,10 @@ impl Verify {
                 progress.end();
                 tally.check_row(&row)?;
                 tally.count_row(&row);
-                say(match selection.json {
-                    true => document(&row, &verified, &verdict),
-                    false => line(&row, &verified, &verdict),
-                });
+                let text = line(&row, &verified, &verdict);
+                selection
+                    .output
+                    .report(text, &document(&row, &verified, &verdict));
                 if let Some(why) = &verdict.problem {
                     tally.fail(&row.uri, &printable(why));
                 } else {
@@ -214,8 +204,8 @@ fn line(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
     )
 }
 
-fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
-    let document = json!({
+fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> Value {
+    json!({
         "ref": output::row_document(row),
         "state": verdict.state,
         "blobs": verified.blobs,
@@ -228,6 +218,5 @@ fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
         "unknown": verified.unknown,
         "damaged_copies": verified.damaged_copies,
         "problem": verdict.problem,
-    });
-    document.to_string()
+    })
 }

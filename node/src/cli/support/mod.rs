@@ -7,7 +7,6 @@ use std::{
     fs::File,
     io::{self, BufRead, BufReader, IsTerminal, Read, Write},
     path::PathBuf,
-    process::ExitCode,
 };
 
 use anyhow::{Context, ensure};
@@ -19,8 +18,9 @@ use weir_proto::cluster::DiagnosticsRequest;
 
 use self::redact::Redactor;
 use super::{
-    ConfigArgs, NodeArgs, admin_client, block_on, create_files_for_owner_alone, say, say_json,
-    terminal::note,
+    ConfigArgs, NodeArgs, Output, create_files_for_owner_alone,
+    errors::explain,
+    terminal::{json_help, note},
 };
 
 /// Last lines of a log that are taken: some megabytes.
@@ -41,6 +41,9 @@ const LOG_LINES: usize = 20_000;
 ///   docker logs cache 2>&1 | docker exec -i cache weir support --log - -o - > weir-support.tar.gz
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
+#[command(mut_args = json_help(
+    "Print the name of the archive, its files and what is missing as JSON"
+))]
 pub(super) struct Support {
     #[command(flatten)]
     node: NodeArgs,
@@ -57,20 +60,19 @@ pub(super) struct Support {
         default_value = "weir-support.tar.gz"
     )]
     output: PathBuf,
-    /// Print the name of the archive, its files and what is missing as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: Output,
 }
 
 /// Names of files with their texts.
 type Files = Vec<(&'static str, String)>;
 
 impl Support {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let to_stdout = self.output.as_os_str() == "-";
         if to_stdout {
             ensure!(
-                !self.json,
+                !self.format.json,
                 "--json and the archive cannot both go to standard output"
             );
             ensure!(
@@ -80,8 +82,8 @@ impl Support {
             );
         }
         let parts = [
-            ("the status", block_on(self.status())?),
-            ("metrics and rules", block_on(self.diagnostics())?),
+            ("the status", self.status().await),
+            ("metrics and rules", self.diagnostics().await),
             ("the configuration", self.configuration()),
             ("a log", self.log()),
         ];
@@ -91,9 +93,10 @@ impl Support {
             match part {
                 Ok(more) => files.extend(more),
                 Err(error) => {
-                    note(&format!("without {what}: {error:#}"));
+                    let reason = explain(&error);
+                    note(&format!("without {what}: {reason}"));
                     about += &format!("without {what}\n");
-                    missing.push(json!({ "part": what, "error": format!("{error:#}") }));
+                    missing.push(json!({ "part": what, "error": reason }));
                 }
             }
         }
@@ -103,29 +106,27 @@ impl Support {
             let written = write_archive(io::stdout().lock(), &files).and_then(|mut it| it.flush());
             written.context("cannot write to standard output")?;
             note(&format!("the archive has {}", names.join(", ")));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let output = self.output.display().to_string();
         create_files_for_owner_alone();
         let write = || write_archive(File::create(&self.output)?, &files)?.sync_all();
         write().with_context(|| format!("cannot write {output} (for standard output: -o -)"))?;
-        match self.json {
-            true => say_json(&json!({ "archive": output, "files": names, "missing": missing })),
-            false => say(format_args!("{output} has {}", names.join(", "))),
-        }
-        Ok(ExitCode::SUCCESS)
+        let document = json!({ "archive": output, "files": names, "missing": missing });
+        self.format
+            .report(format_args!("{output} has {}", names.join(", ")), &document);
+        Ok(())
     }
 
     async fn status(&self) -> anyhow::Result<Files> {
-        let (json, status) = admin_client::status(&self.node).await?;
+        let (status, json) = self.node.status_and_json().await?;
         let text = status.to_text() + "\n" + &status.nodes_text();
         Ok(vec![("status.txt", text), ("status.json", json)])
     }
 
     async fn diagnostics(&self) -> anyhow::Result<Files> {
-        let mut admin = admin_client::connect(&self.node).await?;
-        let response = admin.diagnostics(DiagnosticsRequest {}).await;
-        let response = response.map_err(admin_client::explain)?.into_inner();
+        let mut admin = self.node.admin().await?;
+        let response = admin.diagnostics(DiagnosticsRequest {}).await?.into_inner();
         Ok(vec![
             ("metrics.txt", response.metrics),
             ("access.toml", redact::rules(&response.access_rules)?),

@@ -2,10 +2,10 @@
 
 use std::{
     convert::Infallible, env, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
-    process::ExitCode, time::Duration,
+    time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
@@ -16,7 +16,8 @@ use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
 use crate::cli::{
-    CredentialArgs, block_on,
+    CredentialArgs,
+    runner::Exit,
     terminal::{note, warn_once},
 };
 
@@ -24,12 +25,12 @@ use crate::cli::{
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Writes the given token, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
-pub(in crate::cli) fn run(
+pub(in crate::cli) async fn run(
     file: &Path,
     credentials: &CredentialArgs,
     github: &GithubArgs,
     command: &[OsString],
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
     let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
     let has_variable = env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
@@ -47,15 +48,6 @@ pub(in crate::cli) fn run(
             source.display()
         ));
     }
-    block_on(write_and_run(file, token, github, command))?
-}
-
-async fn write_and_run(
-    file: &Path,
-    token: Option<String>,
-    github: &GithubArgs,
-    command: &[OsString],
-) -> anyhow::Result<ExitCode> {
     let renewal = match (token, github.audience()) {
         (Some(token), _) => write(file, &token).map(|()| None)?,
         (None, Some(audience)) => {
@@ -63,7 +55,7 @@ async fn write_and_run(
             let pause = renew(file, &github).await?;
             Some((github, pause))
         }
-        (None, None) => anyhow::bail!(
+        (None, None) => bail!(
             "there is no token to write: set WEIR_TOKEN, or in GitHub Actions WEIR_GITHUB_AUDIENCE"
         ),
     };
@@ -73,7 +65,7 @@ async fn write_and_run(
                 "this token expires within minutes; to renew it during a build, append: -- COMMAND",
             );
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     let renewing = async {
         match renewal {
@@ -82,7 +74,7 @@ async fn write_and_run(
         }
     };
     tokio::select! {
-        code = supervise(program, arguments) => code,
+        result = supervise(program, arguments) => result,
         never = renewing => match never {},
     }
 }
@@ -115,7 +107,7 @@ async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infall
 }
 
 /// Runs a program, and passes on the signals with which a runner cancels a job.
-async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<ExitCode> {
+async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let child = Command::new(program).args(arguments).spawn();
@@ -134,5 +126,6 @@ async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result
     // As a shell reports it.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     let code = code.and_then(|code| u8::try_from(code).ok());
-    Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+    ensure!(code == Some(0), code.map_or(Exit::FAILURE, Exit));
+    Ok(())
 }

@@ -1,17 +1,14 @@
 //! `weir ref pins`: the pins by name.
 
-use std::process::ExitCode;
-
-use anyhow::anyhow;
+use anyhow::bail;
 use futures::TryStreamExt;
-use tonic::Code;
 use weir_admin::status::table;
 use weir_core::types::units::display::bytes_text;
 use weir_proto::cluster::pins_client::PinsClient;
 
 use super::previous_release;
 use crate::cli::{
-    admin_client,
+    errors::{RpcResult, Unsupported},
     refs::{
         Selection,
         output::{end_text, or_dash, pin_document},
@@ -20,20 +17,22 @@ use crate::cli::{
     terminal::{note, say_json, warn_once},
 };
 
-pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
+pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<()> {
     let filter = selection.begin(false).await?.filter;
     let mut client = PinsClient::new(selection.node.connect().await?);
     let listed = previous_release::started(client.list_pins(filter).await).await;
-    let listed = listed.map_err(|status| match status.code() {
-        Code::Unimplemented => anyhow!("{}", previous_release::UNSUPPORTED),
-        _ => selection.explain_read(status),
-    });
-    let summaries = listed?.try_collect::<Vec<_>>().await;
+    let listed = listed
+        .if_implemented()
+        .map_err(|status| selection.explain_read(status))?;
+    let Some(listed) = listed else {
+        bail!("{}", Unsupported::NamedPins);
+    };
+    let summaries: Vec<_> = listed.try_collect().await?;
     let (mut rows, mut unread) = (Vec::new(), false);
-    for summary in summaries.map_err(admin_client::explain)? {
+    for summary in summaries {
         let pin = summary.pin.unwrap_or_default();
         unread |= summary.unread_refs > 0;
-        if selection.json {
+        if selection.output.json {
             let mut document = pin_document(&pin);
             document["refs"] = summary.refs.into();
             document["bytes"] = summary.bytes.into();
@@ -51,12 +50,12 @@ pub(in crate::cli::refs) async fn list(selection: &Selection) -> anyhow::Result<
     }
     if rows.is_empty() {
         note("no pins");
-    } else if !selection.json {
+    } else if !selection.output.json {
         let head = ["NAME", "REFS", "SIZE", "UNTIL", "OWNER", "NOTE"].map(str::to_owned);
         say(table(head, rows).trim_end());
     }
     if unread {
         warn_once("some sizes are too small: not all lists of blobs could be read");
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

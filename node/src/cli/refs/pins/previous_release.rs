@@ -6,7 +6,7 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Response, Status, Streaming};
 use weir_core::types::printable::printable;
 use weir_proto::cluster::{
     AddPinRequest, Pin, PinOutcome, PinRefsRequest, RefFilter, RemovePinsRequest,
@@ -15,11 +15,12 @@ use weir_proto::cluster::{
 use weir_state::refs::rows::pins_of_row;
 
 use super::{Outcomes, pin_text};
-use crate::cli::{admin_client, connection::Connection};
+use crate::cli::{
+    connection::Connection,
+    errors::{RpcResult, Unsupported},
+};
 
-pub(super) const UNSUPPORTED: &str = "this node runs an older weir, which has no named pins and \
-                                      accepts pins only on its admin address; upgrade it, or use \
-                                      another node";
+const UNSUPPORTED: Unsupported = Unsupported::NamedPins;
 
 /// Waits for the first message of a response. An admin port answers an unknown service with HTTP
 /// 404, which becomes UNIMPLEMENTED only when the body is read.
@@ -40,7 +41,7 @@ pub(super) async fn add_pin(
     let filter = request.filter.unwrap_or_default();
     ensure!(
         request.name.is_empty() && filter.pin.is_empty(),
-        UNSUPPORTED
+        "{UNSUPPORTED}"
     );
     let mut admin = AdminClient::new(connection);
     if !request.force {
@@ -49,8 +50,9 @@ pub(super) async fn add_pin(
             pinned: Some(true),
             ..filter.clone()
         };
-        let mut rows = admin.list_refs(pinned).await.map_err(explain)?.into_inner();
-        while let Some(row) = rows.message().await.map_err(explain)? {
+        let rows = admin.list_refs(pinned).await;
+        let mut rows = rows.or_unsupported(UNSUPPORTED)?.into_inner();
+        while let Some(row) = rows.message().await.or_unsupported(UNSUPPORTED)? {
             let pins = pins_of_row(&row);
             if let Some(longer) = pins.iter().find(|pin| end(pin.until) > end(request.until)) {
                 bail!(
@@ -66,7 +68,7 @@ pub(super) async fn add_pin(
     let (filter, pin) = (Some(filter), Some(Pin { until, note }));
     let rows = admin.pin_refs(PinRefsRequest { filter, pin }).await;
     let outcomes = rows
-        .map_err(explain)?
+        .or_unsupported(UNSUPPORTED)?
         .into_inner()
         .map_ok(|row| PinOutcome {
             failure: match &*row.lacks {
@@ -85,32 +87,28 @@ pub(super) async fn remove_pins(
 ) -> anyhow::Result<Outcomes> {
     let filter = request.filter.unwrap_or_default();
     let names = [&request.name, &request.owner, &filter.pin];
-    ensure!(names.iter().all(|name| name.is_empty()), UNSUPPORTED);
+    ensure!(names.iter().all(|name| name.is_empty()), "{UNSUPPORTED}");
     let (mut admin, filter) = (AdminClient::new(connection), Some(filter));
     let rows = admin.pin_refs(PinRefsRequest { filter, pin: None }).await;
     // Its rows have the pins that it removed.
-    let outcomes = rows.map_err(explain)?.into_inner().map_ok(|mut row| {
-        let removed = pins_of_row(&row);
-        row.pin = None;
-        PinOutcome {
-            row: Some(row),
-            removed,
-            ..PinOutcome::default()
-        }
-    });
+    let outcomes = rows
+        .or_unsupported(UNSUPPORTED)?
+        .into_inner()
+        .map_ok(|mut row| {
+            let removed = pins_of_row(&row);
+            row.pin = None;
+            PinOutcome {
+                row: Some(row),
+                removed,
+                ..PinOutcome::default()
+            }
+        });
     Ok(outcomes.boxed())
-}
-
-fn explain(status: Status) -> anyhow::Error {
-    match status.code() {
-        Code::Unimplemented => anyhow::anyhow!(UNSUPPORTED),
-        _ => admin_client::explain(status),
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tonic::service::Routes;
+    use tonic::{Code, service::Routes};
     use weir_proto::cluster::pins_client::PinsClient;
 
     use super::*;
