@@ -54,59 +54,52 @@ pub(super) struct Ready {
 
 impl Ready {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        match self.safe_to_stop.clone() {
-            Some(member) => self.wait_until_safe(member).await?,
-            None => self.wait_for_it().await?,
-        }
-        Ok(())
-    }
-
-    async fn wait_for_it(&self) -> anyhow::Result<()> {
-        let end = Instant::now() + self.wait;
-        loop {
-            match self.check().await {
-                Err(_) if Instant::now() < end => sleep(RETRY_PAUSE).await,
-                answer => return answer,
-            }
-        }
-    }
-
-    async fn wait_until_safe(&self, mut member: Option<String>) -> anyhow::Result<()> {
+        let mut member = self.safe_to_stop.clone();
+        let (pause, confirmation_time) = match member {
+            Some(_) => (STATUS_PAUSE, CONFIRMATION_TIME),
+            None => (RETRY_PAUSE, Duration::ZERO),
+        };
         let (began, mut progress) = (Instant::now(), ProgressLine::default());
-        let mut safe_since = None;
+        let mut passing_since = None;
         loop {
-            let checked = async {
-                self.check().await?;
-                let status = self.node.status().await?;
-                // Another node may respond next time, but the check stays about the first.
-                check_safe(
-                    &status,
-                    member.get_or_insert_with(|| status.seen_by.clone()),
-                )
-            };
-            let is_confirmed =
-                safe_since.is_some_and(|since: Instant| since.elapsed() >= CONFIRMATION_TIME);
-            match checked.await {
-                Ok(name) if is_confirmed => {
-                    progress.end();
-                    say(format_args!("{name} is safe to stop"));
-                    return Ok(());
+            let checked_at = Instant::now();
+            match self.check(member.as_mut()).await {
+                Ok(safe_node) => {
+                    let since = *passing_since.get_or_insert_with(Instant::now);
+                    if checked_at.saturating_duration_since(since) >= confirmation_time {
+                        progress.end();
+                        if let Some(name) = safe_node {
+                            say(format_args!("{name} is safe to stop"));
+                        }
+                        return Ok(());
+                    }
                 }
-                Ok(_) => safe_since = safe_since.or(Some(Instant::now())),
-                Err(error) if began.elapsed() >= self.wait => {
-                    progress.end();
-                    return Err(error);
-                }
+                Err(error) if began.elapsed() >= self.wait => return Err(error),
                 Err(error) => {
-                    safe_since = None;
-                    progress.show(&format!("waiting: {}", explain(&error)));
+                    passing_since = None;
+                    if member.is_some() {
+                        progress.show(&format!("waiting: {}", explain(&error)));
+                    }
                 }
             }
-            sleep(STATUS_PAUSE).await;
+            sleep(pause).await;
         }
     }
 
-    async fn check(&self) -> anyhow::Result<()> {
+    /// Runs all requested checks once. `member` is the value of `--safe-to-stop`; if that option is
+    /// given, returns the name of the node that is safe to stop.
+    async fn check(&self, member: Option<&mut Option<String>>) -> anyhow::Result<Option<String>> {
+        self.check_ready().await?;
+        let Some(member) = member else {
+            return Ok(None);
+        };
+        let status = self.node.status().await?;
+        // Another node may respond next time, but the check stays about the first.
+        let member = member.get_or_insert_with(|| status.seen_by.clone());
+        check_safe(&status, member).map(Some)
+    }
+
+    async fn check_ready(&self) -> anyhow::Result<()> {
         let path = match self.quorum {
             true => "/readyz/quorum",
             false => "/readyz",
