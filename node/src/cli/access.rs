@@ -19,10 +19,10 @@ use super::{NodeArgs, Output, apply, rules_file, say, say_json, terminal::note};
 /// Sample that is printed while there are no rules.
 const SAMPLE: &str = include_str!("../../samples/access.toml");
 
-/// Letters and digits of a token: 256 random bits.
+/// Number of letters and digits in a token, which gives 256 random bits.
 const TOKEN_CHARACTERS: usize = 43;
 
-/// Attempts of a change while others change the rules too.
+/// Maximum number of attempts to change the rules while other clients change them too.
 const ATTEMPTS: usize = 8;
 
 /// Show or change the access rules
@@ -144,8 +144,8 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
     Ok(admin.get_access(GetAccessRequest {}).await?.into_inner())
 }
 
-/// Changes the current rules, again if somebody else has changed them in between. Returns the new
-/// rules, and the node's message.
+/// Applies `edit` to the current rules, and retries if somebody else has changed them in the
+/// meantime. Returns the new rules and the node's message.
 async fn change(
     node: &NodeArgs,
     edit: impl Fn(&str) -> anyhow::Result<String>,
@@ -202,7 +202,8 @@ impl Set {
             return preview(node, rules, warnings, output).await;
         }
         let mut admin = node.admin().await?;
-        // The node decides. But errors from here have the line numbers of the file.
+        // The node decides whether the rules are valid, but the local error has the file's line
+        // numbers.
         let message = match (admin.set_access(rules).await, new) {
             (Ok(response), _) => response.into_inner().message,
             (Err(status), Err(error)) if status.code() == Code::InvalidArgument => {
@@ -236,8 +237,9 @@ async fn preview(
     Ok(())
 }
 
-/// Names the tokens that a document without a revision removes or adds. Its author may not know of
-/// the former, and an earlier release may have revoked the latter without recording it.
+/// Returns warnings about the tokens that a document without a revision removes or adds. Its author
+/// may not know of the removed tokens, and an earlier release may have revoked the added ones
+/// without recording it.
 fn token_warnings(old: &str, new: &str) -> Vec<String> {
     let changes = access::AccessChanges::between(old, new).unwrap_or_default();
     let mut warnings = Vec::new();
@@ -255,7 +257,8 @@ fn token_warnings(old: &str, new: &str) -> Vec<String> {
     warnings
 }
 
-/// Prints the node's message, whose further lines are warnings too.
+/// Prints the node's message and the warnings. Lines of the message after the first are warnings
+/// too.
 fn report(message: &str, mut warnings: Vec<String>, output: Output) {
     let mut lines = message.split("\nwarning: ");
     let message = lines.next().unwrap_or_default();
@@ -269,12 +272,13 @@ fn report(message: &str, mut warnings: Vec<String>, output: Output) {
     say(message);
 }
 
-/// Creates a token that nobody can guess, and that no shell or program takes for an option.
+/// Returns a new random token. It is alphanumeric, so no shell or program mistakes it for an
+/// option.
 pub(super) fn new_token() -> String {
     Alphanumeric.sample_string(&mut rand::rng(), TOKEN_CHARACTERS)
 }
 
-/// The entry of a token in the rules, which has its hash alone.
+/// Returns the `[[token]]` entry for the access rules, which contains only the token's hash.
 pub(super) fn token_entry(name: &str, token: &str) -> String {
     let hash = token_hash(token);
     format!("\n[[token]]\nname = {name:?}\nsha256 = {hash:?}\n")

@@ -115,7 +115,7 @@ struct Selection {
     until: Option<Moment>,
 }
 
-/// The hash of an action; clients print its size behind it.
+/// Parses the hash of an action, and ignores the `/SIZE` that clients print after it.
 fn action(text: &str) -> Result<BlobHash, String> {
     let hash = text.trim().split('/').next().unwrap_or_default();
     BlobHash::parse(&hash.to_ascii_lowercase()).map_err(|error| error.to_string())
@@ -179,7 +179,7 @@ impl ActionCache {
     }
 }
 
-/// Prints the results that fit, and returns their number.
+/// Prints the results that match the filter, and returns their number.
 async fn list(admin: &mut Client, filter: ResultFilter, output: Output) -> anyhow::Result<u64> {
     let mut count = 0;
     let print = |row: ResultRow| {
@@ -194,7 +194,7 @@ async fn list(admin: &mut Client, filter: ResultFilter, output: Output) -> anyho
     Ok(count)
 }
 
-/// Searches until it finds one result that matches.
+/// Returns `true` if any result matches the filter. Stops at the first match.
 async fn has_match(admin: &mut Client, filter: &ResultFilter) -> anyhow::Result<bool> {
     let mut rows = admin.list_results(filter.clone()).await?.into_inner();
     while let Some(row) = rows.message().await? {
@@ -205,7 +205,8 @@ async fn has_match(admin: &mut Client, filter: &ResultFilter) -> anyhow::Result<
     Ok(false)
 }
 
-/// Goes through the results that fit, and notes which nodes do not answer.
+/// Calls `visit` for each result that matches the filter, and reports the nodes that do not
+/// respond.
 pub(super) async fn each_result(
     admin: &mut Client,
     filter: ResultFilter,
@@ -225,7 +226,7 @@ pub(super) async fn each_result(
     Ok(())
 }
 
-/// Removes the results that fit.
+/// Removes the results that match the filter, and returns the node's message.
 pub(super) async fn purge(admin: &mut Client, filter: ResultFilter) -> anyhow::Result<String> {
     Ok(admin.purge_results(filter).await?.into_inner().message)
 }
@@ -253,7 +254,7 @@ impl Selection {
 }
 
 impl Explain {
-    /// Exits with 1 if clients do not get the result.
+    /// Prints the explanation. Exits with 1 if the action is a cache miss for clients.
     async fn call(self, admin: &mut Client, output: Output) -> anyhow::Result<()> {
         let request = ExplainResultRequest {
             instance: self.instance,

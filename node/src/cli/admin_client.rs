@@ -9,10 +9,10 @@ use weir_proto::cluster::{StatusRequest, StatusResponse, admin_client::AdminClie
 
 use super::{NodeArgs, connection::Connection};
 
-/// A client that sends the token of the operator.
+/// A client of the admin service that sends the operator's token.
 pub(super) type Client = AdminClient<Connection>;
 
-/// The largest response. The row of a ref lists all releases that share it.
+/// Maximum size of a response in bytes. The row of a ref lists all releases that share it.
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 pub(super) fn client(connection: Connection) -> Client {

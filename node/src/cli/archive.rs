@@ -31,7 +31,7 @@ use super::{NodeArgs, Output, admin_client::Client, errors::RpcResult, terminal:
 const DEFAULT_GRACE_SECONDS: u32 = 7 * 86_400;
 const DEFAULT_BACKUP_SECONDS: u32 = 6 * 3_600;
 
-/// Longest wait for the next message of a stream. A node sends one at least every 10 s.
+/// Timeout for the next message of a stream. A node sends one at least every 10 s.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Keep pinned and retained refs, and backups, in an S3-compatible bucket
@@ -173,12 +173,13 @@ impl Archive {
 }
 
 impl Set {
-    /// Returns the configuration. Omitted options have their values in `current`, or their defaults.
+    /// Builds the archive configuration. Omitted options take their values from `current`, or else
+    /// their defaults.
     pub(super) fn config(&self, current: Option<&ArchiveConfig>) -> anyhow::Result<ArchiveConfig> {
         let grace = self.grace.or(current.map(|it| it.grace_seconds));
         let interval = self.backup_every.or(current.map(|it| it.backup_seconds));
         Ok(ArchiveConfig {
-            // The node reads it from the bucket.
+            // The node reads the real id from the bucket.
             id: ArchiveId(0),
             bucket: self
                 .bucket
@@ -205,7 +206,8 @@ impl Set {
     }
 }
 
-/// The configuration of the cluster's archive; none if it, or the node's version, has none.
+/// Returns the configuration of the cluster's archive, or `None` if there is no archive or the
+/// node's release does not support one.
 pub(super) async fn current_config(admin: &mut Client) -> anyhow::Result<Option<ArchiveConfig>> {
     let response = admin.get_archive(GetArchiveRequest {}).await;
     let archive = response.if_implemented()?.map(|it| it.into_inner());
@@ -230,7 +232,7 @@ async fn follow(mut updates: Streaming<ArchiveUpdate>) -> anyhow::Result<String>
     last.context("the node sent no result")
 }
 
-/// The next message of a call that may run for hours.
+/// Receives the next message of a call that may run for hours. Fails if the node stops sending.
 pub(super) async fn next<T>(stream: &mut Streaming<T>) -> anyhow::Result<Option<T>> {
     let message = tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await;
     Ok(message.ok().context("the node has stopped responding")??)

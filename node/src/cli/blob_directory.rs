@@ -1,5 +1,5 @@
-//! Blobs as files, in the layout that buildbox-casd, BuildStream and `weir ref export` share, and
-//! the blobs that a ref needs according to these files.
+//! Blobs as files, in the layout that buildbox-casd, BuildStream and `weir ref export` share. Also
+//! computes the closure of a ref from these files.
 
 use std::{
     collections::HashSet,
@@ -28,28 +28,28 @@ use super::backup::BackupRef;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct BlobDirectory(Arc<Path>);
 
-/// A ref outside a cluster.
+/// A ref that is stored in files, outside a cluster.
 #[derive(Clone)]
 pub(super) struct SavedRef {
     pub(super) kind: RefKind,
     pub(super) uri: String,
     pub(super) target: Digest,
-    /// The file of the target, if that is not among the others.
+    /// The file of the target blob, if it is not in the blob directory.
     pub(super) target_file: Option<PathBuf>,
     pub(super) manifest: Option<Digest>,
     /// Parts that retention has trimmed.
     pub(super) without: ArtifactParts,
 }
 
-/// The blobs of a ref. Below a manifest or directory whose file is missing or damaged nothing is
-/// known, but that blob is listed itself.
+/// The blobs of a ref. If the file of a manifest or directory is missing or damaged, that blob is
+/// listed, but the blobs below it are unknown.
 #[derive(Default)]
 pub(super) struct Closure {
-    /// Those that a pull needs, those in the manifest, and the manifest. Sorted.
+    /// The blobs that a pull needs, the blobs in the manifest, and the manifest itself. Sorted.
     pub(super) needed: Vec<Digest>,
-    /// Those that are only in optional parts.
+    /// The blobs that are only in optional parts.
     pub(super) optional: Vec<Digest>,
-    /// The references that a push has to name, so that the cluster finds all of them.
+    /// The references that a push has to name, so that the cluster finds the whole closure.
     pub(super) blobs: Vec<Digest>,
     pub(super) directories: Vec<Digest>,
     /// A manifest, target or needed directory whose file is missing or damaged.
@@ -91,7 +91,8 @@ impl SavedRef {
 }
 
 impl BlobDirectory {
-    /// That of an export, of buildbox-casd or of BuildStream 2.
+    /// Returns the blob directory inside an export, or inside the cache of buildbox-casd or
+    /// BuildStream 2.
     pub(super) fn of_cache(dir: &Path) -> Self {
         Self::of_store(&dir.join("cas"))
     }
@@ -106,7 +107,7 @@ impl BlobDirectory {
         self.0.join(two).join(rest)
     }
 
-    /// `true` if the file of a blob has the right bytes.
+    /// Returns `true` if the file of a blob exists and matches its digest.
     pub(super) fn is_intact(&self, blob: &Digest) -> anyhow::Result<bool> {
         let path = self.path(blob);
         if !has_size(&path, blob)? {
@@ -125,8 +126,8 @@ impl BlobDirectory {
         Ok(hash().with_context(|| path.display().to_string())? == blob.hash)
     }
 
-    /// Finds the blobs of a ref. Reads its manifest, its target if that may name others, and its
-    /// directories.
+    /// Computes the closure of a ref. Reads its manifest, its directories, and its target if that
+    /// can reference other blobs.
     pub(super) fn closure(&self, saved: &SavedRef) -> anyhow::Result<Closure> {
         let mut closure = Closure::default();
         let mut walk = self.begin_walk(saved, &mut closure)?;
@@ -165,7 +166,8 @@ impl BlobDirectory {
         Ok(closure)
     }
 
-    /// Begins with the target, and with what it names if it is a record of BuildStream.
+    /// Starts the closure walk with the target and, if that is a BuildStream record, with the blobs
+    /// and trees that it references.
     fn begin_walk(&self, saved: &SavedRef, closure: &mut Closure) -> anyhow::Result<ClosureWalk> {
         let (target, config) = (saved.target, ApiConfig::default());
         let mut walk = ClosureWalk::new(ClosureLimits {
@@ -200,7 +202,7 @@ impl BlobDirectory {
     }
 }
 
-/// The bytes of a blob; none if its file is missing or damaged.
+/// Reads a blob. Returns `None` if its file is missing or damaged.
 fn read(path: &Path, blob: &Digest) -> anyhow::Result<Option<Vec<u8>>> {
     if !has_size(path, blob)? {
         return Ok(None);

@@ -9,7 +9,8 @@ pub(super) fn is_pem(value: &str) -> bool {
     value.contains("-----BEGIN ")
 }
 
-/// Reads the certificates, and omits any private key beside them: they become replicated state.
+/// Reads the certificates as PEM. Omits any private key in the same file, because the result
+/// becomes replicated state.
 pub(super) fn read_ca(value: &Path) -> anyhow::Result<String> {
     let certificates = match value.to_str().filter(|text| is_pem(text)) {
         Some(text) => pem::parse_cas(Some(text))?,

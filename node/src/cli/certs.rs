@@ -19,7 +19,7 @@ use weir_net::pem::read_certificates;
 
 use super::{Output, cluster_ca, duration, say, say_json, terminal::note};
 
-/// Time before its end from which on --keep renews a certificate.
+/// With `--keep`, a certificate is renewed once it expires within this many seconds.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Issue server and client certificates, if you have no CA of your own
@@ -109,7 +109,8 @@ struct Life {
     keep: bool,
 }
 
-/// A certificate does not outlive its CA. Ten years of 365.25 days are a little longer than that.
+/// Parses a certificate lifetime, and caps it at that of the CA. `10y` is accepted, although ten
+/// years of 365.25 days are slightly longer than the cap.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text).map_err(|error| error.to_string())?;
     match (Duration::from_secs(1)..=(CA_DAYS + 3) * DAY).contains(&lifetime) {
@@ -118,7 +119,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A name is part of a path.
+/// Validates a certificate name, which becomes part of a file name.
 fn name(text: &str) -> Result<String, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@*".contains(&byte);
     if authority::is_reserved(text) {
@@ -143,7 +144,7 @@ impl Certs {
         Ok(())
     }
 
-    /// Opens the CA, or creates it and says so.
+    /// Opens the CA. If there is none, creates it and prints a note.
     fn authority(&self) -> anyhow::Result<Authority> {
         let is_there = Authority::is_in(&self.dir);
         let authority = Authority::open(&self.dir)?;
@@ -200,7 +201,8 @@ impl Certs {
         self.report_issued(paths, true, &text)
     }
 
-    /// Prints `text` for a new certificate, and nothing for one that was kept; or else JSON.
+    /// Prints the result as JSON or, for a new certificate, as `text`. Prints no text if an
+    /// existing certificate was left in place.
     fn report_issued(
         &self,
         [certificate, key]: [&Path; 2],
@@ -271,13 +273,14 @@ impl Life {
         self.valid.unwrap_or(self.days * DAY)
     }
 
-    /// `true` if the certificate in a file is to be kept.
+    /// Returns `true` if `--keep` is given and the certificate in `file` is not yet due for
+    /// renewal.
     fn keeps(&self, file: &Path) -> anyhow::Result<bool> {
         Ok(self.keep && file.exists() && seconds_until(expiry(file)?) > RENEWAL_SECONDS)
     }
 }
 
-/// Unix second at which the first certificate in a file expires.
+/// Returns the expiry of the first certificate in a file, in Unix seconds.
 fn expiry(file: &Path) -> anyhow::Result<u64> {
     certificate_expiry(&read_certificates(file)?[0]).map_err(anyhow::Error::msg)
 }

@@ -125,12 +125,12 @@ impl Consumer {
     }
 }
 
-/// What a node reports about the way clients reach it.
+/// What a node reports about how clients connect to it.
 struct Cluster {
     url: String,
-    /// The hosts for which its certificate is from the cluster's CA.
+    /// The hosts for which the node's certificate is issued by the cluster's CA.
     issued: Option<IssuedNames>,
-    /// The highest right of a client without credentials.
+    /// The highest permission of a client without credentials.
     anonymous: Option<Permission>,
 }
 
@@ -159,7 +159,7 @@ impl ClientConfig {
         Ok(())
     }
 
-    /// The build tool, unless the configuration is for Prometheus.
+    /// Returns the build tool, or `None` if the configuration is for Prometheus.
     ///
     /// moon hashes its workspace.yml, so machines with different roles in that file would never
     /// get each other's results.
@@ -195,7 +195,8 @@ impl ClientConfig {
         }
         .target()?;
         anonymous.token = None;
-        // Only a client port responds to this. Build tools can then use the same address.
+        // Only a client port responds to this call. If it succeeds, build tools can use the same
+        // address.
         if let Ok(anonymous_right) = self.right_at(&anonymous, &instance).await {
             self.warn_of_admin_token(tool).await?;
             return Ok(Cluster {
@@ -211,7 +212,7 @@ impl ClientConfig {
             Some(_) => "https",
             None => "http",
         };
-        // Reading the rules takes the admin permission and a quorum. Without them, assume the
+        // Reading the rules needs the admin permission and a quorum. If that fails, assume the
         // usual rules: anyone may pull.
         let anonymous = self.anonymous_right(&row.client, &instance).await;
         Ok(Cluster {
@@ -231,7 +232,8 @@ impl ClientConfig {
         Permission::parse(&introduction.may).map_err(anyhow::Error::msg)
     }
 
-    /// The credential helper cannot warn of this itself: it does not know what a token may do.
+    /// Warns if the credential helper would give Bazel an admin token. The helper cannot warn
+    /// itself, because it does not know a token's permissions.
     async fn warn_of_admin_token(&self, tool: Tool) -> anyhow::Result<()> {
         if tool.is_bazel()
             && self.node.credentials.inherited_token_file().is_some()
@@ -295,7 +297,7 @@ impl ClientConfig {
         Ok(client)
     }
 
-    /// The directory of the credential files, in a form that the tool can resolve.
+    /// Returns the directory of the credential files, in a form that the tool can resolve.
     fn dir(&self, default: &str, expands_home: bool) -> anyhow::Result<String> {
         let given = self.credentials_dir.as_deref();
         let dir = given.unwrap_or(default);
@@ -317,7 +319,7 @@ impl ClientConfig {
     }
 }
 
-/// The address as `http://HOST:PORT` or `https://HOST:PORT`, without a password.
+/// Formats the address as `http://HOST:PORT` or `https://HOST:PORT`, without a password.
 fn client_url(address: &Address) -> anyhow::Result<String> {
     let text = address.to_string();
     // BuildStream can use a local buildbox-casd.

@@ -98,7 +98,7 @@ impl Switch {
              `weir client-config --print-ca` prints it",
             self.file.display()
         );
-        // As plain PEM, whatever form the file has.
+        // Re-encodes the certificates as plain PEM, whatever format the file has.
         let certificates = read_certificates(&self.file)?.into_iter();
         let encoded = certificates.map(|der| BASE64_STANDARD.encode(der));
         let pem =
@@ -116,7 +116,7 @@ impl Switch {
 async fn follow(node: &NodeArgs, request: RotateCaRequest, output: Output) -> anyhow::Result<()> {
     let mut admin = node.admin().await?;
     let mut progress = admin.rotate_ca(request).await?.into_inner();
-    // An error of the transport has a source; one that the node has sent has none.
+    // A transport error has a source, and a status that the node has sent has none.
     let add_advice = |status: tonic::Status| match std::error::Error::source(&status) {
         Some(_) => anyhow::anyhow!(
             "the connection to {} broke; run this command again, with any node",

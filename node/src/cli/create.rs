@@ -1,5 +1,4 @@
-//! `weir serve --create`: creation of a node by a machine that starts by itself, as a
-//! container does.
+//! `weir serve --create`: creates a node on a machine that starts unattended, such as a container.
 
 mod first_rules;
 mod introduction;
@@ -38,7 +37,7 @@ use crate::{
     data_dir::{DataDir, Founding},
 };
 
-/// Interval of lines that say what is waited for.
+/// Interval between the messages that list the nodes that have not started yet.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -121,7 +120,7 @@ pub(super) struct Create {
 }
 
 impl Create {
-    /// The options that the running node enforces, or compares with its cluster.
+    /// Returns the options that the running node enforces, or compares with its cluster.
     pub(super) fn start_options(&self) -> StartOptions {
         StartOptions {
             private: self.private,
@@ -132,7 +131,8 @@ impl Create {
         }
     }
 
-    /// The given options that only matter while the node is created, and that leave nothing to compare.
+    /// Returns the names of the given options that apply only while the node is created, and that
+    /// cannot be compared with the cluster later.
     pub(super) fn one_time_options(&self) -> Vec<&'static str> {
         let options = [
             ("--join-token", self.join_token().is_some()),
@@ -152,7 +152,8 @@ impl Create {
         self.settings.iter().filter(|text| !text.is_empty())
     }
 
-    /// Creates the node, if that is wanted and there is none. Returns `true` if the node is new.
+    /// Creates the node if that is requested and the data directory has none. Returns `true` if the
+    /// node is new.
     pub(super) fn run(&self, config: &Config) -> anyhow::Result<bool> {
         let data = &config.node.data;
         if !self.create && !self.join_only {
@@ -185,7 +186,8 @@ impl Create {
         Ok(is_new)
     }
 
-    /// The first process of a container is not ended by signals that it does not take.
+    /// Creates the node, and fails on SIGINT or SIGTERM. The handlers are needed because the first
+    /// process of a container ignores signals that it does not handle.
     async fn create_unless_stopped(&self, config: &Config) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -227,7 +229,7 @@ impl Create {
         }
     }
 
-    /// Creates the first node of a new cluster, and says how to use it.
+    /// Creates the first node of a new cluster, and prints instructions for clients.
     async fn found(&self, config: &Config, nodes: usize) -> anyhow::Result<()> {
         if let Err(in_use) = check_domains_are_free(&config.acme.domains).await {
             return waiting::instead_of_founding(config, &in_use).await;
@@ -275,15 +277,15 @@ async fn join_with(config: &Config, token: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// State of the other nodes, as a first node has found it.
+/// The state in which the first node of `--peers` has found the other nodes.
 enum PeerState {
-    /// All of them are as new as this one.
+    /// None of the other nodes belongs to a cluster yet.
     NoCluster,
-    /// There was a cluster, and this node is one of it now.
+    /// A cluster already existed, and this node has joined it.
     Joined,
 }
 
-/// Waits until all others have come, or one of them takes this node in.
+/// Waits until all other nodes have started, or until one of them admits this node to its cluster.
 async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<PeerState> {
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await?;
     let others = invitation.addresses.iter().cloned();
@@ -314,11 +316,12 @@ fn new_id() -> NodeId {
     NodeId::mint(&mut rand::rng())
 }
 
-/// Notes outside of the data directory that there is a node, and warns if that directory is
-/// on no volume of its own.
+/// Writes the mark file, which records outside the data directory that a node exists. Warns if the
+/// data directory is not on a separate volume.
 fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
     if fs::write(mark, format!("{}\n", data.display())).is_err() {
-        // A read-only container can remember nothing. It can hold no data either.
+        // A read-only container cannot store the mark, but it cannot hold data outside a volume
+        // either.
         return Ok(());
     }
     let device = |path: &Path| fs::metadata(path).map(|file| file.dev());

@@ -1,12 +1,12 @@
-//! `weir ref export`: refs with all their blobs as files.
+//! `weir ref export`: writes refs and all their blobs to files.
 //!
 //! ```text
 //! DIR/cas/objects/XX/REST   a blob, by its hash, as buildbox-casd has it
 //! DIR/refs.jsonl            a ref a line, as in a backup
 //! ```
 //!
-//! A ref is in the list only when all its blobs are there, so an export that was cut off can be
-//! used, and is continued by the next one.
+//! A ref is added to the list only after all its blobs are written. So an interrupted export is
+//! usable, and the next run continues it.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -36,7 +36,7 @@ use super::{
 
 pub(super) const REFS: &str = "refs.jsonl";
 
-/// Blobs that are asked for at once.
+/// Maximum number of blobs in one read request.
 const BLOB_BATCH_SIZE: usize = 1_000;
 
 /// Copies the selected refs into a directory.
@@ -83,7 +83,7 @@ pub(super) async fn run(dir: &Path, selection: &Selection, empty: Empty) -> anyh
     tally.finish(empty)
 }
 
-/// The refs in an exported directory, by key.
+/// Reads the refs of an exported directory, indexed by key.
 pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef>> {
     let list = match fs::read(dir.join(REFS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -101,7 +101,7 @@ pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef
     Ok(refs)
 }
 
-/// Opens the list of refs for more lines, after its last whole one.
+/// Opens the list of refs for appending, and removes an incomplete last line.
 fn open_list(dir: &Path) -> io::Result<File> {
     let path = dir.join(REFS);
     let list = File::options().create(true).append(true).open(&path)?;
@@ -140,15 +140,15 @@ impl Export {
         )
     }
 
-    /// Fetches all that a ref needs.
+    /// Downloads all blobs that a ref needs.
     async fn take(&mut self, row: RefRow) -> anyhow::Result<BackupRef> {
         if row.index_only {
             bail!("its blobs are on other servers");
         }
         let found = BackupRef::from(row);
         let saved = SavedRef::exported(&found)?;
-        // Each round can read the manifest and the directories that the last one has fetched. A
-        // manifest alone is no proof: it omits what was absent at the push.
+        // Each round can read the manifest and the directories that the previous round has fetched.
+        // The manifest alone is not enough, because it omits blobs that were absent at the push.
         loop {
             let mut needed = self.objects.closure(&saved)?.needed;
             needed.retain(|blob| !self.intact.contains(blob));
@@ -161,7 +161,7 @@ impl Export {
         }
     }
 
-    /// Adds a ref to the list. Of several lines for one ref the last counts.
+    /// Appends a ref to the list. If a ref has several lines, the last one counts.
     fn add(&mut self, found: BackupRef) -> anyhow::Result<()> {
         let line = serde_json::to_string(&found)? + "\n";
         self.list.write_all(line.as_bytes())?;
@@ -226,7 +226,7 @@ impl Export {
         Ok(())
     }
 
-    /// Writes the list anew, with each ref once.
+    /// Rewrites the list with one line per ref.
     fn finish(&self) -> anyhow::Result<()> {
         let temporary = self.dir.join("refs.part");
         let mut file = BufWriter::new(File::create(&temporary)?);

@@ -24,7 +24,8 @@ use super::{
 /// would stay anonymous for 30 minutes; with zero it would run the helper for each call.
 const ANONYMOUS_SECONDS: u64 = 1;
 
-/// The same for a token from a variable or a file, which the next build may have changed.
+/// Seconds for which the caller may reuse a token from a variable or a file. The next build may use
+/// a different token.
 const TOKEN_SECONDS: u64 = 10;
 
 /// Credential helper for Bazel and buildbox-casd
@@ -52,8 +53,9 @@ pub(super) struct Get {
 
 impl Get {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        // The URL that the credentials are for. Whoever asks has to be told by its own
-        // configuration which hosts may have them. Nobody types it.
+        // The request, which names the URL that the credentials are for, is discarded. The calling
+        // tool's own configuration has to restrict which hosts get them. A terminal is not read,
+        // because nobody types a request.
         if !io::stdin().is_terminal() {
             io::copy(&mut io::stdin().lock(), &mut io::sink())?;
         }
@@ -70,7 +72,8 @@ impl Get {
         Ok(())
     }
 
-    /// An empty value counts as none: that is what CI makes of a secret that is not set.
+    /// Returns the token from the variable or the file. An empty value counts as unset, because CI
+    /// systems expand a missing secret to that.
     fn stored_token(&self) -> anyhow::Result<Option<String>> {
         let is_set = |text: &str| !text.trim().is_empty();
         if let Some(token) = self.token.as_deref().filter(|token| is_set(token)) {
@@ -88,7 +91,8 @@ impl Get {
         token.with_context(|| format!("cannot use {name}"))
     }
 
-    /// A job that may not request tokens, as for a pull request from a fork, goes on without.
+    /// Returns GitHub's token service if an audience is set. A job that may not request tokens,
+    /// such as one for a pull request from a fork, continues anonymously.
     fn github(&self) -> anyhow::Result<Option<Github>> {
         let Some(audience) = self.github.audience() else {
             return Ok(None);
@@ -101,7 +105,8 @@ impl Get {
     }
 }
 
-/// The response of a [credential helper], which may be reused until a Unix second.
+/// Builds the response of a [credential helper], which may be reused until `expires`, in Unix
+/// seconds.
 ///
 /// [credential helper]: https://github.com/EngFlow/credential-helper-spec
 fn response(token: Option<&str>, expires: u64) -> Value {
@@ -112,8 +117,8 @@ fn response(token: Option<&str>, expires: u64) -> Value {
     json!({"headers": headers, "expires": time_text(expires)})
 }
 
-/// No later than the end of a token that another service has signed. Whether it is good is for the
-/// node to say.
+/// Returns the Unix second until which a token may be reused. For a JWT, the time is shortened to
+/// its expiry. The token is not validated here; the node does that.
 fn reusable_until(token: &str, now: u64) -> u64 {
     #[derive(Deserialize)]
     struct Claims {

@@ -21,14 +21,14 @@ use super::{
     times::Moment,
 };
 
-/// The interval at which `--follow` asks for new entries. Each request is authorized again, so a
+/// The interval at which `--follow` requests new entries. Each request is authorized again, so a
 /// revoked token stops receiving them.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The refs that the text of one entry names. JSON has all of them.
+/// Maximum number of refs that the text of one entry names. The JSON output has all of them.
 const MAX_NAMED_REFS: usize = 3;
 
-/// The largest response. One ref of a revert can have thousands of pins.
+/// Maximum size of a response in bytes. One ref of a revert can have thousands of pins.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Show who replaced or removed refs, and who changed pins or the cluster
@@ -134,7 +134,7 @@ pub(super) fn warn_if_incomplete(since: u64, complete_since: u64, consequence: &
     }
 }
 
-/// A broken connection is reported with any of these codes.
+/// Returns `true` if the status has one of the codes that a broken connection can cause.
 fn is_outage(status: &Status) -> bool {
     use Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
     matches!(

@@ -1,4 +1,4 @@
-//! Identities on the command line.
+//! Parses identity patterns on the command line, and gives hints when they match nothing.
 
 use weir_core::types::printable::printable;
 
@@ -7,7 +7,8 @@ use super::terminal::note;
 /// The identities and patterns that do not start with a kind such as `token:`.
 const WITHOUT_KIND: [&str; 4] = ["anyone", "anonymous", "operator", "cluster"];
 
-/// Rejects an empty pattern, which a node would take for no condition, and a second wildcard.
+/// Validates an identity pattern. Rejects a second wildcard, and an empty pattern, which a node
+/// would treat as matching everyone.
 pub(super) fn parse(text: &str) -> Result<String, &'static str> {
     match text.is_empty() || text.matches('*').count() > 1 {
         true => Err("expected an identity such as token:ci or certificate:ci, with at most one *"),
@@ -26,7 +27,8 @@ pub(super) fn hint(by: &str) -> Option<String> {
     })
 }
 
-/// Says that a selection matched nothing. `by` is empty if it named no identity.
+/// Prints that a selection matched nothing, with a hint about the pattern `by`. `by` is empty if
+/// the selection named no identity.
 pub(super) fn note_no_match(message: &str, by: &str) {
     note(message);
     if let Some(hint) = hint(by) {

@@ -138,7 +138,7 @@ impl JoinSecretArgs {
         self.join_secret.as_deref().map(read_secret).transpose()
     }
 
-    /// The token that a new cluster begins with.
+    /// Returns the initial join token of a new cluster, if a secret is given.
     pub(super) fn token(&self) -> anyhow::Result<Option<JoinToken>> {
         let secret = self.read()?;
         Ok(secret.map(|secret| secret.token(self.join_uses, unix_now(), self.join_valid)))
@@ -149,11 +149,12 @@ impl Init {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         if config.outbound != OutboundConfig::default() {
-            // A backup may be in a bucket.
+            // The outbound settings are needed if the backup is in a bucket.
             Outbound::of_node(&config.outbound)?.install();
         }
         create_files_for_owner_alone();
-        // A repeated command gets the error that says that the node exists.
+        // The domains are not checked if the node exists, so that a repeated command gets the error
+        // about that.
         if (self.keep_blobs || !DataDir::holds_node(&config.node.data)?)
             && let Err(in_use) = check_domains_are_free(&config.acme.domains).await
         {
@@ -183,7 +184,7 @@ impl Init {
             access: rules.as_ref().map(|it| it.text.clone()).unwrap_or_default(),
             join_token: self.secret.token()?,
         };
-        // First: it may be the one that is put aside.
+        // The CA is read first, because `id_for` may move its file out of the way.
         let ca = match &self.ca {
             Some(file) => ClusterCa::read(file)?.without_rotation(),
             None => ClusterCa::create()?,
@@ -257,7 +258,8 @@ impl Init {
     }
 }
 
-/// The id for a node that is created: that of the lost cluster's node if its blobs are kept.
+/// Returns the id for a new node. With `keeps_blobs`, detaches the data directory from its lost
+/// cluster and reuses its id.
 pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeId> {
     if !keeps_blobs {
         return Ok(NodeId::mint(&mut rand::rng()));
@@ -265,7 +267,7 @@ pub(super) fn id_for(config: &Config, keeps_blobs: bool) -> anyhow::Result<NodeI
     let node = DataDir::leave_cluster(&config.node.data)?;
     let blobs = config.node.data.join(BLOBS);
     if blobs.exists() {
-        // A full disk must not keep a cluster from coming back.
+        // This is only a warning, because a full disk must not prevent the recovery of a cluster.
         if let Err(error) = reset_retention_marks(&config.store, &blobs) {
             let error = anyhow::Error::from(error);
             note(&format!(
@@ -291,7 +293,7 @@ pub(super) fn init(
     Ok(cluster)
 }
 
-/// Rejects settings early: at a start the cluster could only refuse them in the log.
+/// Validates the settings now. At its first start, the cluster could report them only in the log.
 fn check(settings: &Settings) -> anyhow::Result<()> {
     let checked = settings.check();
     checked.map_err(|why| anyhow::anyhow!("settings: {why}"))

@@ -25,20 +25,20 @@ use crate::{
     data_dir::{DataDir, Identity, Origin},
 };
 
-/// Longest wait for a cluster that is being founded or elects a leader.
+/// Timeout for a cluster that is still being created or is electing a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Length of the wait for a cluster that takes no nodes in yet.
+/// How long to wait for a cluster that cannot admit nodes yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinWait {
-    /// Somebody waits for the command.
+    /// Fail after a timeout, because a person is waiting for the command.
     Short,
-    /// Machines start by themselves, in any order.
+    /// Retry forever, because unattended machines start in any order.
     Endless,
 }
 
-/// Life of a token that is created for this command alone.
+/// Lifetime of a join token that this command creates for itself.
 const INVITATION_TIME: Duration = Duration::from_secs(600);
 
 /// Add this machine to an existing cluster
@@ -111,7 +111,8 @@ impl Join {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
-        // First: with --keep-blobs, `id_for` takes the node out of its cluster.
+        // The token is validated first, because with `--keep-blobs`, `id_for` detaches the node
+        // from its cluster.
         let given = match (&self.invitation, &self.secret) {
             (Some(text), _) => Some(parse_token(text)?),
             (None, Some(file)) => Some(Invitation {
@@ -121,7 +122,7 @@ impl Join {
             (None, None) => None,
         };
         let id = id_for(&config, self.keep_blobs)?;
-        // Before a token is created for nothing.
+        // The data directory is checked first, so that no token is created in vain.
         DataDir::prepare(&config.node.data)?;
         let invitation = match given {
             Some(invitation) => invitation,
@@ -151,21 +152,21 @@ pub(super) fn read_secret(file: &Path) -> anyhow::Result<JoinSecret> {
     JoinSecret::parse(&text).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))
 }
 
-/// Has a node create a join token for one node that joins now.
+/// Requests a short-lived, single-use join token from a node.
 pub(super) async fn invite(node: &NodeArgs) -> anyhow::Result<Invitation> {
     let text = token::create(node, 1, INVITATION_TIME).await?;
     Invitation::parse(&text)
         .map_err(|why| anyhow::anyhow!("{} sent a token that cannot be read: {why}", node.node))
 }
 
-/// Registers a node with a cluster and makes its data directory.
+/// Registers a node with a cluster and creates its data directory.
 pub(super) async fn join(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
     patience: JoinWait,
 ) -> anyhow::Result<NodeId> {
-    // Before the cluster changes: a refusal must leave no trace there.
+    // The data directory is checked first, so that a local failure leaves no trace in the cluster.
     DataDir::prepare(&config.node.data)?;
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await;
     let port = port.with_context(|| {
@@ -178,7 +179,7 @@ pub(super) async fn join(
     joined
 }
 
-/// As [`join()`], while a [`Bootstrap`] serves the peer port.
+/// Like [`join()`], for a caller whose [`Bootstrap`] already serves the peer port.
 pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
@@ -207,8 +208,8 @@ pub(super) async fn register_and_create(
     Ok(node)
 }
 
-/// Registers the node, with retries while no node answers or the cluster has no leader. An
-/// answer that was lost costs nothing: the same node may ask again.
+/// Registers the node, and retries while no node responds or the cluster has no leader. A lost
+/// response is harmless, because the same node may repeat its request.
 async fn register(
     invitation: &Invitation,
     request: JoinRequest,
@@ -238,8 +239,8 @@ async fn register(
     }
 }
 
-/// Asks all nodes at once, since some of them may be silent; returns the first that takes the
-/// node in, or else an error, a refusal if there is one.
+/// Sends the request to all nodes concurrently, because some may not respond. Returns the first
+/// success, or else one of the errors, preferring a rejection.
 async fn query_all(
     invitation: &Invitation,
     request: &JoinRequest,

@@ -65,12 +65,12 @@ struct Clear {
     output: Output,
 }
 
-/// Values and bytes in a space.
+/// Number and total size of the values in a space.
 #[derive(Default)]
 struct SpaceUsage {
     values: u64,
     bytes: u64,
-    /// Unix second.
+    /// Time of the last write, in Unix seconds.
     last_written: u64,
 }
 
@@ -131,7 +131,7 @@ fn within(instance: String) -> ResultFilter {
     }
 }
 
-/// The usage of the spaces within an instance.
+/// Returns the usage of each space within an instance.
 async fn usage(
     admin: &mut Client,
     instance: String,

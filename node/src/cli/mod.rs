@@ -1,4 +1,4 @@
-//! The commands of the `weir` binary, one a file.
+//! The commands of the `weir` binary, one per module.
 //!
 //! Commands write their result to standard output, and progress and errors to
 //! standard error. The exit status is 0 on success, 1 on failure and 2 for wrong
@@ -232,8 +232,8 @@ fn run(command: Command) -> anyhow::Result<()> {
     })
 }
 
-/// Keeps the files that this process creates from other users of the machine: a data
-/// directory has keys, and what people have built.
+/// Makes the files that this process creates unreadable for other users, because a data directory
+/// contains keys and build results.
 fn create_files_for_owner_alone() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }

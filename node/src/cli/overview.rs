@@ -62,10 +62,10 @@ const GROUPS: [Group; 7] = [
     ]),
 ];
 
-/// Commands for scripts and other programs, which are only named.
+/// Commands for scripts and other programs. The overview lists only their names.
 const PLUMBING: [&str; 4] = ["ready", "get", "completions", "man"];
 
-/// The command line, with this text as its help.
+/// Returns the command-line definition, with the overview as its help text.
 pub(super) fn command() -> Command {
     let mut command = Cli::command();
     let heading = command.get_styles().get_header();

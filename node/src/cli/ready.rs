@@ -1,4 +1,4 @@
-//! `weir ready`: asks whether a node can answer reads, for health checks and scripts.
+//! `weir ready`: checks whether a node can serve reads, for health checks and scripts.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause between two checks of `--safe-to-stop`, each of which queries all members.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a node must remain safe to stop. The status still counts on a node that is shutting
-/// down, which by default takes up to seven seconds, and shows a broken link just as late.
+/// How long a node must remain safe to stop. The status still counts a node that is shutting down
+/// as available, for up to seven seconds by default, and it reports a broken link just as late.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(8);
 
 /// Check whether a node can serve reads, or is safe to stop
@@ -132,7 +132,7 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     bail!("{} is not safe to stop: {reason}", node.name)
 }
 
-/// Asks the same page as load balancers do.
+/// Requests the readiness page that load balancers use, and fails unless the node is ready.
 async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let node = NodeArgs {
         credentials: node.credentials.without_token(),

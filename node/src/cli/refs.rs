@@ -171,7 +171,7 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
         let (text, document) = (output::details(&row), output::row_document(&row));
         selection.output.report(text, &document);
     }
-    // The pins and the outcome of a removed ref are not remembered.
+    // Nodes do not remember the pins and the build outcome of a removed ref.
     if with_removed && selection.pin.is_none() && !selection.failed {
         let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
         while let Some(gone) = removed.message().await? {
@@ -187,7 +187,7 @@ impl Remove {
     async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
-        // A node of the previous release would ignore it, and remove too much.
+        // A node of the previous release would ignore `--pin`, and remove too much.
         ensure!(
             selection.pin.is_none(),
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
@@ -203,7 +203,8 @@ impl Remove {
         let mut rows = rows.into_inner();
         let mut lines = Lines::new(selection, false);
         while let Some(row) = tally.next(&mut rows).await? {
-            // A removal returns only the pins that hold.
+            // A removal returns only active pins, but the listing of a dry run includes expired
+            // ones.
             let holds = |until| !self.removal.dry_run || until == 0 || until > unix_now();
             match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
                 true => tally.fail(&row.uri, "is pinned and stays"),

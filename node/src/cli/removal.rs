@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-/// For a command that deletes unless it is told otherwise.
+/// Options of a command that deletes unless `--dry-run` is given.
 #[derive(Args, Clone, Copy)]
 pub(super) struct Immediate {
     /// Show what would be removed, and change nothing
@@ -13,7 +13,7 @@ pub(super) struct Immediate {
     _yes: bool,
 }
 
-/// For a command that has a `--yes` of its own, and changes nothing without it.
+/// Options of a command that has its own `--yes`, and changes nothing without it.
 #[derive(Args, Clone, Copy)]
 pub(super) struct Preview {
     /// The default

@@ -125,7 +125,7 @@ async fn get(node: &NodeArgs) -> anyhow::Result<Rules> {
     Ok(response.into_inner())
 }
 
-/// Prints the warnings about a document, and returns them. Errors are for the node to report.
+/// Prints the warnings about a document, and returns them. Errors are left for the node to report.
 fn warn(text: &str) -> Vec<String> {
     let rules = rules::Rules::parse(text).unwrap_or_default();
     for warning in rules.warnings() {

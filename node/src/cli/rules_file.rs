@@ -1,4 +1,4 @@
-//! Documents of rules, as commands print them and take them back.
+//! Prints rules documents with their revision, and reads edited copies back.
 
 use std::{io, path::Path};
 
@@ -8,10 +8,11 @@ use weir_proto::cluster::Rules;
 
 use super::{say, terminal::note};
 
-/// Beginning of the first line that is printed: the revision of the rules.
+/// Prefix of the first printed line, which gives the revision of the rules.
 const REVISION: &str = "# revision ";
 
-/// Prints rules with their revision; if there are none, a sample, and what that means.
+/// Prints rules with their revision. If there are none, prints `sample`, and a note with their
+/// effect `none`.
 pub(super) fn print(rules: &Rules, none: &str, sample: &str) {
     let is_empty = rules.text.trim().is_empty();
     if is_empty {
@@ -23,15 +24,16 @@ pub(super) fn print(rules: &Rules, none: &str, sample: &str) {
     say(format_args!("{REVISION}{revision}\n{}", text.trim_end()));
 }
 
-/// Reads rules from a file, or from standard input for `-`. If they were printed once, with
-/// their revision of then.
+/// Reads rules from a file, or from standard input for `-`. Also returns the revision that they
+/// were printed with, if the file has one.
 pub(super) fn read(file: &Path) -> anyhow::Result<(String, Option<u64>)> {
     split(&read_text(file)?)
 }
 
 /// Splits a document into the rules, and the revision that they were printed with.
 pub(super) fn split(text: &str) -> anyhow::Result<(String, Option<u64>)> {
-    // A command that failed leaves this, and without rules all is allowed and nothing is kept.
+    // A failed command leaves an empty file. Accepting it would allow everything and retain
+    // nothing.
     anyhow::ensure!(
         !text.trim().is_empty(),
         "the document is empty; to remove all rules, set one with a comment alone: # no rules"
@@ -48,7 +50,8 @@ pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     text_file::read(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// The line with the revision counts wherever an edit has moved it. Of several, the newest counts.
+/// Removes the revision lines from a document, wherever an edit has moved them, and returns the
+/// highest revision.
 fn without_revision(text: &str) -> (String, Option<u64>) {
     let (mut rules, mut revision) = (String::new(), None);
     for line in text.split_inclusive('\n') {
@@ -65,7 +68,8 @@ fn without_revision(text: &str) -> (String, Option<u64>) {
     (rules, revision)
 }
 
-/// The revision in a line, and the text before it: `cat` appends it to a line without an end.
+/// Finds a revision in a line, and also returns the text before it. There is such text if `cat` has
+/// appended the revision to a line without a line break.
 fn revision_in(line: &str) -> Option<(&str, u64)> {
     let is_blank = |c: char| c.is_whitespace() || c == '\u{feff}';
     line.match_indices('#').find_map(|(at, _)| {
@@ -79,7 +83,7 @@ fn revision_in(line: &str) -> Option<(&str, u64)> {
         let remark = rest[digits..].trim_start();
         let before = match line[..at].trim_matches(|c| is_blank(c) || c == '#') {
             "" => "",
-            // Somebody's own comment on a value.
+            // This is the user's own comment after a value.
             _ if line[..at].ends_with(char::is_whitespace) => return None,
             _ => line[..at].trim_end_matches(is_blank),
         };

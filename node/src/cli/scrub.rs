@@ -1,4 +1,4 @@
-//! `weir scrub`: progress and start of verification at rest.
+//! `weir scrub`: shows the progress of the verification of stored blobs, or starts it.
 
 use std::time::{Duration, Instant};
 
@@ -75,7 +75,7 @@ impl Scrub {
         Ok(())
     }
 
-    /// The selected nodes.
+    /// Returns the selected nodes. Fails if the named node is not a member.
     fn chosen<'a>(&self, status: &'a ClusterStatus) -> anyhow::Result<Vec<&'a NodeStatus>> {
         let Some(member) = &self.member else {
             return Ok(status.nodes.iter().collect());
@@ -86,8 +86,8 @@ impl Scrub {
         }
     }
 
-    /// Waits until each node that answered `before` has finished a pass. Fails if the
-    /// time is up first.
+    /// Waits until each node that was up in `before` has finished a pass, and returns the status.
+    /// Fails if `--timeout` passes first.
     async fn wait(&self, before: &ClusterStatus) -> anyhow::Result<ClusterStatus> {
         let began = Instant::now();
         let mut line = ProgressLine::default();
@@ -122,7 +122,7 @@ impl Scrub {
     }
 }
 
-/// `true` if a node has finished a pass since `before`, or was down then.
+/// Returns `true` if a node has finished a pass since `before`, or was down then.
 fn has_passed(before: &ClusterStatus, now: &NodeStatus) -> bool {
     match before.node(&now.id) {
         Some(then) if then.is_up() => now.scrub.passes > then.scrub.passes,

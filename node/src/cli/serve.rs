@@ -12,11 +12,12 @@ use crate::{
     telemetry::{self, Telemetry},
 };
 
-/// Longest wait at the exit for blocking work that is left, which may hang on a disk.
+/// Maximum time to wait at exit for remaining blocking work, which may hang on a disk.
 const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tasks that a busy thread runs before it polls the sockets again. One that encrypts a turn of a large
-/// transfer takes half a millisecond, so Tokio's default of 61 would delay small requests.
+/// Number of tasks that a busy thread runs before it polls the sockets again. A task that encrypts
+/// one slice of a large transfer takes half a millisecond, so Tokio's default of 61 would delay
+/// small requests.
 const TASKS_BETWEEN_POLLS: u32 = 7;
 
 /// Run a node until Ctrl-C or SIGTERM
@@ -80,7 +81,8 @@ impl Serve {
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();
         runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
-        // The caller would print the error directly, and wait for a blocked standard error.
+        // The error goes through the log. The caller would print it directly, and hang if standard
+        // error is blocked.
         telemetry::finish_log(served.as_ref().err());
         ensure!(served.is_ok(), Exit::FAILURE);
         Ok(())

@@ -88,7 +88,7 @@ impl Set {
     }
 }
 
-/// Describes the values among `name=value` that are valid, and match nothing.
+/// Returns warnings about `name=value` assignments whose values are valid but can match nothing.
 pub(super) fn warnings(assignments: &[String]) -> Vec<String> {
     let mut settings = weir_state::Settings::default();
     for (name, value) in assignments.iter().filter_map(|it| it.split_once('=')) {

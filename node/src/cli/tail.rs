@@ -92,7 +92,7 @@ impl Tail {
                         "{missed} requests of {name} came too quickly to be shown"
                     ));
                 }
-                // A closed pipe (`weir tail | head`) ends it.
+                // A closed pipe (`weir tail | head`) ends the command.
                 Some((name, Ok(row))) => match try_say(self.line(name, row)) {
                     Ok(()) => shown += 1,
                     Err(_) => break,
@@ -157,7 +157,8 @@ impl Tail {
             return line.to_string();
         }
         if !name.is_empty() {
-            // The message of a miss, and the path of a value, add nothing to that.
+            // The message of a miss, and the path of a value, would only repeat the outcome and the
+            // name.
             if detail == name || outcome == "absent" {
                 detail.clear();
             }

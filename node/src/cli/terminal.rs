@@ -1,4 +1,4 @@
-//! Everything that commands print. Control characters are escaped here, whatever their source.
+//! Terminal output of all commands. Control characters are escaped here, whatever their source.
 
 use std::{
     fmt::Display,
@@ -19,7 +19,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// elsewhere.
 #[derive(Default)]
 pub(super) struct ProgressLine {
-    /// The line that is on the terminal.
+    /// The progress line that is currently drawn on the terminal.
     bar: Option<ProgressBar>,
     last_logged: Option<(Instant, String)>,
 }
@@ -60,7 +60,8 @@ impl Drop for ProgressLine {
     }
 }
 
-/// A bar that shows only its message; none unless standard error is a terminal that can redraw.
+/// Returns a progress bar that shows only its message, or `None` if standard error is not a
+/// terminal that can redraw.
 fn terminal_bar() -> Option<ProgressBar> {
     let target = ProgressDrawTarget::stderr();
     if target.is_hidden() {
@@ -119,7 +120,7 @@ pub(super) fn say(text: impl Display) {
     let _ = try_say(text);
 }
 
-/// Like [`say`], for commands that print until nobody reads.
+/// Like [`say`], but returns the write error, so that a command can stop when its pipe is closed.
 pub(super) fn try_say(text: impl Display) -> std::io::Result<()> {
     writeln!(std::io::stdout(), "{}", printable_lines(&text.to_string()))
 }
@@ -129,7 +130,7 @@ pub(super) fn say_json(value: &impl Serialize) {
     say(serde_json::to_string(value).expect("results have strings as keys"));
 }
 
-/// Prints a line to standard error, beside the result of the command.
+/// Prints a line to standard error, apart from the result of the command.
 pub(super) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable_lines(text));
 }

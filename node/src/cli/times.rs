@@ -11,9 +11,10 @@ const EXPECTED: &str = "expected a date such as 2026-11-02, a time such as \"202
 /// A time in the past, to compare with times that the cluster has recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Moment {
-    /// A Unix second.
+    /// An absolute time in Unix seconds.
     At(u64),
-    /// Seconds before the present in cluster time. This machine's clock may be wrong.
+    /// Seconds before the current cluster time. This machine's clock is not used, because it may be
+    /// wrong.
     Ago(u64),
 }
 
@@ -27,7 +28,8 @@ impl Moment {
         })
     }
 
-    /// The Unix second of an optional moment. Asks the node for the time if that is needed.
+    /// Converts an optional moment to Unix seconds. Queries the node for the cluster time if the
+    /// moment is relative.
     pub(super) async fn resolve(
         moment: Option<Self>,
         node: &NodeArgs,
@@ -43,13 +45,14 @@ impl Moment {
     }
 }
 
-/// The Unix second of a date or time, or of a duration before now.
+/// Parses a date, a time, or a duration before now, into Unix seconds.
 fn moment(text: &str) -> Result<u64, String> {
     let span = text.trim_end().strip_suffix("ago").unwrap_or(text);
     parse(text, span, OffsetDateTime::checked_sub)
 }
 
-/// The Unix second of a date or time, or of a duration after now. A date means its start.
+/// Parses a date, a time, or a duration after now, into Unix seconds. A date means the start of
+/// that day.
 pub(super) fn end(text: &str) -> Result<u64, String> {
     let span = text.trim_start().strip_prefix("in ").unwrap_or(text);
     parse(text, span, OffsetDateTime::checked_add)
@@ -72,14 +75,14 @@ fn parse(
     Ok(time.unix_timestamp().try_into().unwrap_or(0))
 }
 
-/// `true` if a text starts like a date, in any order of its parts.
+/// Returns `true` if a text starts like a date, with its parts in any order.
 fn is_calendar_time(text: &str) -> bool {
     let first = text.split([' ', 'T', 't']).next().unwrap_or_default();
     let parts: Vec<_> = first.split(['-', '/', '.']).collect();
     parts.len() == 3 && parts.iter().all(|part| part.parse::<u16>().is_ok())
 }
 
-/// Fills in what people leave out of RFC 3339, and parses that.
+/// Parses a date or time as RFC 3339, after filling in the parts that people omit.
 fn calendar_time(text: &str) -> Result<OffsetDateTime, String> {
     let (date, rest) = text.split_once([' ', 'T', 't']).unwrap_or((text, ""));
     let parts: Vec<_> = date.split(['-', '/', '.']).collect();

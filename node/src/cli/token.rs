@@ -125,7 +125,7 @@ async fn revoke(node: &NodeArgs) -> anyhow::Result<String> {
     Ok(response.into_inner().message)
 }
 
-/// Has a node create a join token.
+/// Requests a new join token from a node.
 pub(super) async fn create(node: &NodeArgs, uses: u32, valid: Duration) -> anyhow::Result<String> {
     let mut admin = node.admin().await?;
     let seconds = valid.as_secs();

@@ -1,4 +1,4 @@
-//! `weir upstream`: adds, lists and removes the caches that the cluster asks on a miss.
+//! `weir upstream`: adds, lists and removes the caches that the cluster queries on a miss.
 
 use std::path::PathBuf;
 
@@ -182,7 +182,8 @@ impl Add {
     }
 }
 
-/// The node validates it too, but a password in it must not leave this machine.
+/// Validates and normalizes a URL. The node validates it too, but a password in it must not leave
+/// this machine.
 fn checked_url(url: &str) -> anyhow::Result<String> {
     url.parse::<Address>()?;
     Ok(url.trim().trim_end_matches('/').into())

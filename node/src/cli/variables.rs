@@ -1,4 +1,4 @@
-//! Environment variables that look like Weir's, and that nothing reads.
+//! Detects misspelt `WEIR_` environment variables.
 
 use std::env;
 
@@ -9,8 +9,8 @@ use weir_net::outbound::{NO_PROXY_VARIABLE, PROXY_VARIABLE};
 use super::Cli;
 use crate::config::Config;
 
-/// A warning for each variable that is close to a known one. Other names that start with `WEIR_`
-/// are left alone: scripts have their own, and Kubernetes sets some for each service.
+/// Returns a warning for each variable whose name is close to a known one. Other names that start
+/// with `WEIR_` are ignored: scripts have their own, and Kubernetes sets some for each service.
 pub(super) fn misspelt() -> Vec<String> {
     let names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let names: Vec<_> = names.collect();
@@ -22,7 +22,7 @@ pub(super) fn misspelt() -> Vec<String> {
     warnings.collect()
 }
 
-/// The variables of all options, and of all keys of `weir.toml`.
+/// Returns the variable names of all options, and of all keys of `weir.toml`.
 fn known() -> Vec<String> {
     fn collect(command: &Command, names: &mut Vec<String>) {
         let variables = command.get_arguments().filter_map(|arg| arg.get_env());
@@ -47,7 +47,8 @@ fn known() -> Vec<String> {
 fn meant<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
     let upper = name.to_uppercase();
     let rest = upper.strip_prefix("WEIR_")?;
-    // With two underscores it is read as a key, and a wrong one is an error.
+    // A name with two underscores is read as a configuration key, and an unknown key is an error
+    // already.
     let is_read = name.starts_with("WEIR_") && rest.contains("__");
     if is_read || known.iter().any(|known| known == name) {
         return None;

@@ -1,4 +1,4 @@
-//! `weir whoami`: asks a node what a client may do there.
+//! `weir whoami`: queries a node for a client's identity and permissions.
 
 use anyhow::Context;
 use clap::Args;
@@ -34,12 +34,12 @@ pub(super) struct Whoami {
     output: Output,
 }
 
-/// What a node tells a client about itself and about the client.
+/// A node's capabilities, and the identity and permission that it assigns to the client.
 pub(super) struct Introduction {
     pub(super) identity: String,
     /// The highest permission, or `nothing`.
     pub(super) may: String,
-    /// Why the node does not accept the credentials.
+    /// The reason why the node rejects the credentials, if it does.
     pub(super) rejection: Option<String>,
     pub(super) capabilities: CacheCapabilities,
 }
@@ -93,8 +93,8 @@ pub(super) async fn introduce(
     })
 }
 
-/// The node's reason for letting a client do nothing. Capabilities are for everybody, so it takes
-/// another call to hear it.
+/// Returns the node's reason for denying a client everything. This needs another call, because
+/// anyone may query the capabilities.
 pub(super) async fn denial(connection: &Connection, instance: &str) -> String {
     let client = Client::new(connection.clone(), instance).without_retries();
     match client.find_missing(&[]).await {

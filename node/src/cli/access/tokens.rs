@@ -1,4 +1,4 @@
-//! Creates, lists and revokes the tokens of clients; and `weir access token`, the former name of
+//! Creates, lists and revokes client tokens. Also defines `weir access token`, the former name of
 //! `weir client-token`.
 
 use anyhow::{bail, ensure};
@@ -185,12 +185,13 @@ pub(in crate::cli) async fn revoke(
     Ok(())
 }
 
-/// Rules and logs write a token as `token:NAME`.
+/// Removes the prefix from `token:NAME`, the form in which rules and logs name a token.
 fn without_prefix(name: &str) -> &str {
     name.strip_prefix("token:").unwrap_or(name)
 }
 
-/// As in `nothing in instance "secret" (rule 1), else push (rule 2)`.
+/// Describes the permissions of a token, as in `nothing in instance "secret" (rule 1), else push
+/// (rule 2)`.
 fn rights_text(access: &Access, name: &str) -> String {
     let describe = |rule: &TokenRule| {
         let instance = rule

@@ -17,7 +17,8 @@ use weir_replication::retention::{self, rules::Rules};
 use super::options;
 use crate::cli::{archive, settings, upstream};
 
-/// The sections of a document, each in the form that its own command takes.
+/// The sections of a `weir apply` document, each in the form that the section's own command
+/// accepts.
 pub struct ClusterDocument {
     pub(crate) access: Option<String>,
     pub(crate) retention: Option<String>,
@@ -27,7 +28,8 @@ pub struct ClusterDocument {
     archive: Option<archive::Set>,
 }
 
-/// The node parses the rules again. They are typed here so that errors have the file's line numbers.
+/// The document as deserialized from TOML. The node parses the rules again; they are typed here so
+/// that errors have the file's line numbers.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Sections {
@@ -86,7 +88,7 @@ impl ClusterDocument {
         Ok(document)
     }
 
-    /// Describes the retention rules and settings that are valid, but probably not what was meant.
+    /// Returns warnings about retention rules and settings that are valid but probably unintended.
     pub(super) fn warnings(&self) -> Vec<String> {
         let rules = Rules::parse(self.retention.as_deref().unwrap_or_default()).unwrap_or_default();
         let of_rules = rules
@@ -116,7 +118,8 @@ impl ClusterDocument {
     }
 }
 
-/// Names the line of an error without quoting it, because it may have a secret by mistake.
+/// Converts a TOML error into one that gives the line number. The line is not quoted, because it
+/// may contain a secret by mistake.
 fn locate(error: &toml::de::Error, text: &str) -> anyhow::Error {
     let before = text.bytes().take(error.span().map_or(0, |span| span.start));
     let line = before.filter(|byte| *byte == b'\n').count() + 1;
@@ -135,7 +138,7 @@ fn locate(error: &toml::de::Error, text: &str) -> anyhow::Error {
     )
 }
 
-/// Turns a section of rules, with their comments, into a document of its own.
+/// Returns a section of rules, with its comments, as a standalone TOML document.
 fn rules_text(document: &DocumentMut, name: &str) -> anyhow::Result<String> {
     let section = document.get(name).and_then(Item::as_table_like);
     let section = section.with_context(|| format!("{name}: expected [[{name}.rule]] tables"))?;
@@ -146,7 +149,7 @@ fn rules_text(document: &DocumentMut, name: &str) -> anyhow::Result<String> {
     Ok(rules.to_string().trim_start().into())
 }
 
-/// Collects settings under their dotted names, with their values as a command line has them.
+/// Collects the settings of a table under their dotted names, with values in command-line syntax.
 fn flatten(
     prefix: &str,
     table: &Table,

@@ -9,7 +9,8 @@ use toml::{Table, Value};
 
 use crate::cli::ca_option::is_pem;
 
-/// Options that request a single action. A document is applied repeatedly, so it cannot have them.
+/// Options that request a one-time action. A document is applied repeatedly, so it must not contain
+/// them.
 const ACTIONS: [&str; 5] = [
     "take_over",
     "read_only",
@@ -49,7 +50,7 @@ pub(super) fn parse<T: Args>(table: &Table, directory: &Path) -> anyhow::Result<
         words.push(value_text(argument, value, directory)?);
     }
     let matches = command.try_get_matches_from(words).map_err(|error| {
-        // The paragraphs after the first describe the command line.
+        // Only the first paragraph of clap's error applies; the others show the command-line usage.
         let text = error.to_string();
         let cause = text.split("\n\n").next().unwrap_or_default();
         anyhow!("{}", cause.trim_start_matches("error: ").trim_end())

@@ -36,7 +36,7 @@ pub(super) async fn current_document(node: &NodeArgs) -> anyhow::Result<String> 
     Ok(sections.join("\n"))
 }
 
-/// Moves a document of rules into a section, with its comments and without its tokens.
+/// Converts a rules document into the section `name`. Keeps its comments and omits its tokens.
 fn rules(name: &str, text: &str) -> anyhow::Result<String> {
     let mut document: DocumentMut = text.replace("\r\n", "\n").parse()?;
     let mut section = std::mem::take(document.as_table_mut());
@@ -103,7 +103,7 @@ fn archive(config: ArchiveConfig) -> String {
     table("[archive]", values)
 }
 
-/// Writes a table with the keys that have a value.
+/// Formats a TOML table, omitting the keys that have no value.
 fn table<'a, V: Into<Value>>(
     header: &str,
     values: impl IntoIterator<Item = (&'a str, Option<V>)>,

@@ -1,4 +1,4 @@
-//! The options that say how to reach a bucket.
+//! Command-line options for connecting to a bucket.
 
 use std::path::{self, Path};
 
@@ -41,8 +41,8 @@ impl BucketArgs {
         *self == Self::default()
     }
 
-    /// The checked configuration for a URL. Options that are not given keep their values in
-    /// `current`, and empty ones return to their defaults.
+    /// Builds and validates the bucket configuration for a URL. Omitted options keep their values
+    /// from `current`, and empty ones return to their defaults.
     pub(in crate::cli) fn config(
         &self,
         url: &str,
@@ -73,8 +73,8 @@ impl BucketArgs {
             ensure!(self.profile.is_none(), "--profile needs --credentials FILE");
             return Ok(named);
         }
-        // A relative path means something only here. If it is a key that was typed by mistake, it
-        // must not be sent or quoted.
+        // A relative path is valid only if it exists on this machine. Otherwise the value may be an
+        // access key that was typed by mistake, so it must not be sent or quoted.
         ensure!(
             Path::new(source).is_absolute() || Path::new(source).exists(),
             "--credentials: expected {}, or the absolute path of a file on the nodes",

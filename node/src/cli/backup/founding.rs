@@ -1,4 +1,4 @@
-//! `weir init --restore`: a backup as the state with which a new cluster begins.
+//! `weir init --restore`: creates a new cluster whose initial state is a backup.
 
 use std::{cell::RefCell, collections::BTreeMap, io, iter};
 
@@ -23,31 +23,31 @@ use crate::{
     data_dir::{DataDir, Founding, Identity, Origin},
 };
 
-/// The revision of everything that is restored.
+/// The revision that all restored refs and rules get.
 const REVISION: u64 = 1;
 
-/// A backup of which everything has been checked, so that nothing can be rejected later.
+/// A backup that has been validated completely, so that no part of it can be rejected later.
 pub(in crate::cli) struct Restorable {
     backup: Verified,
     is_from_bucket: bool,
     is_authentic: bool,
-    /// `true` without access rules.
+    /// `true` if the backup has no access rules.
     is_open: bool,
     counts: RefCounts,
-    /// Pinned refs whose blobs are not in the archive.
+    /// Number of pinned refs whose blobs are not in the archive.
     unarchived_pins: u64,
     purges: BlobPurges,
-    /// Refs that the file has out of order. A snapshot needs them sorted.
+    /// Refs that are out of order in the file. A snapshot needs them sorted.
     misplaced: BTreeMap<RefKey, Option<Saved>>,
 }
 
 /// A ref, and the positions of its releases in the backup.
 type Saved = (Ref, Positions);
 
-/// The limits of a restore into a new cluster.
+/// Limitations of a restore into a new cluster, which are reported to the operator.
 #[derive(Serialize)]
 pub(in crate::cli) struct Caveats {
-    /// Purges of blobs that stay in force.
+    /// Number of blob purges that stay in force.
     purges: usize,
     unknown_history: String,
     unarchived_pins: u64,
@@ -136,11 +136,12 @@ impl Restorable {
         })
     }
 
-    /// The settings of the backup. Unless this node has a copy of every blob, the cluster waits
-    /// for as many nodes as it had: it would otherwise withdraw refs whose blobs are on the others.
+    /// Returns the settings of the backup. Unless this node has a copy of every blob, the cluster
+    /// waits for as many nodes as it had. It would otherwise withdraw refs whose blobs are on the
+    /// other nodes.
     ///
-    /// A restore from the bucket onto an empty volume assumes that the others are lost too, and
-    /// serves at once.
+    /// A restore from the bucket onto an empty volume assumes that the other nodes are lost too,
+    /// and serves immediately.
     pub(in crate::cli) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
         let (head, mut settings) = (&self.backup.summary.head, Settings::default());
         for (name, value) in head.settings.iter().filter(|it| it.0 != ONLY_AT_FIRST) {
@@ -158,7 +159,7 @@ impl Restorable {
         Ok(settings)
     }
 
-    /// What is restored, for people.
+    /// Returns a sentence for the operator that summarizes what is restored.
     pub(in crate::cli) fn summary(&self) -> String {
         let (RefCounts { refs, pinned, .. }, head) = (self.counts, &self.backup.summary.head);
         let rules = match head.access.trim() {
@@ -172,7 +173,8 @@ impl Restorable {
         format!("It starts from the backup{taken}: {refs} refs ({pinned} pinned), and {rules}.")
     }
 
-    /// What the new cluster keeps of the old one's protections, and what nobody can vouch for.
+    /// Returns which protections of the old cluster carry over, and what the backup cannot
+    /// guarantee.
     pub(in crate::cli) fn caveats(&self) -> Caveats {
         let head = &self.backup.summary.head;
         Caveats {
@@ -184,7 +186,7 @@ impl Restorable {
         }
     }
 
-    /// What the operator has to know about the archive, if the backup has one.
+    /// Returns advice for the operator about the archive, if the backup has one.
     pub(in crate::cli) fn archive_hints(&self) -> Vec<String> {
         let Some(archive) = &self.backup.summary.head.archive else {
             return Vec::new();
@@ -208,7 +210,8 @@ impl Restorable {
         ]
     }
 
-    /// Creates the first node. It enters the node table at its first start, as every founder does.
+    /// Creates the data directory of the first node. Like every founding node, it adds itself to
+    /// the node table at its first start.
     pub(in crate::cli) fn create(
         self,
         config: &Config,
@@ -294,7 +297,8 @@ fn blocks_and_history(backup: &Verified) -> anyhow::Result<(records::Founding, u
     Ok((records, blocks))
 }
 
-/// The refs of a backup, each with `true` if its key is greater than all before it.
+/// Iterates over the refs of a backup. Each comes with `true` if its key is greater than all
+/// previous keys.
 fn refs(
     backup: &Verified,
 ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(RefKey, Saved, bool)>>> {

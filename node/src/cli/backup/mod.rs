@@ -1,4 +1,4 @@
-//! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
+//! `weir backup`: saves refs, settings, rules and node labels, from a running or a stopped node.
 
 mod founding;
 mod previous_release;
@@ -42,16 +42,16 @@ use super::{
 use crate::data_dir::{DataDir, Salvaged};
 pub(super) use weir_archive::backup_format::BackupRef;
 
-/// The setting that has no effect after the beginning of a cluster.
+/// The setting that applies only while a cluster is first formed.
 pub(super) const ONLY_AT_FIRST: &str = "initial_nodes";
 
-/// The name of standard input and standard output.
+/// The file name that stands for standard input or standard output.
 const STANDARD: &str = "-";
 
 const CANNOT_LIST_REFS: &str =
     "the node cannot list its refs; stop it, and use `weir backup --data DIR`";
 
-/// Refs between two lines of progress.
+/// Number of refs between two progress updates.
 const STEP: u64 = 1_000;
 
 /// Save refs, settings, rules and node labels to a file
@@ -83,7 +83,7 @@ pub(super) struct Backup {
     file: PathBuf,
 }
 
-/// What a backup has.
+/// Summary of a backup that has been written.
 struct Saved {
     counts: RefCounts,
     is_stale: bool,
@@ -121,7 +121,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes under another name, and renames the file once it is complete.
+    /// Writes the backup to a `.part` file, and renames that once it is complete.
     async fn write_file(&self) -> anyhow::Result<Saved> {
         let mut part = self.file.clone().into_os_string();
         part.push(".part");
@@ -157,7 +157,7 @@ impl Backup {
             "this node has not received the cluster's state yet; use another node"
         );
         let mut backups = BackupsClient::new(self.node.connect().await?);
-        // A node without the service may say so only in place of the first message.
+        // A node without the service may report UNIMPLEMENTED only when the first message is read.
         let first = async {
             let request = WriteBackupRequest { stale: is_stale };
             let mut parts = backups.write_backup(request).await?.into_inner();
@@ -191,8 +191,8 @@ fn show_progress(progress: &mut ProgressLine, RefCounts { refs, .. }: RefCounts)
     }
 }
 
-/// The purges that are in force, and the list of their chunks; none if the node's version has no
-/// purges.
+/// Returns the active purges, and the digest of the blob that lists their chunks. Both are empty
+/// if the node's release has no purges.
 async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<(Vec<BackupPurge>, String)> {
     let listed = admin.list_purges(ListPurgesRequest {}).await;
     let listed = listed.if_implemented()?.map(Response::into_inner);
@@ -246,7 +246,8 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
     })
 }
 
-/// Reads the releases of a stopped node. They are stored after the refs, but saved before them.
+/// Reads the releases of a stopped node. They need a separate pass, because the node stores them
+/// after the refs and a backup has them before the refs.
 fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
     let (salvaged, mut releases) = (data.salvage()?, BTreeMap::new());
     for row in salvaged.salvage.into_rows()? {
@@ -259,7 +260,7 @@ fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
     Ok(releases)
 }
 
-/// The warning for a cluster that has nothing but this backup of its predecessor.
+/// Returns the warning for a cluster that knows nothing about its predecessor except this backup.
 fn unknown_history(head: &Head) -> String {
     let time = match head.taken_at {
         0 => String::new(),
@@ -271,7 +272,8 @@ fn unknown_history(head: &Head) -> String {
     )
 }
 
-/// What a state that no majority has confirmed may lack. It is no older than its newest push.
+/// Describes the changes that may be missing from a state that no majority has confirmed. The state
+/// is at least as recent as its newest push.
 pub(super) fn age_text(counts: &RefCounts) -> String {
     match counts.newest_push {
         0 => "any change that did not reach this node; it has no refs".to_owned(),

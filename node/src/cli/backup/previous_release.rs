@@ -1,4 +1,4 @@
-//! Assembles a backup from several calls, for nodes of releases that cannot compose one.
+//! Assembles a backup from several calls, for nodes whose release cannot write one itself.
 
 use std::io::{BufWriter, Write};
 
@@ -65,7 +65,7 @@ pub(super) async fn write(
     Ok(counts)
 }
 
-/// The upstreams; none if the node's version has none.
+/// Returns the upstreams, or an empty list if the node's release does not support them.
 async fn list_upstreams(admin: &mut admin_client::Client) -> anyhow::Result<Upstreams> {
     let request = ListUpstreamsRequest { check: false };
     let listed = admin.list_upstreams(request).await.if_implemented()?;

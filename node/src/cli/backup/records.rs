@@ -27,11 +27,11 @@ use crate::cli::{
 };
 
 pub(super) struct Records {
-    /// None for a node of a release without this service.
+    /// `None` if the node's release does not have this service.
     client: Option<BackupsClient<Connection>>,
-    /// `true` if the cluster version has releases and blocks.
+    /// `true` if the cluster version supports releases and blocks.
     pub(super) has_releases: bool,
-    /// What the cluster knows about the backups in its archive, if that was requested.
+    /// Checks backups against the keys of the cluster's archive. Empty unless that was requested.
     pub(super) authenticator: Authenticator,
 }
 
@@ -52,7 +52,7 @@ impl Records {
         })
     }
 
-    /// `false` if the node's release cannot tell failed builds from successful ones.
+    /// Returns `false` if the node's release cannot distinguish failed builds from successful ones.
     pub(super) fn can_inspect(&self) -> bool {
         self.client.is_some()
     }
@@ -106,7 +106,8 @@ impl Records {
         Ok(count)
     }
 
-    /// Adds all their releases to the refs that have been restored with only their longest one.
+    /// Adds all releases to the refs that have several. Such refs are first restored with only the
+    /// release that lasts longest.
     pub(super) async fn restore_releases(&mut self, backup: &Verified) -> anyhow::Result<()> {
         let Some(client) = self.client.as_mut().filter(|_| self.has_releases) else {
             return Ok(());
@@ -169,7 +170,8 @@ fn blocked_value((key, digest): &(RefKey, weir_core::Digest)) -> SavedValue {
     saved_value(&row_of_ref(key.clone(), Ref::new(value, 0)))
 }
 
-/// The request for the releases at some ascending positions, of which there is at least one.
+/// Builds the request that restores the releases at `positions`, which must be ascending and not
+/// empty.
 fn pins_request(
     refs: &[(SavedValue, Positions)],
     table: &ReleaseTable,

@@ -17,21 +17,21 @@ use super::{
 };
 use crate::cli::terminal::note;
 
-/// Most pin names in the error for an unknown one.
+/// Maximum number of pin names that the error for an unknown name lists.
 const LISTED_NAMES: usize = 200;
 
 /// The maximum number of values of one ref that are considered, newest first.
 const MAX_VALUES: usize = 128;
 
-/// The values that the refs of a release have had.
+/// The values that the refs of a release have had across all backups.
 #[derive(Default)]
 pub(super) struct Release {
-    /// Newest first. The first value of each ref belongs to the release.
+    /// The values of each ref, newest first. The first value always belongs to the release.
     values: BTreeMap<RefKey, Vec<Candidate>>,
 }
 
 struct Candidate {
-    /// It has no pins but those of the release.
+    /// The saved ref, with all pins removed except those of the release.
     row: RefRow,
     target: Digest,
     /// `false` for an archived value that was replaced before the release was pinned.
@@ -40,8 +40,8 @@ struct Candidate {
 }
 
 impl Release {
-    /// Searches all backups of the source, since a later one may have lost the pin, and then the
-    /// content. Also returns the newest intact backup.
+    /// Finds the release `name`. Searches all backups of the source, because a later one may have
+    /// lost the pin and then the content. Also returns the newest intact backup.
     pub(super) async fn find(source: &Source<'_>, name: &str) -> anyhow::Result<(Self, Opened)> {
         let (mut release, mut names) = (Self::default(), BTreeSet::new());
         let newest = source
@@ -75,7 +75,7 @@ impl Release {
         Ok(())
     }
 
-    /// Chooses one value for each ref, and reports the refs that have no good one.
+    /// Chooses one value for each ref, and reports the refs that have no usable value.
     pub(super) async fn choose(
         mut self,
         records: &mut Records,
@@ -113,7 +113,8 @@ impl Release {
         Ok(rows)
     }
 
-    /// Adds the values in a backup that is older than all before it, and collects its pin names.
+    /// Adds the release's values from a backup, and collects the backup's pin names. Backups must
+    /// be searched newest first.
     fn search(
         &mut self,
         backup: &Verified,
@@ -173,7 +174,8 @@ impl Candidate {
     }
 }
 
-/// The newest value of the release that is not blocked or, if that is a failure, an older success.
+/// Returns the newest value of the release that is not blocked. If that is a failed build, prefers
+/// an older successful one.
 fn best(newest_first: &[Candidate]) -> Option<&Candidate> {
     let allowed = || newest_first.iter().filter(|it| !it.is_blocked);
     let newest = allowed().find(|it| it.is_member)?;

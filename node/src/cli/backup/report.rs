@@ -1,4 +1,4 @@
-//! What `weir restore` reports.
+//! The report that `weir restore` prints.
 
 use anyhow::bail;
 use serde::Serialize;
@@ -13,10 +13,10 @@ use crate::cli::{Output, runner::Exit, terminal::note};
 pub(super) struct Report {
     pub(super) restored: u64,
     pub(super) kept: u64,
-    /// Refs that are neither pinned nor archived, so that nobody has looked for their blobs.
+    /// Number of refs whose blobs were not checked, because they are neither pinned nor archived.
     pub(super) unchecked_refs: u64,
     pub(super) lost_pins: Vec<LostPin>,
-    /// Refs of a release whose pin has expired.
+    /// Number of refs of a release whose pin has expired.
     pub(super) ended_pins: u64,
     /// Hashes of the backup's purges that are not in force.
     pub(super) missing_purges: Vec<String>,
@@ -25,9 +25,9 @@ pub(super) struct Report {
     #[serde(flatten)]
     pub(super) access: AccessChanges,
     pub(super) node_warnings: Vec<String>,
-    /// Blocks of the backup that the cluster did not have.
+    /// Number of blocks from the backup that the cluster did not have.
     pub(super) restored_blocks: u64,
-    /// Unpinned refs that were left out, because their values are blocked.
+    /// Number of unpinned refs that were skipped because their values are blocked.
     pub(super) blocked_refs: u64,
     /// `true` if the backup was checked against a fingerprint, or against the cluster's keys.
     pub(super) authenticated: bool,

@@ -1,4 +1,4 @@
-//! `weir restore`: brings a backup into a running cluster.
+//! `weir restore`: restores a backup into a running cluster.
 
 use std::path::PathBuf;
 
@@ -36,10 +36,10 @@ use crate::cli::{
     terminal::{ProgressLine, note},
 };
 
-/// Refs that are restored by one call.
+/// Maximum number of unpinned refs in one restore call.
 const CALL_REFS: usize = 200;
 
-/// Number of refs that a pinned one counts as: all its blobs are looked for.
+/// Number of refs that a pinned ref counts as in a call, because the node checks all its blobs.
 const PINNED_WEIGHT: usize = 25;
 
 /// Restore a backup into a running cluster
@@ -105,7 +105,8 @@ impl Restore {
         report.print(self.output)
     }
 
-    /// Has the backups checked as the cluster checks them, if the source is its archive.
+    /// If the source is the cluster's own archive, makes it verify backups against the cluster's
+    /// keys.
     async fn use_keys_of_cluster(&self, source: &mut Source<'_>) -> anyhow::Result<()> {
         let mut admin = self.node.admin().await?;
         if let Some(archive) = current_config(&mut admin).await?
@@ -129,8 +130,8 @@ impl Restore {
         let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, opened).await?;
         let mut records = self.connect_records().await?;
-        // The access rules come first, unless they might lock the caller out: one on loopback
-        // without a token may always administer the node.
+        // The access rules are restored first, unless they might lock the caller out. A caller on
+        // loopback without a token may always administer the node.
         let target = self.node.target()?;
         let is_local = target.token.is_none() && target.endpoint.is_loopback();
         if is_local {
@@ -145,12 +146,13 @@ impl Restore {
         if !self.output.json {
             report.node_warnings.iter().for_each(say);
         }
-        // Before the refs, whose blobs may be in the archive alone.
+        // Upstreams and the archive are restored before the refs, whose blobs may be only in the
+        // archive.
         restore_upstreams(&mut admin, head).await;
         restore_archive(&mut admin, head).await;
         report.restored_blocks = records.restore_blocks(backup).await?;
         let (table, has_releases) = (&backup.summary.releases, records.has_releases);
-        // The longest release protects a ref until the others follow in batches.
+        // The release that lasts longest protects a ref until the others are added in batches.
         let to_row = |saved: SavedRef| match (table.at(&saved.releases), has_releases) {
             (releases, true) => saved.row_with(releases.max_by_key(|(_, pin)| pin.end())),
             (releases, false) => saved.row_with(releases),
@@ -199,8 +201,8 @@ impl Restore {
         Ok(report)
     }
 
-    /// Compares the purges of the backup and the cluster. None is reapplied: it may have been
-    /// lifted since, and it would remove refs that are newer.
+    /// Starts the report, with the purges of the backup that are not active in the cluster. They
+    /// are not reapplied: a purge may have been lifted since, and it would remove newer refs.
     async fn begin_report(&self, admin: &mut Client, opened: &Opened) -> anyhow::Result<Report> {
         let head = &opened.backup.summary.head;
         let status = self.node.status().await?;
@@ -251,8 +253,8 @@ impl Restore {
         }
     }
 
-    /// Gives nodes that have kept their ids the labels that they had. Returns warnings about the
-    /// others.
+    /// Restores the labels of the nodes that have kept their ids. Returns warnings about the other
+    /// nodes.
     async fn relabel(
         &self,
         admin: &mut Client,
@@ -277,7 +279,7 @@ impl Restore {
                     "{name} in zone {zone} is absent: blobs that only it had are missing"
                 )),
                 Some(node) if is_as_before(node) => {}
-                // An old backup may have such labels, and its refs must still come back.
+                // An old backup may have invalid labels, and its refs must still be restored.
                 Some(_) if check_label(zone).and(check_label(host)).is_err() => warnings.push(
                     format!("{name} stays as it is: zone {zone:?} or host {host:?} is not valid"),
                 ),
@@ -286,7 +288,7 @@ impl Restore {
                         node: id.clone(),
                         zone: Some(zone.clone()),
                         host: Some(host.clone()),
-                        // An old backup may have a larger one, which counted as this.
+                        // An old backup may have a larger weight, which counted as the limit.
                         weight: Some(WEIGHT_LIMIT.min(*weight)),
                     });
                     relabelled.await?;
@@ -310,7 +312,7 @@ async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow
     Ok((values.len() - rows.len()) as u64)
 }
 
-/// Failures are warnings, since refs are useful without upstreams.
+/// Restores the upstreams. Failures are only warnings, because refs are useful without upstreams.
 async fn restore_upstreams(admin: &mut Client, head: &Head) {
     for (name, upstream) in &head.upstreams {
         let added = admin.add_upstream(AddUpstreamRequest {
@@ -327,7 +329,8 @@ async fn restore_upstreams(admin: &mut Client, head: &Head) {
     }
 }
 
-/// A failure is a warning: the pinned refs that need the archive are reported as lost.
+/// Restores the archive configuration. A failure is only a warning, because the pinned refs that
+/// need the archive are then reported as lost.
 async fn restore_archive(admin: &mut Client, head: &Head) {
     if let Some(config) = &head.archive
         && let Err(error) = set_archive(admin, config).await
@@ -359,9 +362,9 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
     Ok(())
 }
 
-/// Sets the access rules. A backup without any leaves those of the cluster in force.
+/// Sets the access rules. If the backup has none, the cluster's rules stay in force.
 ///
-/// Warns at once of what has changed, since a later step may fail.
+/// Prints the warnings about the changes immediately, because a later step may fail.
 async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<AccessChanges> {
     if text.is_empty() {
         return Ok(AccessChanges::default());

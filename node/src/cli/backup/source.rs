@@ -33,15 +33,16 @@ pub(in crate::cli) struct Source<'a> {
     pub(super) authenticator: Authenticator,
 }
 
-/// A backup that has not been rejected.
+/// A backup that is intact and has not been rejected as forged.
 pub(super) struct Opened {
     pub(super) backup: Verified,
-    /// `false` if there was nothing to check it against, or another backup that was searched.
+    /// `false` if there was no key to check this backup against, or to check any other backup that
+    /// was searched.
     pub(super) is_authentic: bool,
 }
 
 enum Place<'a> {
-    /// `-` is standard input.
+    /// A local file, or standard input for `-`.
     File(&'a Path),
     Bucket {
         config: BucketConfig,
@@ -80,7 +81,7 @@ impl<'a> Source<'a> {
         matches!(self.place, Place::Bucket { .. })
     }
 
-    /// `true` if the source is this archive, or a copy of it.
+    /// Returns `true` if the source is this archive, or a copy of it.
     pub(super) async fn is_archive(&self, archive: &ArchiveConfig) -> bool {
         let Place::Bucket { config, .. } = &self.place else {
             return false;
@@ -94,12 +95,12 @@ impl<'a> Source<'a> {
                 .is_some_and(|it| it.id == archive.id)
     }
 
-    /// The newest intact backup.
+    /// Opens the newest intact backup.
     pub(super) async fn open(&self) -> anyhow::Result<Opened> {
         self.read(None).await
     }
 
-    /// Like [`Self::open`], but also shows every intact backup to `visit`, the newest first.
+    /// Like [`Self::open`], but also calls `visit` for every intact backup, newest first.
     pub(super) async fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
         self.read(Some(visit)).await
     }
@@ -138,11 +139,12 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Skips damaged backups, but none that it cannot download: an older one would lose changes.
-/// With a visitor it goes on to the oldest.
+/// Opens the newest intact backup in a bucket. Skips damaged backups, but fails if a download
+/// fails, because using an older backup would lose changes. With a visitor, continues to the oldest
+/// backup.
 ///
-/// If a newer backup is not authentic, the operator has to name the older one. The fingerprint may
-/// be from before a take-over, and falling back would silently undo everything since.
+/// If a newer backup is not authentic, the operator has to name the older one explicitly. The
+/// fingerprint may predate a take-over, and falling back would silently undo everything since.
 async fn newest_intact(
     bucket: &Bucket,
     mut authenticator: Authenticator,
@@ -164,7 +166,7 @@ async fn newest_intact(
     for (number, object) in (1..).zip(&objects) {
         let name = &object.name;
         let file = match download(bucket, name).await? {
-            // A running cluster thins out its older backups.
+            // A running cluster may have deleted this older backup since the listing.
             None if newest.is_some() => continue,
             file => file.ok_or_else(|| BucketError::NotFound(name.clone()))?,
         };
@@ -215,7 +217,7 @@ async fn newest_intact(
     newest.context(rejection.unwrap_or_else(|| "there is no intact backup".into()))
 }
 
-/// Opens an object to which an operator has given a name of their own. It is checked like a file.
+/// Opens a backup that an operator has stored under a custom name. It is checked like a local file.
 async fn open_copy(
     bucket: &Bucket,
     authenticator: &Authenticator,
@@ -241,7 +243,7 @@ fn open_file(
     })
 }
 
-/// Finds out which earlier backups the expected key vouches for.
+/// Reads backups, newest first, to learn which earlier backups the expected key vouches for.
 async fn learn_from_newest(
     bucket: &Bucket,
     authenticator: &mut Authenticator,
@@ -257,7 +259,7 @@ async fn learn_from_newest(
     Ok(())
 }
 
-/// Copies an object to a temporary file, if it exists.
+/// Downloads an object to a temporary file. Returns `None` if the object does not exist.
 async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
     let mut object = match bucket.get(name, None).await {
         Err(BucketError::NotFound(_)) => return Ok(None),
@@ -270,7 +272,7 @@ async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
     Ok(Some(file))
 }
 
-/// Opens a file, or copies a pipe to a temporary one: it is read more than once.
+/// Opens a file. A pipe is copied to a temporary file, because a backup is read more than once.
 fn seekable(path: &Path) -> anyhow::Result<File> {
     let mut pipe: Box<dyn Read> = if path == Path::new(STANDARD) {
         Box::new(io::stdin())

@@ -1,4 +1,4 @@
-//! Blobs on the command line: a digest as people paste it, or a file to hash.
+//! Parses blob arguments: a digest in any common notation, or a file to hash.
 
 use std::{
     fs::File,
@@ -13,7 +13,8 @@ use weir_core::{
 use weir_proto::cluster::BlobHashes;
 use weir_state::ContentHash;
 
-/// The hashes of each blob. What looks like a digest is one; `./NAME` is always a file.
+/// Returns the hashes of each blob. An argument that looks like a digest is taken as one; `./NAME`
+/// is always a file.
 pub(super) fn resolve(arguments: &[String]) -> anyhow::Result<Vec<BlobHashes>> {
     let resolve = |argument: &String| {
         let (hashes, size) = match (parse_digest(argument), argument.as_str()) {
@@ -47,7 +48,7 @@ fn parse_digest(text: &str) -> Option<ContentHash> {
     hash_of_hex(digits).filter(|_| is_size).map(ContentHash)
 }
 
-/// Hashes content by each digest function, and measures it.
+/// Returns the hashes of the content under every digest function, and its size in bytes.
 fn hash_all(mut content: impl Read) -> io::Result<(Vec<ContentHash>, Option<u64>)> {
     let mut hashers = DigestFunction::ALL.map(Hasher::new);
     let mut buffer = vec![0; 256 << 10];

@@ -107,7 +107,7 @@ async fn fetch_list(admin: &mut admin_client::Client) -> anyhow::Result<ListPurg
     Ok(list.or_unsupported(Unsupported::Purges)?.into_inner())
 }
 
-/// The progress of a node with the purge of this number.
+/// Formats the progress of a node with the purge `number`.
 fn node_line(node: &Node, number: u64) -> String {
     match (node.erased >= number, &*node.obstacle) {
         (true, _) => format!("{}: erased", node.name),
@@ -119,7 +119,8 @@ fn node_line(node: &Node, number: u64) -> String {
     }
 }
 
-/// The progress of the bucket with the purge of this number; none without an archive.
+/// Returns the progress of the bucket with the purge `number` as JSON, or `None` if there is no
+/// archive.
 fn archive_document(list: &ListPurgesResponse, number: u64) -> Option<Value> {
     let archive = list.archive.as_ref()?;
     let erased = archive.erased >= number;

@@ -62,7 +62,7 @@ pub(super) struct Purge {
     output: Output,
 }
 
-/// What the search of the refs has reported.
+/// The blob hashes and ref counts that the node reported while searching the refs.
 #[derive(Default)]
 struct Findings {
     hashes: Vec<String>,
@@ -158,8 +158,8 @@ impl Purge {
         }
     }
 
-    /// Waits until each node and the bucket have erased the blobs or cannot, and prints the outcome for each.
-    /// Returns `true` if all have.
+    /// Waits until each node and the bucket have erased the blobs or reported an obstacle, and
+    /// prints the outcome for each. Returns `true` if all have erased them.
     async fn wait_for_nodes(
         &self,
         admin: &mut admin_client::Client,

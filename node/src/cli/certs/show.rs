@@ -25,17 +25,17 @@ pub(super) fn show(dir: &Path, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A certificate, as it is listed.
+/// One row of the certificate listing.
 #[derive(serde::Serialize)]
 struct Listed {
     file: String,
     names: Vec<String>,
-    /// Unix second.
+    /// Expiry in Unix seconds.
     expires_at: u64,
 }
 
 impl Listed {
-    /// None unless the file has a certificate.
+    /// Reads the first certificate in a file. Returns `None` if the file has none.
     fn read(file: &Path) -> Option<Self> {
         let certificate = read_certificates(file).ok()?.swap_remove(0);
         let names = CertificateNames::of(&certificate);

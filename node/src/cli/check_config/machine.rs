@@ -14,7 +14,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     let data = data.map(|why| format!("node.data: {why}"));
     let others = [data, no_pushes(config), uncovered_name(config)];
     let listeners = config.listen.all().into_iter().filter_map(|(key, address)| {
-        // Not its port, which the running node may have.
+        // Binds port 0, because the running node may be using the configured port.
         let error = TcpListener::bind((address.ip(), 0)).err()?;
         Some(format!(
             "{key}: cannot listen on {} ({error}); expected an address of this machine, or 0.0.0.0",
@@ -48,7 +48,8 @@ fn no_pushes(config: &Config) -> Option<String> {
     })
 }
 
-/// `weir client-config` prints the advertised address, so the certificate has to be for it.
+/// Returns a warning if the certificate does not cover the advertised client address, which `weir
+/// client-config` prints for clients.
 fn uncovered_name(config: &Config) -> Option<String> {
     let file = config.tls.certificate.as_ref()?;
     let (chain, _) = read_identity(file, config.tls.key.as_ref().unwrap_or(file)).ok()?;

@@ -132,7 +132,8 @@ impl Findings {
             .extend(error.map(|why| format!("settings: {why}")));
     }
 
-    /// `check` returns the warnings of a document that is accepted.
+    /// Checks a rules file with `check`, which returns the warnings of a valid document or else the
+    /// error.
     fn check_rules<E: ToString>(
         &mut self,
         file: &Path,

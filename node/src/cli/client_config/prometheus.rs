@@ -103,7 +103,7 @@ impl Job {
         })
     }
 
-    /// Values are written as JSON strings, which YAML reads unchanged.
+    /// Formats the scrape job. Values are written as JSON strings, which YAML reads unchanged.
     fn to_yaml(&self) -> String {
         let mut yaml = "# Add this job to prometheus.yml. Print it again when nodes or their addresses change.\n\
                         scrape_configs:\n- job_name: weir\n".to_owned();
@@ -186,7 +186,7 @@ fn report_missing(members: &Members, status: &ClusterStatus) -> anyhow::Result<(
     Ok(())
 }
 
-/// Returns the host if all are the same.
+/// Returns the common host if all hosts are equal.
 fn shared(mut hosts: impl Iterator<Item = String>) -> Option<String> {
     hosts
         .next()

@@ -1,5 +1,5 @@
-//! What is printed for which options and cluster. `clusters::printed_config` and `long::clients`
-//! paste the output into the real tools.
+//! Tests the printed configuration for combinations of options and clusters.
+//! `clusters::printed_config` and `long::clients` paste the output into the real tools.
 
 use std::process::Command;
 
@@ -22,7 +22,8 @@ struct Cli {
     command: ClientConfig,
 }
 
-/// `args` are separated by commas, so that they can have spaces.
+/// Builds the configuration for `args`, which are separated by commas so that they can contain
+/// spaces.
 fn output(
     args: &str,
     url: &str,
@@ -43,7 +44,7 @@ fn output(
     Ok((client, output))
 }
 
-/// The lines that are not comments, for a cluster with TLS where anyone may pull.
+/// Returns the printed lines without comments, for a cluster with TLS where anyone may pull.
 fn settings(args: &str) -> String {
     let (_, output) = output(args, TLS, PUBLIC).unwrap();
     let is_comment = |line: &str| line.trim().starts_with('#') || line.starts_with("//");

@@ -1,4 +1,4 @@
-//! The address of a node, as it is given to any command.
+//! Parses the address of a node, in the forms that all commands accept.
 
 use std::{convert::Infallible, fmt, str::FromStr};
 
@@ -6,8 +6,8 @@ use anyhow::{Context, bail};
 use percent_encoding::percent_decode_str;
 use weir_net::address;
 
-/// An address as it was typed. It is parsed only on use, and shown without the password that it
-/// may have: clap would repeat a value that it rejects.
+/// An address as it was typed. It may contain a password, so it is displayed without one, and
+/// parsed only on use: clap would echo a value that it rejects.
 #[derive(Clone)]
 pub(in crate::cli) struct Address(String);
 
@@ -31,7 +31,8 @@ pub(in crate::cli) struct Endpoint {
 }
 
 impl Address {
-    /// Parses it. `default_port` is for a host alone; a URL has the port of its scheme.
+    /// Parses the address. `default_port` applies to a bare host; a URL defaults to the port of its
+    /// scheme.
     pub(in crate::cli) fn parse(&self, default_port: u16) -> anyhow::Result<Endpoint> {
         self.endpoint(default_port).with_context(|| {
             format!(
@@ -41,7 +42,7 @@ impl Address {
         })
     }
 
-    /// The same scheme and password, with another `host:port`.
+    /// Returns an address with the same scheme and password, and another `host:port`.
     pub(in crate::cli) fn with_host(&self, host_and_port: &str) -> Self {
         let (scheme, userinfo, _) = self.parts();
         let scheme = scheme.map(|scheme| format!("{scheme}://"));
@@ -50,7 +51,7 @@ impl Address {
         Self(start + host_and_port)
     }
 
-    /// Scheme, `user:password`, and the rest.
+    /// Splits the address into its scheme, `user:password`, and the rest.
     fn parts(&self) -> (Option<&str>, Option<&str>, &str) {
         let text = self.0.trim();
         let (scheme, rest) = text.split_once("://").unzip();
@@ -87,13 +88,13 @@ impl Address {
 }
 
 impl Endpoint {
-    /// `true` if what is sent there stays on this machine.
+    /// Returns `true` if traffic to this endpoint stays on this machine.
     pub(in crate::cli) fn is_loopback(&self) -> bool {
         address::is_loopback(&self.host)
     }
 }
 
-/// `host:port`.
+/// Formats the endpoint as `host:port`.
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&address::authority(&self.host, self.port))

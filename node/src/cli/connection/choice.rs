@@ -1,7 +1,8 @@
 //! Chooses a node when a name has several IP addresses.
 //!
 //! The first address to accept a TCP connection is not always usable. Its node may be frozen, have
-//! no certificate or quorum, or not yet have `listen.public_admin`. So whole attempts race.
+//! no certificate or quorum, or not yet have `listen.public_admin`. So complete connection
+//! attempts, including a health check, race against each other.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -19,7 +20,7 @@ const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// one node while that node works.
 static LAST_CHOICE: Mutex<Option<SocketAddr>> = Mutex::new(None);
 
-/// How well a node can serve an admin command. Earlier fields weigh more in comparisons.
+/// How well a node can serve an admin command. Earlier fields take priority in comparisons.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Fitness {
     accepts_caller: bool,

@@ -54,8 +54,8 @@ fn is_value_of(variable: &str, value: impl AsRef<OsStr>) -> bool {
 }
 
 impl CredentialArgs {
-    /// The token and the token file that apply. An option takes precedence over a variable, and then
-    /// a token over a file.
+    /// Returns the token and the token file that apply. An option takes precedence over a variable;
+    /// otherwise a token takes precedence over a file.
     fn token_sources(&self) -> (Option<&str>, Option<&Path>) {
         let token = self.token.as_deref().filter(|text| !text.trim().is_empty());
         let file = path(&self.token_file).filter(|file| {
@@ -66,7 +66,7 @@ impl CredentialArgs {
         (token, file)
     }
 
-    /// The file that `WEIR_TOKEN_FILE` names, if the token comes from there.
+    /// Returns the file that `WEIR_TOKEN_FILE` names, if the token comes from there.
     pub(in crate::cli) fn inherited_token_file(&self) -> Option<&Path> {
         let (_, file) = self.token_sources();
         file.filter(|file| is_value_of("WEIR_TOKEN_FILE", file))
@@ -86,7 +86,7 @@ impl CredentialArgs {
         Ok(Some(token))
     }
 
-    /// Without the token, for calls that need no permission.
+    /// Returns these credentials without the token, for calls that need no permission.
     pub(in crate::cli) fn without_token(&self) -> Self {
         Self {
             token: None,
@@ -95,7 +95,7 @@ impl CredentialArgs {
         }
     }
 
-    /// Only the CA, for calls that find out what anonymous clients may do.
+    /// Returns credentials with only the CA, for calls that find out what anonymous clients may do.
     pub(in crate::cli) fn anonymous(&self) -> Self {
         Self {
             ca: self.ca.clone(),
@@ -107,7 +107,7 @@ impl CredentialArgs {
         path(&self.ca).is_some()
     }
 
-    /// `true` if an option is given that has a meaning only with TLS.
+    /// Returns `true` if an option is given that applies only to TLS.
     pub(in crate::cli) fn implies_tls(&self) -> bool {
         self.has_ca() || self.has_certificate()
     }
@@ -124,7 +124,8 @@ impl CredentialArgs {
         Ok(TlsClient::http2(cas.unwrap_or_default(), identity)?.config())
     }
 
-    /// Rejects a key that nothing would use. A variable may be meant for something else.
+    /// Rejects `--key` without `--cert`. `WEIR_KEY` alone is accepted, because it may be set for
+    /// something else.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let key = path(&self.key).filter(|key| !is_value_of("WEIR_KEY", key));
         ensure!(
@@ -135,8 +136,8 @@ impl CredentialArgs {
     }
 }
 
-/// Rejects a file with a private key: the `ca.pem` of a data directory would work, and people would
-/// hand it out.
+/// Reads the CA certificates. Rejects a file with a private key: the `ca.pem` of a data directory
+/// would otherwise work, and people would distribute it.
 fn read_ca(ca: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     ensure!(
         !text_file::read(ca).is_ok_and(|text| text.contains("PRIVATE KEY-----")),

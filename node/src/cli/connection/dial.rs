@@ -1,4 +1,4 @@
-//! The steps of a connection, each with errors that say what to change.
+//! The steps of opening a connection, each with errors that say what to change.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use super::address::Endpoint;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for the handshake, and for the first response.
+/// Timeout of the TLS handshake, and of the first response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The start of an HTTP/2 connection: the preface, and an empty SETTINGS frame.
@@ -27,7 +27,7 @@ const HTTP2_START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\
 
 pub(in crate::cli) type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
-/// A step that failed.
+/// The reason why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum DialError {
     #[error("the name does not resolve ({0}); check its spelling and this machine's DNS")]
@@ -61,7 +61,8 @@ pub(in crate::cli) enum DialError {
 }
 
 impl DialError {
-    /// `true` if nothing responded, as when a machine is down. Other errors show a misconfiguration.
+    /// Returns `true` if nothing responded, as when a machine is down. Other errors indicate a
+    /// misconfiguration.
     pub(in crate::cli) fn is_outage(&self) -> bool {
         matches!(self, Self::Connect(_) | Self::Silent | Self::Broken(_))
     }
@@ -79,7 +80,7 @@ pub(in crate::cli) async fn tcp(addresses: &[SocketAddr]) -> Result<TcpStream, D
         .map_err(DialError::Connect)
 }
 
-/// The proxy that leads to an endpoint; none if it is reached directly.
+/// Returns the proxy for an endpoint, or `None` if the endpoint is reached directly.
 pub(in crate::cli) fn proxy(endpoint: &Endpoint, is_tls: bool) -> Option<Proxy> {
     Outbound::current()
         .proxy_for(&endpoint.host, endpoint.port, is_tls)
@@ -101,8 +102,8 @@ async fn within_timeout(
     timeout(CONNECT_TIMEOUT, connecting).await?
 }
 
-/// Opens a connection, with TLS if there is a configuration for it. Unless `sockets` is empty, it
-/// replaces the addresses of the endpoint's name.
+/// Opens a connection, with TLS if `tls` is given. Connects to one of `sockets`, or resolves the
+/// endpoint's name if `sockets` is empty.
 pub(in crate::cli) async fn open(
     endpoint: &Endpoint,
     sockets: &[SocketAddr],
@@ -127,16 +128,17 @@ pub(in crate::cli) async fn open(
     }
 }
 
-/// Checks that the other side starts HTTP/2, which uses up the connection. A rejected client
-/// certificate and a missing `s` in the scheme show only now, and a gRPC client would report both
-/// as "transport error".
+/// Checks that the server speaks HTTP/2. The connection cannot be used afterwards. A rejected
+/// client certificate and a missing `s` in the scheme become visible only at this step, and a gRPC
+/// client would report both as "transport error".
 pub(in crate::cli) async fn probe(stream: &mut Stream) -> Result<(), DialError> {
     const SETTINGS: u8 = 4;
     const GOAWAY: u8 = 7;
     const TLS_ALERT: u8 = 0x15;
     let mut response = [0; 64];
     let exchange = async {
-        // If the other side has closed already, its reason is there to be read.
+        // Write errors are ignored: if the server has closed the connection, its reason can still
+        // be read.
         let _ = stream.write_all(HTTP2_START).await;
         let _ = stream.flush().await;
         stream.read(&mut response).await
@@ -145,7 +147,8 @@ pub(in crate::cli) async fn probe(stream: &mut Stream) -> Result<(), DialError> 
     let length = length.map_err(|_| DialError::Silent)?.map_err(tls_error)?;
     match &response[..length] {
         [] => Err(DialError::Broken(io::ErrorKind::UnexpectedEof.into())),
-        // The second is how a node with TLS responds to plain text.
+        // The second pattern, SETTINGS and then GOAWAY, is how a node with TLS responds to plain
+        // text.
         [TLS_ALERT, ..] | [0, 0, 0, SETTINGS, _, _, _, _, _, _, _, _, GOAWAY, ..] => {
             Err(DialError::NeedsTls)
         }
@@ -163,7 +166,7 @@ fn tls_error(error: io::Error) -> DialError {
     use CertificateError as C;
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     match cause.cloned() {
-        // The second comes of a trusted CA that has the name of the right one.
+        // `BadSignature` means that a trusted CA has the same name as the real issuer.
         Some(rustls::Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature)) => {
             DialError::Untrusted
         }

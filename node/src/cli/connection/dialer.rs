@@ -1,4 +1,4 @@
-//! The connections of `weir`, for other programs of the workspace.
+//! Connection setup of the `weir` command, for other programs of the workspace.
 
 use std::fmt;
 
@@ -18,10 +18,10 @@ pub struct Dialer {
     authorization: Authorization,
 }
 
-/// Why there is no [`Dialer`] for an address.
+/// The reason why a [`Dialer`] could not be created for an address.
 #[derive(Debug, thiserror::Error)]
 pub enum DialerError {
-    /// Nothing accepts connections there, perhaps only for now.
+    /// Nothing accepts connections at the address. This may be temporary.
     #[error("{0:#}")]
     Unreachable(anyhow::Error),
     /// The address, the credentials or the server are wrong.
@@ -30,18 +30,19 @@ pub enum DialerError {
 }
 
 impl Dialer {
-    /// For a client port, or a load balancer in front of client ports.
+    /// Checks the address of a client port, or of a load balancer in front of client ports, and
+    /// returns a dialer for it.
     pub async fn client(url: &str, credentials: &CredentialArgs) -> Result<Self, DialerError> {
         Self::probe(url, Port::Client, credentials).await
     }
 
-    /// For an admin port.
+    /// Checks the address of an admin port, and returns a dialer for it.
     pub async fn admin(url: &str, credentials: &CredentialArgs) -> Result<Self, DialerError> {
         Self::probe(url, Port::Admin, credentials).await
     }
 
-    /// A new connection, which is opened on first use and reopened after a failure. Its requests
-    /// need the [`authorization`](Self::authorization).
+    /// Returns a new channel, which connects on first use and reconnects after a failure. Its
+    /// requests need the [`authorization`](Self::authorization).
     pub fn channel(
         &self,
         configure: impl FnOnce(transport::Endpoint) -> transport::Endpoint,
@@ -54,8 +55,8 @@ impl Dialer {
         self.authorization.clone()
     }
 
-    /// The caller's identity and highest permission in an instance, as `weir whoami` shows them.
-    /// Fails if the node rejects the token.
+    /// Returns the caller's identity and highest permission in an instance, as `weir whoami` shows
+    /// them. Fails if the node rejects the token.
     pub async fn whoami(&self, instance: &str) -> anyhow::Result<(String, String)> {
         let connection = Connection::new(self.channel(|builder| builder), self.authorization());
         let introduction = introduce(&connection, &self.target.address, instance).await?;
@@ -72,7 +73,7 @@ impl Dialer {
     ) -> Result<Self, DialerError> {
         let address = Address::from(url.to_owned());
         let target = Target::new(&address, port, credentials).map_err(DialerError::Unusable)?;
-        // Not `Target::explain`, whose advice names options of `weir`.
+        // `Target::explain` is not used here, because its advice names options of `weir`.
         let probed = target.probe().await.map_err(|error| {
             let explained = anyhow::anyhow!("cannot connect to {address}: {error}");
             match error {
@@ -92,7 +93,7 @@ impl Dialer {
     }
 }
 
-/// The address, without the password that it may have.
+/// Formats the address without its password.
 impl fmt::Display for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.target.address.fmt(f)

@@ -10,7 +10,7 @@ use weir_admin::status::{ClusterStatus, NodeStatus};
 use super::{NodeArgs, Target};
 use crate::cli::whoami;
 
-/// Timeout for one address to name its node. A status can take five seconds.
+/// Timeout for identifying the node at one address. A status request can take five seconds.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The members that can be reached one by one, on the same kind of port as `--node`.
@@ -53,7 +53,7 @@ impl Members {
         self.found.iter().find(|member| member.status.name == name)
     }
 
-    /// Explains why a member was not found.
+    /// Returns the likely reason why no address was found for a member.
     pub(in crate::cli) fn obstacle(&self, member: &NodeStatus) -> String {
         match self.is_public {
             true => "it responds at no address of the name; check the node and its DNS record, or \

@@ -35,10 +35,12 @@ pub use self::{
 };
 use super::terminal::warn_once;
 
-/// Timeout of a call to the admin port; longer than a node waits for the reports of the others.
+/// Timeout of a call to the admin port. It is longer than a node waits for the reports of other
+/// nodes.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The largest body that [`request_page`] reads. Health checks respond with one line.
+/// Maximum size in bytes of a body that [`request_page`] reads. Health checks respond with one
+/// line.
 const MAX_PAGE_BYTES: usize = 64 << 10;
 
 /// A connection that sends the caller's token.
@@ -73,7 +75,7 @@ pub(super) struct ClientArgs {
 }
 
 impl NodeArgs {
-    /// For a node without credentials.
+    /// Returns the arguments for the node at `url`, without credentials.
     pub(super) fn at(url: String) -> Self {
         Self {
             node: url.into(),
@@ -110,8 +112,8 @@ enum Port {
 enum Encryption {
     None,
     Required,
-    /// TLS, unless the port has none. Only for forms that always meant plain text, and for
-    /// callers without a secret.
+    /// TLS if the port supports it, and plain text otherwise. Used only for address forms that
+    /// always meant plain text, and for callers without a secret.
     IfOffered,
 }
 
@@ -131,7 +133,7 @@ impl Encryption {
     }
 }
 
-/// Where to connect and with which credentials, all read and checked.
+/// An address to connect to and its credentials, already read and validated.
 #[derive(Clone)]
 pub(super) struct Target {
     /// The IP addresses to use. If there are none, each connection resolves the name.
@@ -169,12 +171,13 @@ impl Target {
         })
     }
 
-    /// The proxy that leads to it; none if it is reached directly.
+    /// Returns the proxy for this target, or `None` if it is reached directly.
     pub(super) fn proxy(&self) -> Option<Proxy> {
         dial::proxy(&self.endpoint, self.tls.is_some())
     }
 
-    /// Finds out whether a connection works, and returns the one that it has used up for that.
+    /// Opens a test connection to check that the target works. The returned stream cannot be used
+    /// for requests.
     pub(super) async fn probe(&self) -> Result<Stream, DialError> {
         let mut stream = match dial::open(&self.endpoint, &self.sockets, self.tls.as_ref()).await {
             Err(DialError::NoTls) if self.encryption == Encryption::IfOffered => {
@@ -186,7 +189,8 @@ impl Target {
         Ok(stream)
     }
 
-    /// The same target at one IP address of its name. The certificate is still checked for the name.
+    /// Returns this target, restricted to one IP address of its name. The certificate is still
+    /// checked against the name.
     pub(super) fn at(&self, socket: SocketAddr) -> Self {
         Self {
             sockets: vec![socket],
@@ -194,7 +198,7 @@ impl Target {
         }
     }
 
-    /// The distinct IP addresses of the target. There are none if a proxy resolves its name.
+    /// Returns the distinct IP addresses of the target, or none if a proxy resolves its name.
     pub(super) async fn resolve(&self) -> Result<Vec<SocketAddr>, DialError> {
         if self.proxy().is_some() || !self.sockets.is_empty() {
             return Ok(self.sockets.clone());
@@ -224,7 +228,8 @@ impl Target {
             .map_err(|error| DialError::Broken(io::Error::other(format!("{error:#}"))))
     }
 
-    /// Warns if the token would cross the network in plain text.
+    /// Returns the interceptor that adds the token. Warns if the token would cross the network in
+    /// plain text.
     fn authorization(&self, is_tls: bool) -> anyhow::Result<Authorization> {
         if !is_tls && self.token.is_some() && !self.endpoint.is_loopback() {
             let endpoint = &self.endpoint;

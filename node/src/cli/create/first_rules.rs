@@ -1,7 +1,7 @@
-//! The access rules with which a cluster begins, and `weir client-token initial`.
+//! The initial access rules of a cluster, and `weir client-token initial`.
 //!
-//! The first token is kept in the data directory and not printed: a container's output stays in
-//! its log, which more people can read than its volume.
+//! The first token is stored in the data directory instead of being printed. A container's output
+//! stays in its log, which more people can read than its volume.
 
 use std::{
     io,
@@ -29,12 +29,12 @@ use crate::{
 /// The access rules of a new cluster.
 pub(in crate::cli) struct FirstRules {
     pub(in crate::cli) text: String,
-    /// The token that they name, if it was created with them.
+    /// The push token that the rules name, if it was generated with them.
     pub(super) token: Option<String>,
 }
 
 impl FirstRules {
-    /// Anyone may pull, and whoever has a new token may push.
+    /// Returns rules under which anyone may pull, and a newly generated token may push.
     pub(in crate::cli) fn with_new_token() -> Self {
         let token = new_token();
         let rule = |who: &str, may: &str| format!("[[rule]]\nwho = {who:?}\nmay = {may:?}\n\n");
@@ -45,7 +45,7 @@ impl FirstRules {
         }
     }
 
-    /// Nobody may do anything, until an operator creates tokens.
+    /// Returns rules that deny everything until an operator creates tokens.
     pub(in crate::cli) fn private() -> Self {
         Self {
             text: PRIVATE_RULES.into(),
@@ -66,7 +66,8 @@ impl FirstRules {
         Ok(Self { text, token: None })
     }
 
-    /// Writes the token, if there is one, into the new node's directory. Returns the file.
+    /// Writes the token, if there is one, to the new node's data directory. Returns the path of the
+    /// file.
     pub(in crate::cli) fn save_token(&self, data: &Path) -> anyhow::Result<Option<PathBuf>> {
         let Some(token) = &self.token else {
             return Ok(None);
@@ -76,7 +77,7 @@ impl FirstRules {
         Ok(Some(file))
     }
 
-    /// What a client without credentials may do.
+    /// Returns the permission of a client without credentials.
     pub(super) fn anonymous_right(&self, config: &Config) -> Option<Permission> {
         let port = config.listen.client.port();
         let rules = Access::parse(&self.text).ok()?;

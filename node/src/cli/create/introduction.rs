@@ -1,4 +1,5 @@
-//! What the first start of a new cluster prints: how developers and CI connect to it.
+//! The instructions that a new cluster prints at its first start: how developers and CI connect to
+//! it.
 //!
 //! Scripts pipe the lines from `mkdir` to `chmod` into a shell, so those are commands and comments
 //! only, and leave the CA and the token in `~/.config/weir`.
@@ -15,17 +16,18 @@ use crate::config::Config;
 
 /// Where an operator gets the push token.
 pub(super) enum TokenSource {
-    /// From the output itself.
+    /// The token is printed in the instructions themselves.
     Printed(String),
-    /// From the Docker container with this id.
+    /// The token is in the Docker container with this id.
     Container(String),
-    /// From the Kubernetes pod with this name.
+    /// The token is in the Kubernetes pod with this name.
     Pod(String),
     File(PathBuf),
 }
 
 impl TokenSource {
-    /// The way to a token file of this process from outside.
+    /// Detects how an operator can read this process's token file from outside its container or
+    /// pod.
     pub(super) fn detect(file: PathBuf) -> Self {
         if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
             let system = rustix::system::uname();
@@ -33,13 +35,13 @@ impl TokenSource {
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         match container_id(&mounts) {
-            // Elsewhere it would not find its configuration.
+            // Without `WEIR_CONFIG`, the command in `docker exec` would not find the configuration.
             Some(id) if env::var_os("WEIR_CONFIG").is_some() => Self::Container(id.into()),
             _ => Self::File(file),
         }
     }
 
-    /// A shell command that prints the token.
+    /// Returns a shell command that prints the token.
     fn command(&self) -> String {
         match self {
             Self::Printed(token) => format!("echo {token}"),
@@ -53,8 +55,8 @@ impl TokenSource {
     }
 }
 
-/// The short id of this process's container. Docker mounts `/etc/hostname` from a directory that
-/// is named after it; the host name itself is whatever the user chose.
+/// Returns the short id of this process's container. Docker mounts `/etc/hostname` from a directory
+/// that is named after the id. The host name itself is unusable, because the user can choose it.
 fn container_id(mounts: &str) -> Option<&str> {
     let (before, _) = mounts.split_once("/hostname /etc/hostname ")?;
     let (_, id) = before.rsplit_once('/')?;
@@ -62,7 +64,8 @@ fn container_id(mounts: &str) -> Option<&str> {
     is_id.then(|| &id[..12])
 }
 
-/// Instructions for the first clients. `token` is none if the operator has supplied the rules.
+/// Returns the instructions for the first clients. `token` is `None` if the operator has supplied
+/// the rules.
 pub(super) fn introduction(
     config: &Config,
     ca: &str,

@@ -14,7 +14,7 @@ use crate::{
     data_dir::{DataDir, DataDirError},
 };
 
-/// The variable of `weir serve --join-only`.
+/// The environment variable for `weir serve --join-only`.
 pub(super) const VARIABLE: &str = "WEIR_JOIN_ONLY";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Joins with the token, if there is a valid one. Returns once the data directory holds a node.
 pub(super) async fn join_or_wait(config: &Config, token: Option<&str>) -> anyhow::Result<()> {
     let joining = async {
-        // A container keeps the token with which it once joined, so a rejection is normal.
+        // A container retains the token with which it first joined, so a rejection is normal.
         if let Some(token) = token {
             match join_with(config, token).await {
                 Ok(()) => return,
@@ -38,7 +38,8 @@ pub(super) async fn join_or_wait(config: &Config, token: Option<&str>) -> anyhow
     }
 }
 
-/// Waits, since a node that exited would be restarted until it found the other nodes down.
+/// Reports that a cluster already serves the domain, and waits until the node is created. A node
+/// that exited instead would be restarted until it found the other nodes down.
 pub(super) async fn instead_of_founding(
     config: &Config,
     in_use: &DomainInUse,
@@ -64,7 +65,7 @@ async fn wait_for_node(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// The commands are those of the deployment guide.
+/// Returns the instructions for the operator, with the commands from the deployment guide.
 fn instructions(config: &Config) -> String {
     let (data, name) = (config.node.data.display(), &config.node.name);
     format!(
@@ -77,7 +78,7 @@ fn instructions(config: &Config) -> String {
     )
 }
 
-/// Tells the operator how the node that a command has created starts.
+/// Returns a hint on how to start the node that a command has just created.
 pub(in crate::cli) fn start_hint(config: &ConfigArgs) -> String {
     match env::var(VARIABLE).as_deref() {
         Ok("true") => {

@@ -10,7 +10,7 @@ use weir_api::client_config::{
 
 use super::Layout;
 
-/// The start banner: the nodes, and the client configuration to paste.
+/// Returns the start banner, which lists the nodes and a client configuration to paste.
 pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> String {
     let mut out = format!(
         "\n{} nodes serve; everything is in {}\n\n{}",
@@ -32,7 +32,7 @@ pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> Strin
     out
 }
 
-/// The state of the cluster in one line; it changes only with nodes or the leader.
+/// Returns the state of the cluster in one line, which changes only when a node or the leader does.
 pub(super) fn line(status: &ClusterStatus) -> String {
     let (up, down): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.is_up());
     let mut out = format!("{} of {} nodes up", up.len(), status.nodes.len());

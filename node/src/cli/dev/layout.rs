@@ -1,4 +1,4 @@
-//! Folders, ports and configuration files of a development cluster.
+//! Directories, ports and configuration files of a development cluster.
 
 use std::{
     fs,
@@ -17,16 +17,16 @@ pub(super) struct Layout {
 }
 
 pub(super) struct DevNode {
-    /// Holds weir.toml, weir.log and data/.
+    /// The node's directory, which contains `weir.toml`, `weir.log` and `data/`.
     pub(super) dir: PathBuf,
     pub(super) config: Config,
 }
 
 impl Layout {
-    /// Chooses directories and ports, and writes each node's weir.toml. An existing node
-    /// keeps its zone and ports, as the others know them.
+    /// Chooses directories and ports, and writes each node's weir.toml. An existing node keeps its
+    /// zone and ports, because the other nodes have recorded them.
     pub(super) fn plan(dir: &Path, dev: &Dev, overrides: &[String]) -> anyhow::Result<Self> {
-        // Kept open until all ports are chosen, so that none is chosen twice.
+        // The listeners stay open until all ports are chosen, so that no port is chosen twice.
         let mut held = Vec::new();
         let count = usize::from(dev.nodes).max(existing_nodes(dir));
         let nodes = (0..count)
@@ -52,7 +52,7 @@ impl DevNode {
         &self.config.node.name
     }
 
-    /// `true` if its data directory exists already.
+    /// Returns `true` if the node's data directory has been created already.
     pub(super) fn exists(&self) -> bool {
         self.config.node.data.join("node.json").exists()
     }
@@ -61,7 +61,7 @@ impl DevNode {
         format!("http://{}", self.config.listen.client)
     }
 
-    /// For calls to the node.
+    /// Returns the arguments for calling the node's admin port.
     pub(super) fn admin(&self) -> NodeArgs {
         NodeArgs::at(self.admin_url())
     }
@@ -117,7 +117,7 @@ fn config(
     )?)
 }
 
-/// A loopback address with the given port, or else with a free one.
+/// Returns a loopback address with the given port, or else with a free one.
 fn listen_address(port: Option<u16>, held: &mut Vec<TcpListener>) -> anyhow::Result<SocketAddr> {
     if let Some(port) = port {
         return Ok((Ipv4Addr::LOCALHOST, port).into());
@@ -128,7 +128,7 @@ fn listen_address(port: Option<u16>, held: &mut Vec<TcpListener>) -> anyhow::Res
     Ok(address)
 }
 
-/// Number of nodes from an earlier run; all of them are started again.
+/// Returns the number of nodes from an earlier run. All of them are started again.
 fn existing_nodes(dir: &Path) -> usize {
     (1..)
         .take_while(|number| dir.join(format!("n{number}/data/node.json")).exists())

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::data_dir::Founding;
 
-/// Time limit until every node serves.
+/// Timeout for all nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of status polls.
@@ -89,7 +89,8 @@ pub(super) struct Dev {
     overrides: Vec<String>,
 }
 
-/// `DIR/dev.json`: addresses, folders and process ids, written once every node serves.
+/// The content of `DIR/dev.json`: addresses, directories and process ids. It is written once every
+/// node serves.
 #[derive(Serialize)]
 struct DevFile {
     nodes: Vec<DevFileNode>,
@@ -128,7 +129,7 @@ impl Dev {
         std::fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create {}", self.dir.display()))?;
         let dir = self.dir.canonicalize()?;
-        // It goes into files that hold nothing else.
+        // The path is written to TOML and JSON files, which can hold only UTF-8.
         if dir.to_str().is_none() {
             bail!("{} is not UTF-8; choose another --dir", dir.display());
         }
@@ -232,7 +233,7 @@ async fn wait_until_ready(
     last.context("a cluster has at least one node")
 }
 
-/// Polls until there is an answer, a process ends, or the time limit is reached.
+/// Polls until the query returns a value. Fails if a node process exits or the timeout passes.
 async fn wait<T>(
     processes: &mut NodeProcesses,
     what: &str,
@@ -279,7 +280,8 @@ fn write_dev_file(dir: &Path, layout: &Layout, processes: &NodeProcesses) -> any
     Ok(())
 }
 
-/// Prints changes: processes that end, nodes that go down or up, a new leader.
+/// Prints changes as they happen: processes that exit, nodes that go down or come up, and new
+/// leaders.
 async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result<()> {
     let mut seen = String::new();
     loop {
@@ -303,7 +305,7 @@ async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result
     }
 }
 
-/// The status from the first node that answers and knows a leader.
+/// Returns the status from the first node that knows a leader, or else from any node that responds.
 async fn any_status(layout: &Layout) -> Option<ClusterStatus> {
     let mut leaderless = None;
     for node in &layout.nodes {

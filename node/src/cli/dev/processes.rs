@@ -1,7 +1,7 @@
 //! The node processes of a development cluster.
 //!
-//! Invariant: no child outlives the parent. On a clean end each gets SIGINT and is
-//! waited for; if the parent is killed, the kernel sends the signal.
+//! Invariant: no child outlives the parent. On a clean exit, the parent sends each child SIGINT and
+//! waits for it. If the parent is killed, the kernel sends the signal.
 
 use std::{
     fs::File,
@@ -73,7 +73,7 @@ impl NodeProcesses {
         self.running.is_empty()
     }
 
-    /// The name and exit status of a process that has ended, if there is one.
+    /// Returns the name and exit status of a process that has exited, if there is one.
     pub(super) fn any_ended(&mut self) -> anyhow::Result<Option<(String, String)>> {
         for (name, running) in &mut self.running {
             if let Some(status) = running.child.try_wait()? {
@@ -83,7 +83,7 @@ impl NodeProcesses {
         Ok(None)
     }
 
-    /// The same as [`Self::any_ended`], and removes the process.
+    /// Like [`Self::any_ended`], but also removes the process from the list.
     pub(super) fn take_ended(&mut self) -> anyhow::Result<Option<(String, String)>> {
         let ended = self.any_ended()?;
         if let Some((name, _)) = &ended {
@@ -97,7 +97,7 @@ impl NodeProcesses {
         for running in self.running.values() {
             let pid = i32::try_from(running.pid).ok().and_then(Pid::from_raw);
             if let Some(pid) = pid {
-                // It may have ended already.
+                // The process may have exited already.
                 let _ = kill_process(pid, Signal::INT);
             }
         }

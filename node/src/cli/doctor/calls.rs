@@ -20,7 +20,7 @@ const BLOB_BYTES: usize = 64 << 10;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUND_TRIPS: usize = 5;
 
-/// From this round-trip time on, builds with many small calls notice it.
+/// Round-trip time from which the check warns, because it slows down builds with many small calls.
 const DISTANT: Duration = Duration::from_millis(50);
 
 pub(super) struct Calls<'a> {
@@ -71,7 +71,7 @@ impl Calls<'_> {
         Ok(())
     }
 
-    /// `true` if uploads are stored.
+    /// Checks the caller's permissions. Returns `true` if the caller may upload.
     async fn permissions(
         &self,
         report: &mut Report,
@@ -95,7 +95,8 @@ impl Calls<'_> {
         Ok(node.may != "pull")
     }
 
-    /// Returns the blob that it has stored.
+    /// Uploads a test blob if that is permitted, and reads it back. Returns the blob if it was
+    /// stored.
     async fn write_and_read(&self, report: &mut Report, may_upload: bool) -> Option<Bytes> {
         let blob = new_blob();
         let stored = if may_upload {
@@ -182,7 +183,7 @@ impl Calls<'_> {
             .map_err(advise)
     }
 
-    /// The bytes that the cache has under the digest of a blob; none for a miss.
+    /// Reads the bytes that the cache stores under the digest of `blob`. Returns `None` for a miss.
     async fn read(&self, blob: &Bytes, compressor: Compressor) -> anyhow::Result<Option<Bytes>> {
         let read = self
             .cache()
@@ -203,7 +204,7 @@ impl Calls<'_> {
         }
     }
 
-    /// BuildStream's index: a proxy may pass on the CAS and not this service.
+    /// Looks up a ref, as BuildStream does. A proxy may forward the CAS service but not this one.
     async fn look_up_ref(&self) -> anyhow::Result<()> {
         let request = FetchBlobRequest {
             uris: vec![format!("urn:weir:doctor:{:x}", rand::random::<u128>())],
@@ -216,7 +217,7 @@ impl Calls<'_> {
     }
 }
 
-/// A blob that the cache does not have yet, and that compresses well.
+/// Returns a random blob that compresses well.
 fn new_blob() -> Bytes {
     let mut blob = vec![0; BLOB_BYTES];
     rand::rng().fill_bytes(&mut blob[..BLOB_BYTES / 4]);
@@ -228,7 +229,7 @@ async fn in_time<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Re
     response.context("no response; run `weir status` on a node")?
 }
 
-/// Adds what to do about a failed call.
+/// Converts a failed call into an error with advice.
 fn advise(status: Status) -> anyhow::Error {
     let advice = match status.code() {
         Code::ResourceExhausted => "the cache is full or overloaded: see `weir status` on a node",

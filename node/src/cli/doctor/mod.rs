@@ -1,4 +1,4 @@
-//! `weir doctor`: checks the way from a client machine to the cache, step by step.
+//! `weir doctor`: checks each step of the connection from a client machine to the cache.
 
 mod addresses;
 mod calls;
@@ -49,12 +49,12 @@ pub(super) struct Doctor {
 impl Doctor {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut report = Report::new(self.output);
-        // The report has the failure.
+        // A failure is already recorded in the report.
         let _ = self.check(&mut report).await;
         report.finish(&self.url)
     }
 
-    /// Ends at the first failure that the later checks would only repeat.
+    /// Runs the checks. Stops at the first failure that the later checks would only repeat.
     async fn check(&self, report: &mut Report) -> Result<(), Failed> {
         let target = network::options(report, self.client.target(&self.url))?;
         let target = network::check(report, target).await?;

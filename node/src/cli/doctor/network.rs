@@ -19,7 +19,7 @@ use crate::cli::{
     variables,
 };
 
-/// A certificate that ends sooner gets a warning.
+/// A certificate that expires within this many seconds gets a warning.
 const RENEWAL_SECONDS: u64 = 14 * 86_400;
 
 /// Variables that send gRPC clients through a proxy.
@@ -48,7 +48,7 @@ pub(super) fn options(
     Ok(target)
 }
 
-/// Returns the target for the remaining checks, at an address that works.
+/// Checks DNS, TCP and TLS. Returns the target for the remaining checks, at an address that works.
 pub(super) async fn check(report: &mut Report, mut target: Target) -> Result<Target, Failed> {
     let endpoint = &target.endpoint.clone();
     let (connected, route) = match target.proxy() {
@@ -92,7 +92,7 @@ pub(super) async fn check(report: &mut Report, mut target: Target) -> Result<Tar
     Ok(target)
 }
 
-/// Milliseconds until a connection is open.
+/// Returns the time that opening a connection takes, in milliseconds.
 async fn timed(
     connecting: impl Future<Output = Result<TcpStream, DialError>>,
 ) -> Result<f64, DialError> {

@@ -1,4 +1,5 @@
-//! The results of the checks: a line for each as it ends, or one JSON document.
+//! Prints the results of the checks: one line as each check finishes, or one JSON document at the
+//! end.
 
 use std::fmt::Display;
 
@@ -21,7 +22,7 @@ struct Check {
     detail: String,
 }
 
-/// A check has failed, and the report says why.
+/// Marks a failed check whose reason is already in the report.
 pub(super) struct Failed;
 
 const FAILED: &str = "failed";
@@ -56,7 +57,7 @@ impl Report {
         Failed
     }
 
-    /// Reports an error as the failure of a check.
+    /// Returns the value of `result`, or reports its error as a failure that ends the checks.
     pub(super) fn require<T>(
         &mut self,
         name: &'static str,
@@ -66,7 +67,7 @@ impl Report {
     }
 
     fn add(&mut self, name: &'static str, result: &'static str, detail: impl Display) {
-        // With the causes of an error.
+        // The alternate format includes the causes of an error.
         let detail = format!("{detail:#}");
         if !self.output.json {
             say(format_args!("{result:8} {name:12} {}", printable(&detail)));

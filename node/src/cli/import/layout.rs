@@ -1,4 +1,4 @@
-//! Files of other cache servers: blobs by their paths, and refs.
+//! Recognizes the blob and ref files of other cache servers by their paths.
 //!
 //! ```text
 //! cas/objects/XX/REST       buildbox-casd, BuildStream and its servers; REST without XX
@@ -21,14 +21,15 @@ use weir_core::Digest;
 
 use crate::cli::blob_directory::BlobDirectory;
 
-/// Directories with something else: results of actions, which are named like blobs.
+/// Directories that are skipped. They hold other data, such as action results, in files that are
+/// named like blobs.
 const OTHERS: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
 
-/// Directories of buildbox-casd and BuildStream without blobs or refs, whatever their files are
-/// called.
+/// Directories of buildbox-casd and BuildStream that hold no blobs or refs, whatever their files
+/// are called.
 const OTHERS_OF_CASD: [&str; 5] = ["actioncache", "build", "cas/staging", "logs", "sources"];
 
-/// Their directories of refs.
+/// Directories of buildbox-casd and BuildStream that hold refs, with the format of each.
 const REFS_OF_CASD: [(&str, RefFormat); 4] = [
     ("assets/objects", RefFormat::Asset),
     ("artifacts/refs", RefFormat::Artifact),
@@ -36,7 +37,7 @@ const REFS_OF_CASD: [(&str, RefFormat); 4] = [
     ("source_protos", RefFormat::Source),
 ];
 
-/// Something to import.
+/// A file to import.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportItem {
     Blob(BlobFile),
@@ -76,11 +77,12 @@ pub(super) struct BlobFile {
     pub(super) is_compressed: bool,
 }
 
-/// Everything below a directory, one after the other.
+/// Iterator over all blob and ref files below a directory.
 pub(super) struct Walk {
-    /// Each with the directory of refs that it is in.
+    /// Directories still to visit, each with the ref directory that contains it, if any.
     directories: Vec<(PathBuf, Option<RefDirectory>)>,
-    /// The rest of the current directory, and the directory of refs that this is in.
+    /// The remaining files of the current directory. `refs` is the ref directory that contains
+    /// them, if any.
     files: Vec<PathBuf>,
     refs: Option<RefDirectory>,
 }
@@ -143,7 +145,7 @@ impl RefDirectory {
             Some((*format, BlobDirectory::of_cache(casd_above(path, name)?)))
         };
         let (format, objects) = match above(path, "refs/heads") {
-            // A Git repository among the sources of BuildStream 1.
+            // This is a Git repository among the sources of BuildStream 1, not a ref directory.
             Some(store) if store.join("HEAD").exists() => return None,
             Some(store) => (RefFormat::BuildStream1, BlobDirectory::of_store(store)),
             None => REFS_OF_CASD.iter().find_map(of_casd)?,
@@ -155,7 +157,8 @@ impl RefDirectory {
         })
     }
 
-    /// None for a temporary file: those of refs are named by a hash or a cache key.
+    /// Returns the ref in a file, or `None` for a temporary file. Ref files are named by a hash or
+    /// a cache key.
     fn file(&self, path: PathBuf) -> Option<RefFile> {
         let name = path.strip_prefix(&self.path).ok()?.to_str()?.to_owned();
         let key = name.rsplit('/').next()?;
@@ -169,19 +172,20 @@ impl RefDirectory {
     }
 }
 
-/// The directory in which `path` has this relative path.
+/// If `path` ends with the relative path `name`, returns the directory before that suffix.
 fn above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
     let base = path.ancestors().nth(name.split('/').count());
     base.filter(|_| path.ends_with(name))
 }
 
-/// Like [`above`], if that is a directory of buildbox-casd. BuildStream's cache is one too.
+/// Like [`above`], but only if the result is a directory of buildbox-casd. BuildStream's cache is
+/// one too.
 fn casd_above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
     above(path, name).filter(|base| base.join("cas").is_dir())
 }
 
-/// `true` for a directory without blobs. Among those that are named by two digits of a hash is
-/// `ac`, too.
+/// Returns `true` if a directory holds no blobs. `ac` is an exception where it stands for the first
+/// two digits of a hash.
 fn is_other(directory: &Path) -> bool {
     let is_by_hash = directory.parent().is_some_and(|parent| {
         let by_hash = ["objects", "cas", "cas.v2"];
@@ -192,7 +196,8 @@ fn is_other(directory: &Path) -> bool {
     OTHERS.iter().any(is) || OTHERS_OF_CASD.iter().any(is_of_casd)
 }
 
-/// The blob in a file; none if it is none. A file that has gone meanwhile is none, too.
+/// Returns the blob that a file holds, judging by its path. Returns `None` for other files, and for
+/// a file that has been deleted in the meantime.
 fn blob(path: &Path) -> io::Result<Option<BlobFile>> {
     let name = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
     let (Some(file), Some(directory)) = (name(path), path.parent().and_then(name)) else {
@@ -204,7 +209,7 @@ fn blob(path: &Path) -> io::Result<Option<BlobFile>> {
     };
     let words: Vec<&str> = file.split('-').collect();
     let (hash, size, is_compressed) = match words[..] {
-        // Without the two digits that are the name of the directory.
+        // The first two digits of the hash are the name of the directory.
         [rest] if rest.len() == 62 => (directory + rest, None, false),
         [hash] | [hash, _] => (hash.to_owned(), None, false),
         [hash, size, _] if !is_plain => (hash.to_owned(), Some(size), true),

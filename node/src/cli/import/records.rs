@@ -27,7 +27,8 @@ use crate::cli::{
 pub(super) struct FoundRef {
     pub(super) saved: SavedRef,
     pub(super) objects: BlobDirectory,
-    /// Only an export knows the instance and the digest function of its refs.
+    /// The ref's instance, if it comes from an export. Only an export records the instance and the
+    /// digest function of its refs.
     pub(super) exported_from: Option<String>,
     pub(super) qualifiers: Vec<Qualifier>,
     pub(super) expire_at: Option<Timestamp>,
@@ -35,9 +36,9 @@ pub(super) struct FoundRef {
 
 /// The content of a ref's file.
 pub(super) enum Record {
-    /// With the target, if that is the file itself.
+    /// A ref, and its target blob if the target is the ref's own file.
     Ref(Box<FoundRef>, Option<BlobFile>),
-    /// An artifact that BuildStream would not push either: it has a developer's local changes.
+    /// An artifact that contains a developer's local changes. BuildStream would not push it either.
     FromWorkspace,
 }
 
@@ -67,7 +68,8 @@ impl FoundRef {
             saved: SavedRef::exported(&listed)?,
             objects: BlobDirectory::of_cache(dir),
             qualifiers: qualifiers.collect(),
-            // A pin overrides the expiry, and an import does not bring the pin along.
+            // A pin overrides the expiry. The pin is not imported, so the expiry of a pinned ref is
+            // dropped.
             expire_at: (listed.expire_at > 0 && listed.pin.is_none()).then(|| Timestamp {
                 seconds: listed.expire_at.try_into().unwrap_or(i64::MAX),
                 nanos: 0,
@@ -120,7 +122,8 @@ impl RefFile {
         Ok(Record::Ref(Box::new(found), None))
     }
 
-    /// buildbox-casd stores the response to a fetch, without the references of the push.
+    /// Decodes a ref of buildbox-casd, which stores the response to a fetch, without the references
+    /// of the push.
     fn asset(&self, record: &Any) -> anyhow::Result<FoundRef> {
         let (found, qualifiers, expire_at) = match record.type_url.rsplit('.').next() {
             Some("FetchBlobResponse") => {
@@ -142,7 +145,8 @@ impl RefFile {
         })
     }
 
-    /// A ref whose target is this file. BuildStream makes it a blob only when it pushes.
+    /// Returns a ref whose target is this file. BuildStream stores the file as a blob only when it
+    /// pushes.
     fn self_targeted(&self, uri: String, bytes: &[u8]) -> anyhow::Result<Record> {
         let target = BlobFile {
             path: self.path.clone(),

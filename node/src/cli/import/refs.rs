@@ -29,13 +29,13 @@ use super::{
 };
 use crate::cli::{blob_directory::Closure, errors::explain_status, terminal::ProgressLine};
 
-/// Refs that are under way at once.
+/// Maximum number of refs that are imported concurrently.
 const MAX_CONCURRENT_REFS: usize = 8;
 
 const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, the value \
                        is blocked, or an access rule skips pushes";
 
-/// What became of a ref.
+/// The result of importing one ref.
 enum Outcome {
     Set { lacks_optional: bool },
     Expired,
@@ -43,7 +43,8 @@ enum Outcome {
 }
 
 impl Uploader {
-    /// Uploads blobs to the instances whose refs need them, and to no other: one may be isolated.
+    /// Uploads the blobs of the refs, each only to the instances whose refs need it, because an
+    /// instance may be isolated.
     pub(super) async fn upload_closures(
         &self,
         refs: &[FoundRef],
@@ -105,7 +106,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// The uploader for the instance and the digest function of a ref.
+    /// Returns an uploader for the instance and the digest function of a ref.
     fn for_ref(&self, found: &FoundRef) -> Self {
         let mut uploader = self.clone();
         if let Some(instance) = &found.exported_from {
@@ -117,7 +118,7 @@ impl Uploader {
         uploader
     }
 
-    /// An error is one that other refs would meet too.
+    /// Sets one ref. Returns an error only for failures that would affect other refs too.
     async fn set_ref(&self, found: &FoundRef) -> anyhow::Result<Outcome> {
         let end = found.expire_at.map(|time| time.seconds.unsigned_abs());
         if end.is_some_and(|end| end <= unix_now()) {
@@ -224,7 +225,7 @@ impl Uploader {
         }
     }
 
-    /// The target that clients get for a ref; none for a miss.
+    /// Returns the target that clients get for a ref, or `None` for a miss.
     async fn fetch(&self, found: &FoundRef) -> Result<Option<reapi::Digest>, Status> {
         let uri = &found.saved.uri;
         let fetched = match found.saved.kind {
@@ -257,7 +258,7 @@ impl Uploader {
     }
 }
 
-/// The needed blobs without the manifest, which each cluster makes itself.
+/// Removes the manifest from the needed blobs, because each cluster creates its own.
 fn needed_by_clients(found: &FoundRef, mut needed: Vec<Digest>) -> Vec<Digest> {
     needed.retain(|blob| Some(*blob) != found.saved.manifest);
     needed

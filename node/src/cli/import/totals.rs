@@ -1,4 +1,4 @@
-//! What `weir import` reports.
+//! The totals that `weir import` reports.
 
 use serde::Serialize;
 use weir_core::types::{printable::printable, units::display::bytes_text};
@@ -24,26 +24,27 @@ pub(super) struct Imported {
     pub(super) refs_set: u64,
     pub(super) pins_dropped: usize,
     pub(super) failed_refs: Vec<FailedRef>,
-    /// Refs that are skipped because they have expired.
+    /// Number of refs that were skipped because they have expired.
     pub(super) expired_refs: u64,
-    /// Refs that are set, and lack a part that a plain pull does not need.
+    /// Number of refs that were set, but are missing a part that a plain pull does not need.
     pub(super) partial_refs: u64,
-    /// Refs of artifacts that were built from a workspace. They are not among `refs`.
+    /// Number of refs of artifacts that were built from a workspace. They are not counted in
+    /// `refs`.
     pub(super) workspace_refs: u64,
     pub(super) blobs_only: bool,
 }
 
-/// A ref that clients cannot pull as the source has it.
+/// A ref that clients cannot pull with the content that it has in the source.
 #[derive(Serialize)]
 pub(super) struct FailedRef {
     instance: String,
-    /// The file's path, if it cannot be read.
+    /// The URI of the ref, or the path of its file if that cannot be read.
     uri: String,
     why: String,
 }
 
 impl FailedRef {
-    /// Tells the operator at once, since an import may take hours.
+    /// Records a failure and prints it immediately, because an import may take hours.
     pub(super) fn report(instance: &str, uri: &str, error: &anyhow::Error) -> Self {
         let why = explain(error);
         note(&format!("{} is not imported: {why}", printable(uri)));

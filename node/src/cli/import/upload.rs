@@ -1,4 +1,4 @@
-//! Uploads the files of blobs that the cluster lacks.
+//! Uploads the blob files that the cluster is missing.
 
 use std::{
     collections::HashSet,
@@ -22,22 +22,23 @@ use crate::cli::{
     terminal::{ProgressLine, note},
 };
 
-/// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
-/// [`GROUP_BLOBS`] of them.
+/// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
+/// [`GROUP_BYTES`] and [`GROUP_BLOBS`].
 const SMALL_BYTES: u64 = 1 << 20;
 const GROUP_BYTES: u64 = 3 << 20;
 const GROUP_BLOBS: usize = 500;
 
-/// Groups that are under way at once.
+/// Maximum number of groups that are uploaded concurrently.
 const GROUPS: usize = 8;
 
-/// Bytes of a message of an upload.
+/// Number of uncompressed bytes in one message of a streamed upload.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// The fastest regular level, so that a near cluster does not wait for it.
+/// The fastest regular Zstandard level, so that compression does not slow down uploads to a nearby
+/// cluster.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Blobs that are uploaded together: many small ones, or a large one.
+/// Iterator that groups blobs for upload: many small blobs together, or a large blob alone.
 struct Groups<I: Iterator> {
     blobs: std::iter::Peekable<I>,
 }
@@ -71,7 +72,7 @@ impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
     }
 }
 
-/// Outcome of an upload; none if the file has gone meanwhile.
+/// The outcome of an upload, or `None` if the file has been deleted in the meantime.
 type Outcome = Option<Result<(), Status>>;
 
 #[derive(Clone)]
@@ -85,7 +86,7 @@ pub(super) struct Uploader {
 
 impl Uploader {
     pub(super) async fn new(client: Client, url: Address) -> Self {
-        // The first real call explains a failure.
+        // Errors are ignored here, because the first real call reports them.
         let announced = client.clone().without_retries().capabilities().await.ok();
         let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
         let announced = announced.unwrap_or_default();
@@ -101,7 +102,7 @@ impl Uploader {
         }
     }
 
-    /// Uploads the blobs that the cluster lacks, and adds them to the sum.
+    /// Uploads the blobs that the cluster is missing, and adds all blobs to the totals.
     pub(super) async fn upload_all(
         &self,
         blobs: impl Iterator<Item = io::Result<BlobFile>>,
@@ -121,7 +122,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// Those of the blobs that the cluster lacks.
+    /// Returns the blobs that the cluster is missing.
     pub(super) async fn find_missing(&self, blobs: &[Digest]) -> anyhow::Result<HashSet<Digest>> {
         let mut missing = HashSet::new();
         for blobs in blobs.chunks(MAX_CALL_DIGESTS) {
@@ -131,7 +132,7 @@ impl Uploader {
         Ok(missing)
     }
 
-    /// Uploads the blobs of a group that the cluster lacks.
+    /// Uploads the blobs of a group that the cluster is missing.
     async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
         let mut sum = Sum {
             blobs: group.len() as u64,
@@ -154,7 +155,7 @@ impl Uploader {
                     sum.uploaded += 1;
                     sum.uploaded_bytes += blob.digest.size;
                 }
-                // Its bytes are not those of its name.
+                // The content of the file does not match the digest in its name.
                 Some(Err(why)) if why.code() == Code::InvalidArgument => {
                     sum.damaged += 1;
                     note(&format!("{}: {}", blob.path.display(), why.message()));
@@ -208,7 +209,7 @@ impl Uploader {
         let written = self.client.write(ReceiverStream::new(received)).await;
         match reading.await? {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // Nobody has listened to the end: the answer says why.
+            // A broken pipe means that the call ended early. Its response has the reason.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
             _ => Ok(Some(written)),
         }
@@ -216,7 +217,7 @@ impl Uploader {
 }
 
 impl BlobFile {
-    /// Reads the blob's own bytes.
+    /// Opens the file for reading the uncompressed content of the blob.
     fn open(&self) -> io::Result<Box<dyn Read>> {
         let file = File::open(&self.path)?;
         Ok(match self.is_compressed {
@@ -226,8 +227,8 @@ impl BlobFile {
     }
 }
 
-/// A decoder that ends where its input is damaged. The blob is too short then, and the node
-/// rejects it like any other damaged one.
+/// A decoder that reports the end of the file where its input is damaged. The blob is then too
+/// short, and the node rejects it like any other damaged blob.
 struct UntilDamage<R>(R);
 
 impl<R: Read> Read for UntilDamage<R> {

@@ -54,8 +54,8 @@ pub(super) struct Drain {
     output: Output,
 }
 
-/// Polls in a row without a drain after which it counts as cancelled. After fewer, the
-/// node that answers may only be behind, as after its start.
+/// Number of consecutive polls without a drain after which the drain counts as cancelled. Until
+/// then, the responding node may just be behind, for example after a restart.
 const NOT_DRAINING_POLLS: u32 = 10;
 
 /// Progress of a drain.
@@ -63,9 +63,9 @@ const NOT_DRAINING_POLLS: u32 = 10;
 enum DrainState {
     /// Every blob of the node is confirmed elsewhere, or the node was removed.
     Done(String),
-    /// Blobs still move.
+    /// Blobs are still being moved.
     Moving { bytes_left: u64, what: String },
-    /// The node does not drain, as far as the node that answers knows.
+    /// The node is not draining, as far as the responding node knows.
     NotDraining,
 }
 
@@ -88,11 +88,12 @@ impl Drain {
         let began = Instant::now();
         let mut line = ProgressLine::default();
         let mut progress = Progress::default();
-        // By id from the first answer on: another node may get the name.
+        // After the first response the node is tracked by id, because another node may take its
+        // name.
         let mut member = self.member.clone();
         let mut not_draining = 0;
         loop {
-            // The node that answers may be restarted meanwhile.
+            // The responding node may be restarted during the wait.
             let text = match self.node.status().await {
                 Err(error) => format!("{}; trying again", explain(&error)),
                 Ok(status) => {
@@ -151,7 +152,7 @@ fn drain_state(status: &ClusterStatus, member: &str, name: &str) -> DrainState {
     }
 }
 
-/// The condition that a drain waits for, apart from bytes.
+/// Describes what a drain is waiting for, apart from the transfer of bytes.
 fn waits_for(status: &ClusterStatus, node: &NodeStatus) -> String {
     if !node.is_up() {
         return format!("; it does not respond: {}", node.why);

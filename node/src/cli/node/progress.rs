@@ -8,17 +8,16 @@ use weir_core::types::units::display::{bytes_text, duration_text};
 /// change of the rate.
 const WINDOW: Duration = Duration::from_secs(20);
 
-/// Samples of the bytes left.
+/// Recent samples of the number of bytes left to move.
 #[derive(Default)]
 pub(super) struct Progress {
     seen: VecDeque<(Duration, u64)>,
 }
 
 impl Progress {
-    /// Adds a sample; `at` counts from any fixed moment.
+    /// Adds a sample. `at` is the time since any fixed moment.
     pub(super) fn record(&mut self, at: Duration, bytes_left: u64) {
-        // More is left than before, as more blobs were found to move: a rate over
-        // that would be nonsense.
+        // If more blobs were found to move, the earlier samples would give a meaningless rate.
         if self.seen.back().is_some_and(|(_, last)| *last < bytes_left) {
             self.seen.clear();
         }
@@ -32,7 +31,7 @@ impl Progress {
         }
     }
 
-    /// Bytes a second over the window; none while nothing moves.
+    /// Returns the rate over the window in bytes per second, or `None` while nothing moves.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         let (first, last) = (self.seen.front()?, self.seen.back()?);
         let elapsed = last.0.saturating_sub(first.0).as_secs_f64();
@@ -40,7 +39,7 @@ impl Progress {
         (elapsed > 0.0 && moved > 0).then(|| (moved as f64 / elapsed) as u64)
     }
 
-    /// `1.2 GiB left, 80.0 MiB/s, about 15s`.
+    /// Formats the progress, as in `1.2 GiB left, 80.0 MiB/s, about 15s`.
     pub(super) fn text(&self) -> String {
         let left = self.seen.back().map_or(0, |(_, left)| *left);
         let text = format!("{} left", bytes_text(left));
@@ -78,12 +77,12 @@ mod tests {
                 vec![(0, 20 * MIB), (5, 10 * MIB)],
                 "10.0 MiB left, 2.0 MiB/s, about 5s",
             ),
-            // Fast at first, slow of late.
+            // The transfer was fast at first, and has been slow recently.
             (
                 vec![(0, 1000 * MIB), (5, 40 * MIB), (26, 19 * MIB)],
                 "19.0 MiB left, 1.0 MiB/s, about 19s",
             ),
-            // More was found to move.
+            // More blobs were found to move.
             (
                 vec![(0, 20 * MIB), (5, 10 * MIB), (6, 90 * MIB)],
                 "90.0 MiB left",

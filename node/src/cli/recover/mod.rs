@@ -26,7 +26,7 @@ use crate::{
     data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
 };
 
-/// Most former clusters whose members a node recognizes.
+/// Maximum number of former clusters whose members a node recognizes.
 const FORMER_CLUSTERS: usize = 8;
 
 const UNKNOWN_HISTORY: &str = "Weir cannot know of purges and revocations that did not reach this \
@@ -105,7 +105,7 @@ impl Recover {
         for objection in &objections {
             text += &format!("\n\nWarning: {objection}");
         }
-        // With --json the report is for the person who watches.
+        // With `--json`, the text report goes to standard error for the operator.
         match self.output.json {
             true => note(&text),
             false => say(text),
@@ -149,7 +149,7 @@ impl Recover {
     }
 }
 
-/// Returns what it has done, for people.
+/// Replaces the node's cluster with the recovered one. Returns a message for the operator.
 fn recover(
     config: &Config,
     data: DataDir,
@@ -189,7 +189,7 @@ fn recover(
     ))
 }
 
-/// What would be kept and lost, and the state of each member.
+/// Returns a report of what would be retained and lost, and of the state of each member.
 fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<NodeId>) -> String {
     let Salvage { state, counts, .. } = salvage;
     let rules = [
@@ -237,7 +237,7 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
     lines.join("\n")
 }
 
-/// Losses that the operator may be able to avoid.
+/// Returns warnings about losses that the operator may be able to avoid.
 fn objections(
     me: NodeId,
     salvage: &Salvage,

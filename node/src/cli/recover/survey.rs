@@ -1,4 +1,4 @@
-//! Which members of the old cluster respond, and how new their state is.
+//! Finds out which members of the old cluster respond, and how recent their state is.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,14 @@ use super::names;
 use crate::{config::Config, data_dir::DataDir};
 
 pub(super) struct Survey {
-    /// Other members that respond, with what they say if their version can.
+    /// The other members that respond, each with its reported state if its release can report one.
     pub(super) nodes: BTreeMap<NodeId, Option<Located>>,
-    /// Addresses of nodes that follow a leader, members or not.
+    /// Addresses of the nodes that have a leader, whether or not they are members.
     led: Vec<String>,
 }
 
 impl Survey {
-    /// Asks the addresses of the node table and the seeds.
+    /// Queries all addresses in the node table, and the seeds.
     pub(super) async fn take(
         config: &Config,
         data: &DataDir,
@@ -68,7 +68,8 @@ impl Survey {
         Ok(Self { nodes, led })
     }
 
-    /// Fails if the old cluster works, or would with this node. `me` is none if it may not vote.
+    /// Fails if the old cluster works, or would work with this node. `me` is `None` if this node
+    /// may not vote.
     pub(super) fn check_majority_is_lost(
         &self,
         salvage: &Salvage,
@@ -99,7 +100,7 @@ impl Survey {
         Ok(())
     }
 
-    /// The survivor with the newest state, if that is newer than this.
+    /// Returns the survivor with the newest state, if its log ends after `end`.
     pub(super) fn newer_than(&self, end: LogEnd) -> Option<(NodeId, LogEnd)> {
         let ends = self.nodes.values().flatten();
         let newest = ends.max_by_key(|located| located.log_end)?;

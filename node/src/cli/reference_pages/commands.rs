@@ -25,7 +25,7 @@ struct Argument {
     description: String,
 }
 
-/// A command that can be run, with its arguments apart from those of groups.
+/// A runnable command, with the arguments that are not in a shared group.
 struct CommandUsage {
     /// The words after the top-level command.
     subcommand: String,
@@ -107,7 +107,8 @@ fn argument_table(name: &str, usages: &[CommandUsage]) -> String {
     table(&head, &rows.collect::<Vec<_>>())
 }
 
-/// Each distinct argument, in order of appearance, with the names of those that have it.
+/// Returns each distinct argument, in order of appearance, with the names of the commands or groups
+/// that have it.
 fn by_argument<'a>(
     uses: impl Iterator<Item = (&'a str, &'a [Argument])>,
 ) -> Vec<(&'a Argument, Vec<&'a str>)> {
@@ -153,7 +154,7 @@ impl CommandUsage {
             words.push(format!("{separator}{arg}"));
         }
         let mut arguments: Vec<_> = own.into_iter().map(Argument::of).collect();
-        // For such a positional argument, the usage line says all there is.
+        // A positional argument without a description is fully described by the usage line.
         arguments.retain(|arg| !arg.description.is_empty() || arg.syntax.starts_with('-'));
         Self {
             subcommand: path[1..].join(" "),

@@ -17,15 +17,15 @@ struct Section {
 }
 
 struct Key {
-    /// `section.key`.
+    /// The full name, as `section.key`.
     name: String,
-    /// None if the key is commented out.
+    /// The value in the sample, or `None` if the key is commented out.
     value: Option<String>,
     comment: String,
 }
 
-/// A table for each section of the sample. Panics unless that describes exactly the keys of
-/// [`Config`].
+/// Renders a table for each section of the sample. Panics unless the sample describes exactly the
+/// keys of [`Config`].
 pub(super) fn keys(sample: &str) -> String {
     let mut missing = BTreeSet::from_iter(Config::keys());
     let mut text = String::new();
@@ -45,8 +45,8 @@ pub(super) fn keys(sample: &str) -> String {
     text
 }
 
-/// The table of cluster settings. Names and defaults come from the code; descriptions are written
-/// in the table itself, and are taken over from its `current` text.
+/// Renders the table of cluster settings. Names and defaults come from the code. Descriptions are
+/// written in the table itself, and are copied from its `current` text.
 pub(super) fn settings(current: &str) -> String {
     let description = |name: &str| {
         let start = format!("{} | ", code(name));
@@ -92,7 +92,8 @@ fn parse(sample: &str) -> Vec<Section> {
 }
 
 impl Key {
-    /// A key that is commented out has no default, or ends its comment with "Default: …".
+    /// Renders the key as a table row. A key that is commented out has no default, unless its
+    /// comment ends with "Default: …".
     fn row(&self) -> Vec<String> {
         let (description, default) = match &self.value {
             Some(value) => (&*self.comment, code(&self.readable(value))),
@@ -106,7 +107,7 @@ impl Key {
         vec![names, default, prose(description)]
     }
 
-    /// A size with its unit, and any other value as it is.
+    /// Formats a size with its unit, and returns any other value unchanged.
     fn readable(&self, value: &str) -> String {
         match value.parse() {
             Ok(bytes @ 1..) if self.name.ends_with("_bytes") => format!("{:?}", exact_bytes(bytes)),

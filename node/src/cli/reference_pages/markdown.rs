@@ -1,6 +1,6 @@
 //! Markdown that GitHub and MkDocs render alike.
 
-/// A table, followed by an empty line. Empty if there are no rows.
+/// Renders a table followed by an empty line, or nothing if there are no rows.
 pub(super) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     if rows.is_empty() {
         return String::new();
@@ -10,7 +10,7 @@ pub(super) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n") + "\n\n"
 }
 
-/// Inline code that may stand in a table cell.
+/// Renders inline code that is safe in a table cell.
 pub(super) fn code(text: &str) -> String {
     // The two renderers disagree about an escaped bar between backticks.
     match text.contains('|') {
@@ -19,7 +19,7 @@ pub(super) fn code(text: &str) -> String {
     }
 }
 
-/// Plain text on one line, in which only backticks are markup.
+/// Renders plain text on one line, treating only backticks as markup.
 pub(super) fn prose(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let parts = line.split('`').enumerate();

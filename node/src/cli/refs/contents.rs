@@ -23,7 +23,7 @@ use crate::cli::{
     terminal::{json_help, try_say},
 };
 
-/// A longer line of a log is printed in pieces.
+/// Length in bytes above which a log line is printed in pieces.
 const LINE_BYTES: usize = 1 << 20;
 
 /// A file or directory of an artifact.
@@ -121,7 +121,7 @@ impl Files {
         let mut walk = Walk::new(root);
         while let Some(Entry { name, node }) = walk.next(&remote).await? {
             let path = format!("{start}/{name}");
-            // A closed pipe (`weir ref files | head`) ends it.
+            // A closed pipe (`weir ref files | head`) ends the listing.
             if try_say(self.line(path.trim_start_matches('/'), &node)).is_err() {
                 break;
             }
@@ -209,7 +209,7 @@ impl Get {
     }
 }
 
-/// A failed download leaves the file as it was.
+/// Saves a download through a temporary file, so that a failure leaves an existing file unchanged.
 async fn save(content: Content, path: &Path, mode: u32) -> anyhow::Result<()> {
     // Devices and pipes must not be replaced, nor links such as /dev/stdout.
     if fs::symlink_metadata(path).is_ok_and(|it| !it.is_file()) {

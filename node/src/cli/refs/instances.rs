@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weir_core::types::printable::printable;
 
-/// The instances, and the keys of each, that a warning names.
+/// Maximum number of instances, and of keys per instance, that a warning names.
 const SHOWN: usize = 5;
 
 /// The instances of the selected refs.

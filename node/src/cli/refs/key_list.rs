@@ -33,8 +33,8 @@ pub(super) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(entries)
 }
 
-/// A word that is not understood stays in the list, and is reported as not found: skipping it
-/// could leave a hole in a release.
+/// Parses a key list. An unrecognized word stays in the list and is later reported as not found,
+/// because skipping it could leave a release incomplete.
 fn parse(text: &str) -> anyhow::Result<BTreeSet<String>> {
     let text = anstream::adapter::strip_str(text).to_string();
     let mut entries = BTreeSet::new();
@@ -65,7 +65,7 @@ fn parse(text: &str) -> anyhow::Result<BTreeSet<String>> {
     Ok(entries)
 }
 
-/// A word as nodes take it: `KEY` or `PROJECT/ELEMENT/KEY`.
+/// Normalizes a word to the form that nodes expect: `KEY` or `PROJECT/ELEMENT/KEY`.
 fn entry(word: &str) -> String {
     let normal = |key: &str| match is_hex(key) {
         true => key.to_ascii_lowercase(),
@@ -86,7 +86,7 @@ fn is_key(entry: &str) -> bool {
     (SHORT_KEY_DIGITS..=KEY_DIGITS).contains(&key.len()) && is_hex(key)
 }
 
-/// The message for an entry that selected nothing.
+/// Returns the message for an entry that matched no artifact.
 pub(super) fn not_found(entry: &str) -> String {
     let shown = printable(entry);
     match is_key(entry) {
@@ -118,7 +118,7 @@ mod tests {
             ("[\"KEY\", \"ffffffff\"]", "KEY ffffffff"),
             ("sample/base/KEY\n", "sample/base/KEY"),
             (&format!("{urn}sample/base/KEY\n"), "sample/base/KEY"),
-            // What is not understood is reported later.
+            // Unrecognized words stay in the list, and are reported later.
             ("base.bst\n", "base.bst"),
             ("KEY 3710ab1z\n", "KEY 3710ab1z"),
             ("0f\n", "0f"),

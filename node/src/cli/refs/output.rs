@@ -13,10 +13,11 @@ use weir_state::refs::{RefFlags, rows::pins_of_row};
 use super::Selection;
 use crate::cli::{Output, say, terminal::note};
 
-/// Widths of the columns for identity and instance on a terminal. Rows are printed as they come.
+/// Widths of the identity and instance columns on a terminal. They are fixed, because rows are
+/// printed as they arrive.
 const WIDTHS: (usize, usize) = (16, 10);
 
-/// Prints refs, one a line. The header goes to standard error, so that scripts see only refs.
+/// Prints refs, one per line. The header goes to standard error, so that scripts see only refs.
 pub(super) struct Lines<'a> {
     selection: &'a Selection,
     with_pins: bool,
@@ -77,7 +78,7 @@ pub(super) fn or_dash(text: &str) -> String {
     }
 }
 
-/// `as 4.2 by token:ci until 2031-01-01T00:00:00Z: note`, without what the pin lacks.
+/// Formats a pin as `as 4.2 by token:ci until 2031-01-01T00:00:00Z: note`, omitting empty parts.
 pub(super) fn pin_text(pin: &NamedPin) -> String {
     let part = |before: &str, text: &str, after: &str| match text {
         "" => String::new(),

@@ -33,7 +33,7 @@ use crate::cli::{
     times,
 };
 
-/// Different pins that a summary names.
+/// Maximum number of distinct pins that a summary lists.
 const SHOWN_PINS: usize = 10;
 
 type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
@@ -109,7 +109,7 @@ pub(super) struct Unpin {
 /// The value of `--until`.
 #[derive(Clone)]
 struct End {
-    /// Unix second; none for never.
+    /// The expiry in Unix seconds, or `None` for no expiry.
     at: Option<u64>,
     typed: String,
 }
@@ -124,7 +124,8 @@ impl End {
         Ok(Self { at, typed })
     }
 
-    /// The end as nodes take it; fails if a pin would have ended at the Unix second `now`.
+    /// Returns the expiry as nodes expect it, with 0 for never. Fails if it is not after `now`, in
+    /// Unix seconds.
     fn resolve(&self, now: u64) -> anyhow::Result<u64> {
         match self.at {
             Some(at) if at <= now => bail!(
@@ -138,7 +139,7 @@ impl End {
     }
 }
 
-/// Numbers of refs by pin, as text.
+/// Number of refs for each pin, keyed by the pin's description.
 #[derive(Default)]
 struct PinCounts(BTreeMap<String, u64>);
 
@@ -163,7 +164,7 @@ impl Add {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
-        // An unset variable of a script must not turn a release's pin into the shared one.
+        // An unset variable in a script must not turn a release's pin into the shared unnamed pin.
         ensure!(self.name.as_deref() != Some(""), "--name is empty");
         let mut until = 0;
         if let Some(end) = &self.until {
@@ -245,7 +246,8 @@ impl Unpin {
         tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let mut filter = tally.filter.clone();
-        // With keys, a ref without the pin has to be told from a key without a ref.
+        // With `--keys` the pin is not part of the filter, to distinguish a ref without the pin
+        // from a key without a ref.
         if filter.pin.is_empty() && filter.keys.is_empty() {
             filter.pin.clone_from(&name);
         }
@@ -282,7 +284,7 @@ impl Unpin {
             removed.add(&outcome.removed);
             if selection.output.json {
                 let mut document = row_document(&row);
-                // Here `pin` has always been what was removed.
+                // For this command, the field `pin` has always been the removed pin.
                 document["pin"] = outcome.removed.first().map(pin_document).into();
                 document["removed_pins"] = outcome.removed.iter().map(pin_document).collect();
                 say_json(&document);

@@ -95,7 +95,8 @@ impl Remote {
         }))
     }
 
-    /// The one artifact that a name, a key or a history entry stands for, or the newest of an element.
+    /// Returns the one artifact that a name, a key or a history entry identifies, or the newest
+    /// artifact of an element.
     pub(super) async fn select(&self, text: &str) -> anyhow::Result<Found> {
         if let Some(found) = self.replaced(text).await? {
             ensure!(
@@ -132,7 +133,8 @@ impl Remote {
         Ok(newest.clone())
     }
 
-    /// The closest of the artifacts of the same element that were pushed before this one.
+    /// Returns the most similar artifact among those of the same element that were pushed before
+    /// `of`.
     pub(super) async fn previous(&self, of: &Found) -> anyhow::Result<Found> {
         let mut selector = Selector::parse(&of.name);
         selector.key.clear();
@@ -191,7 +193,7 @@ impl Remote {
 impl Source for Remote {
     async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
         let selector = Selector::parse(name);
-        // Without a key it would match every artifact of an element.
+        // Without a key, the name would match every artifact of an element.
         if selector.key.is_empty() {
             return Ok(None);
         }

@@ -70,13 +70,13 @@ pub(in crate::cli) struct Selection {
     pub(super) stale: bool,
 }
 
-/// What it means for a command to find nothing.
+/// Whether it is an error if a selection matches nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli) enum Empty {
     Error,
-    /// No error, unless a key has no artifact.
+    /// Not an error, unless an entry of `--keys` has no artifact.
     Allowed,
-    /// No error at all: what was to be removed is gone already.
+    /// Never an error, because what was to be removed is already absent.
     Expected,
 }
 
@@ -98,7 +98,7 @@ impl Empty {
     }
 }
 
-/// What a command has found so far.
+/// Counts the refs that a command has processed, and tracks the keys that have not matched yet.
 pub(in crate::cli) struct Tally<'a> {
     selection: &'a Selection,
     pub(super) filter: RefFilter,
@@ -110,7 +110,7 @@ pub(in crate::cli) struct Tally<'a> {
 }
 
 impl Selection {
-    /// Fails if the command would affect all refs without saying so.
+    /// Fails if no condition is given, so that a command does not affect all refs by accident.
     pub(super) fn require_condition(&self) -> anyhow::Result<()> {
         let names = [&self.uri, &self.element, &self.project, &self.by, &self.pin];
         ensure!(
@@ -123,9 +123,10 @@ impl Selection {
         Ok(())
     }
 
-    /// Reads the keys and builds the filter. `judged` asks which rules keep each ref.
+    /// Reads the keys and builds the filter. With `judged`, the node also reports which rules
+    /// retain each ref.
     pub(in crate::cli) async fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
-        // To a node an empty name is no condition.
+        // A node would treat an empty name as matching everything.
         let element = self.element.as_deref().map(normal_element);
         let names = [&self.uri, &element, &self.project, &self.by, &self.pin];
         ensure!(
@@ -164,7 +165,7 @@ impl Selection {
         })
     }
 
-    /// The pins of a row that `--pin` selects.
+    /// Returns the pins of a row that `--pin` selects.
     pub(super) fn pins_of(&self, row: &RefRow) -> Vec<NamedPin> {
         let mut pins = pins_of_row(row);
         if let Some(glob) = self.pin.clone().map(Glob::new) {
@@ -182,7 +183,7 @@ impl Selection {
         anyhow::anyhow!("{reason}\nTo read the refs that this node has, add --stale")
     }
 
-    /// The likely mistakes in a selection that matches nothing.
+    /// Returns hints about likely mistakes, for a selection that matched nothing.
     fn hints(&self) -> Vec<String> {
         let mut hints = Vec::from_iter(self.by.as_deref().and_then(identity::hint));
         if self
@@ -244,7 +245,7 @@ impl Tally<'_> {
     ) -> anyhow::Result<Option<RefRow>> {
         while let Some(row) = rows.message().await? {
             self.check_row(&row)?;
-            // A node of the previous release ignores this condition.
+            // A node of the previous release ignores `--pin`, so it is checked here too.
             if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
                 self.count_row(&row);
                 return Ok(Some(row));
@@ -258,7 +259,7 @@ impl Tally<'_> {
         if !self.selection.failed {
             return Ok(());
         }
-        // This is the one listing that is also served on the client port.
+        // This preview is the only listing that the client port also serves.
         let request = RemovePinsRequest {
             filter: Some(RefFilter {
                 brief: true,
@@ -298,7 +299,7 @@ impl Tally<'_> {
         }
     }
 
-    /// Reports a counted ref for which the command did not do what it is for.
+    /// Reports a counted ref for which the command has failed.
     pub(in crate::cli) fn fail(&mut self, uri: &str, why: &str) {
         self.failed += 1;
         note(&format!("{} {why}", printable(uri)));

@@ -15,7 +15,7 @@ use crate::cli::{
     terminal::{ProgressLine, note},
 };
 
-/// A check that is faster than this shows no progress.
+/// Delay before progress is shown, so that a fast check shows none.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// Check that clients would get refs now, with every blob, from the nodes or the archive
@@ -105,7 +105,7 @@ impl Verify {
 /// The outcome for one ref.
 struct Verdict {
     state: &'static str,
-    /// What keeps the ref from counting as intact.
+    /// The reason why the ref does not count as intact, if any.
     problem: Option<String>,
 }
 
@@ -161,7 +161,7 @@ impl Verdict {
     }
 }
 
-/// Prints what an operator should know about a ref that counts as intact.
+/// Prints caveats about a ref that counts as intact.
 fn note_caveats(row: &RefRow, verified: &VerifiedRef) {
     let uri = printable(&row.uri);
     if let count @ 1.. = verified.damaged_copies {

@@ -23,7 +23,7 @@ use super::{
     terminal::{json_help, note},
 };
 
-/// Last lines of a log that are taken: some megabytes.
+/// Maximum number of lines taken from the end of a log, which amounts to a few megabytes.
 const LOG_LINES: usize = 20_000;
 
 /// Write a redacted archive for a bug report
@@ -64,7 +64,7 @@ pub(super) struct Support {
     format: Output,
 }
 
-/// Names of files with their texts.
+/// File names with their contents.
 type Files = Vec<(&'static str, String)>;
 
 impl Support {

@@ -1,4 +1,4 @@
-//! Redaction of what goes into a bug report.
+//! Redacts the files of a bug report.
 
 use std::net::{IpAddr, SocketAddrV4};
 
@@ -9,7 +9,7 @@ const REDACTED: &str = "REDACTED";
 
 const TO_TOKEN_FILE: &str = " > ~/.config/weir/token";
 
-/// A document of rules without its comments, hashes of tokens and keys.
+/// Returns a rules document without its comments, token hashes and keys.
 pub(super) fn rules(text: &str) -> anyhow::Result<String> {
     let mut document: Table = text.parse()?;
     let lists = document
@@ -23,14 +23,14 @@ pub(super) fn rules(text: &str) -> anyhow::Result<String> {
     Ok(document.to_string())
 }
 
-/// Redactor of texts. An address gets the same number in all of them.
+/// Redacts texts. An IP address is replaced by the same number in all of them.
 #[derive(Default)]
 pub(super) struct Redactor {
     addresses: IndexSet<IpAddr>,
 }
 
 impl Redactor {
-    /// The text without credentials, and with numbers for IP addresses but loopback.
+    /// Removes credentials from a text, and replaces IP addresses other than loopback with numbers.
     pub(super) fn text(&mut self, text: &str) -> String {
         let is_border = |letter: char| !letter.is_alphanumeric() && !".:_".contains(letter);
         let text = without_credentials(&without_push_token(text));

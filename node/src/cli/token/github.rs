@@ -1,4 +1,5 @@
-//! OIDC tokens of GitHub Actions. They last five minutes, so a build has to ask for new ones.
+//! OIDC tokens of GitHub Actions. They expire after five minutes, so a build has to request new
+//! ones.
 
 use std::{env, time::Duration};
 
@@ -15,7 +16,7 @@ use weir_net::{retry::Retries, token::clean_token};
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const SECRET_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
 
-/// Seconds that GitHub's tokens last, assumed for one that does not say.
+/// Lifetime of GitHub's tokens in seconds, assumed for a token whose claims cannot be read.
 const USUAL_LIFETIME: u64 = 300;
 
 #[derive(Args)]
@@ -34,8 +35,8 @@ pub(in crate::cli) struct Github {
 /// A token that was just issued.
 pub(in crate::cli) struct JobToken {
     pub(in crate::cli) text: String,
-    /// A third of its lifetime. That leaves BuildStream a minute to read the next one, and time for
-    /// retries.
+    /// Time until the token should be renewed: a third of its lifetime. That leaves BuildStream a
+    /// minute to read the next token, and time for retries.
     pub(in crate::cli) renew_after: Duration,
 }
 
@@ -47,11 +48,12 @@ impl GithubArgs {
 }
 
 impl Github {
-    /// Why a job has no such service.
+    /// The message for a job that cannot request tokens.
     pub(in crate::cli) const UNAVAILABLE: &str = "this job cannot request OIDC tokens, since ACTIONS_ID_TOKEN_REQUEST_URL is not set. It \
          needs `permissions: id-token: write`, which pull requests from forks never get";
 
-    /// None outside of a job that may request tokens.
+    /// Returns the token service of the current job, or `None` outside a job that may request
+    /// tokens.
     pub(in crate::cli) fn of_job(audience: &str) -> anyhow::Result<Option<Self>> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         let Some(url) = variable(URL_VARIABLE) else {
@@ -80,7 +82,7 @@ impl Github {
             value: String,
         }
         let body = self.url.get(&[], Some(self.secret.trim())).await?;
-        // Without the parser's message, which may quote a token.
+        // The parser's error is discarded, because it may quote a token.
         let response: Option<Response> = serde_json::from_slice(&body).ok();
         let text = clean_token(&response.context("the response has no token")?.value)?;
         let renew_after = Duration::from_secs((lifetime(&text) / 3).clamp(1, USUAL_LIFETIME));
@@ -88,7 +90,8 @@ impl Github {
     }
 }
 
-/// Seconds that a new token lasts; by its own claims if possible, since this clock may be wrong.
+/// Returns the lifetime of a new token in seconds. Uses the token's own claims if possible, because
+/// this machine's clock may be wrong.
 fn lifetime(token: &str) -> u64 {
     #[derive(Deserialize)]
     struct Times {

@@ -1,4 +1,5 @@
-//! `weir client-token write`: puts a client's token into a file, and keeps it fresh during a command.
+//! `weir client-token write`: writes a client's token to a file, and renews it while a command
+//! runs.
 
 use std::{
     convert::Infallible, env, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
@@ -21,10 +22,11 @@ use crate::cli::{
     terminal::{note, warn_once},
 };
 
-/// Longest pause after a renewal has failed.
+/// Maximum pause before a failed renewal is retried.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Writes the given token, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
+/// Writes the given token, or else one from GitHub. Then runs `command`, if any, and exits with its
+/// exit code.
 pub(in crate::cli) async fn run(
     file: &Path,
     credentials: &CredentialArgs,
@@ -79,7 +81,7 @@ pub(in crate::cli) async fn run(
     }
 }
 
-/// Replaces the file in one step, so that a reader never sees a part of a token.
+/// Replaces the file atomically, so that a reader never sees a partial token.
 fn write(file: &Path, token: &str) -> anyhow::Result<()> {
     if let Some(directory) = file.parent() {
         let created = fs::create_dir_all(directory);
@@ -95,7 +97,8 @@ async fn renew(file: &Path, github: &Github) -> anyhow::Result<Duration> {
     Ok(token.renew_after)
 }
 
-/// A failure does not end the command: the token in the file is still good for a while.
+/// Renews the token forever. A failure does not end the command, because the token in the file
+/// stays valid for a while.
 async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infallible {
     loop {
         sleep(pause).await;
@@ -106,7 +109,7 @@ async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infall
     }
 }
 
-/// Runs a program, and passes on the signals with which a runner cancels a job.
+/// Runs a program, and forwards the signals with which a CI runner cancels a job.
 async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -119,11 +122,11 @@ async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result
             _ = terminate.recv() => Signal::TERM,
         };
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            // It may have just exited.
+            // The program may have just exited.
             let _ = kill_process(pid, received);
         }
     };
-    // As a shell reports it.
+    // Death by a signal gives 128 plus the signal's number, as in a shell.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     let code = code.and_then(|code| u8::try_from(code).ok());
     ensure!(code == Some(0), code.map_or(Exit::FAILURE, Exit));

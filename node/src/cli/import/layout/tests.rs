@@ -1,4 +1,4 @@
-//! Protects: only the files of blobs and refs are imported, each as what it is.
+//! Protects: only blob and ref files are imported, and each is recognized in its format.
 
 use super::*;
 

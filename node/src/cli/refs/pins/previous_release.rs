@@ -1,5 +1,5 @@
-//! Pins through a node of a release without the service `Pins`. It has one pin a ref, which it
-//! overwrites without looking, and it ignores the conditions of a filter that it does not know.
+//! Pins and unpins through a node whose release has no `Pins` service. Such a node has one pin per
+//! ref, overwrites it unconditionally, and ignores filter conditions that it does not know.
 
 use anyhow::{bail, ensure};
 use futures::{
@@ -22,8 +22,8 @@ use crate::cli::{
 
 const UNSUPPORTED: Unsupported = Unsupported::NamedPins;
 
-/// Waits for the first message of a response. An admin port answers an unknown service with HTTP
-/// 404, which becomes UNIMPLEMENTED only when the body is read.
+/// Waits for the first message of a response. An admin port responds to an unknown service with
+/// HTTP 404, which becomes UNIMPLEMENTED only when the body is read.
 pub(super) async fn started<T: Send + 'static>(
     response: Result<Response<Streaming<T>>, Status>,
 ) -> Result<BoxStream<'static, Result<T, Status>>, Status> {
@@ -90,7 +90,7 @@ pub(super) async fn remove_pins(
     ensure!(names.iter().all(|name| name.is_empty()), "{UNSUPPORTED}");
     let (mut admin, filter) = (AdminClient::new(connection), Some(filter));
     let rows = admin.pin_refs(PinRefsRequest { filter, pin: None }).await;
-    // Its rows have the pins that it removed.
+    // The returned rows contain the pins that were removed.
     let outcomes = rows
         .or_unsupported(UNSUPPORTED)?
         .into_inner()
