@@ -23,7 +23,7 @@ const SAMPLE: &str = include_str!("../../samples/access.toml");
 const TOKEN_CHARACTERS: usize = 43;
 
 /// Maximum number of attempts to change the rules while other clients change them too.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// Show or change the access rules
 ///
@@ -152,7 +152,7 @@ async fn change(
 ) -> anyhow::Result<(access::Access, String)> {
     let mut admin = node.admin().await?;
     let mut current = get(node).await?;
-    let mut attempts = 1..ATTEMPTS;
+    let mut attempts = 1..MAX_ATTEMPTS;
     loop {
         // Nodes of earlier releases do not record revocations themselves.
         let stored = StoredRules::parse(&current.text);
@@ -317,12 +317,12 @@ impl Explain {
                 "rule": verdict.rule,
         });
         let may = verdict.may.map_or("do nothing", Permission::name);
-        let why = match verdict.rule {
+        let reason = match verdict.rule {
             Some(number) => format!("rule {number} says so"),
             None if verdict.may.is_some() => "there are no rules".into(),
             None => "no rule matches".into(),
         };
-        output.report(format_args!("{} may {may}: {why}", self.who), &document);
+        output.report(format_args!("{} may {may}: {reason}", self.who), &document);
         Ok(())
     }
 }

@@ -153,12 +153,12 @@ impl Archive {
                 let archive = self.node.status().await?.archive;
                 let archive =
                     archive.ok_or_else(|| anyhow::anyhow!("the cluster has no archive"))?;
-                let fate = match force {
+                let consequence = match force {
                     true => "those with evicted blobs would be lost",
                     false => "their evicted blobs would be copied back first",
                 };
                 output.confirm(&format!(
-                    "the archive {} would be removed. It has {} refs, and {fate}; nothing was changed",
+                    "the archive {} would be removed. It has {} refs, and {consequence}; nothing was changed",
                     archive.url, archive.archived_refs
                 ));
             }
@@ -214,10 +214,10 @@ pub(super) async fn current_config(admin: &mut Client) -> anyhow::Result<Option<
     Ok(archive.and_then(|it| it.config).map(from_message))
 }
 
-fn at_least(least: u32, text: &str) -> Result<u32, String> {
+fn at_least(min: u32, text: &str) -> Result<u32, String> {
     match parse_seconds(text).map_err(|error| error.to_string())? {
-        seconds if seconds >= least => Ok(seconds),
-        _ => Err(format!("expected at least {}", duration_text(least.into()))),
+        seconds if seconds >= min => Ok(seconds),
+        _ => Err(format!("expected at least {}", duration_text(min.into()))),
     }
 }
 

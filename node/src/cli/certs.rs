@@ -85,7 +85,7 @@ struct Names {
     #[arg(required = true, value_parser = name)]
     names: Vec<String>,
     #[command(flatten)]
-    life: Life,
+    validity: Validity,
 }
 
 #[derive(Args)]
@@ -93,11 +93,11 @@ struct Name {
     #[arg(value_parser = name)]
     name: String,
     #[command(flatten)]
-    life: Life,
+    validity: Validity,
 }
 
 #[derive(Args)]
-struct Life {
+struct Validity {
     /// Days until it expires
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
@@ -134,8 +134,8 @@ fn name(text: &str) -> Result<String, String> {
 impl Certs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         match &self.command {
-            CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
-            CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
+            CertsCommand::Server(Names { names, validity }) => self.server(names, validity)?,
+            CertsCommand::Client(Name { name, validity }) => self.client(name, validity)?,
             CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run)?,
             CertsCommand::Show => show::show(&self.dir, self.output)?,
             CertsCommand::Rotate(command) => command.run(self.output).await?,
@@ -154,13 +154,13 @@ impl Certs {
         Ok(authority)
     }
 
-    fn server(&self, names: &[String], life: &Life) -> anyhow::Result<()> {
+    fn server(&self, names: &[String], validity: &Validity) -> anyhow::Result<()> {
         let path = self.dir.join(format!("{}.pem", names[0]));
-        let is_new = !life.keeps(&path)?;
+        let is_new = !validity.keeps(&path)?;
         if is_new {
             let issued = self
                 .authority()?
-                .issue_for(Purpose::Server, names, life.lifetime());
+                .issue_for(Purpose::Server, names, validity.lifetime());
             let Issued { certificate, key } = issued?;
             authority::write(&path, &(certificate + &key), PRIVATE)?;
         }
@@ -172,17 +172,17 @@ impl Certs {
         self.report_issued([&path, &path], is_new, &text)
     }
 
-    fn client(&self, name: &str, life: &Life) -> anyhow::Result<()> {
+    fn client(&self, name: &str, validity: &Validity) -> anyhow::Result<()> {
         let [certificate_path, key_path] =
             ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")));
         let paths = [&*certificate_path, &key_path];
-        if life.keeps(&certificate_path)? {
+        if validity.keeps(&certificate_path)? {
             return self.report_issued(paths, false, "");
         }
         let names = [name.to_owned()];
         let authority = self.authority()?;
         let Issued { certificate, key } =
-            authority.issue_for(Purpose::Client, &names, life.lifetime())?;
+            authority.issue_for(Purpose::Client, &names, validity.lifetime())?;
         authority::write(&key_path, &key, PRIVATE)?;
         authority::write(&certificate_path, &certificate, PUBLIC)?;
         // The CA of the nodes' own certificates is usually another one, and not known here.
@@ -268,7 +268,7 @@ impl Certs {
     }
 }
 
-impl Life {
+impl Validity {
     fn lifetime(&self) -> Duration {
         self.valid.unwrap_or(self.days * DAY)
     }

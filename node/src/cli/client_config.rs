@@ -197,12 +197,12 @@ impl ClientConfig {
         anonymous.token = None;
         // Only a client port responds to this call. If it succeeds, build tools can use the same
         // address.
-        if let Ok(anonymous_right) = self.right_at(&anonymous, &instance).await {
+        if let Ok(anonymous_permission) = self.permission_at(&anonymous, &instance).await {
             self.warn_of_admin_token(tool).await?;
             return Ok(Cluster {
                 url: format!("https://{}", anonymous.endpoint),
                 issued,
-                anonymous: anonymous_right,
+                anonymous: anonymous_permission,
             });
         }
         let row = status.nodes.iter().find(|row| row.name == status.seen_by);
@@ -214,7 +214,7 @@ impl ClientConfig {
         };
         // Reading the rules needs the admin permission and a quorum. If that fails, assume the
         // usual rules: anyone may pull.
-        let anonymous = self.anonymous_right(&row.client, &instance).await;
+        let anonymous = self.anonymous_permission(&row.client, &instance).await;
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
             issued,
@@ -223,7 +223,7 @@ impl ClientConfig {
     }
 
     /// Queries a client port for the highest permission of the target's credentials.
-    async fn right_at(
+    async fn permission_at(
         &self,
         target: &Target,
         instance: &str,
@@ -237,7 +237,7 @@ impl ClientConfig {
     async fn warn_of_admin_token(&self, tool: Tool) -> anyhow::Result<()> {
         if tool.is_bazel()
             && self.node.credentials.inherited_token_file().is_some()
-            && self.right_at(&self.node.target()?, "").await? == Some(Permission::Admin)
+            && self.permission_at(&self.node.target()?, "").await? == Some(Permission::Admin)
         {
             warn_once(
                 "WEIR_TOKEN_FILE names an admin token, which the credential helper would give to \
@@ -247,7 +247,7 @@ impl ClientConfig {
         Ok(())
     }
 
-    async fn anonymous_right(
+    async fn anonymous_permission(
         &self,
         address: &str,
         instance: &str,

@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Interval between the messages that list the nodes that have not started yet.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 #[command(next_help_heading = "Creating the node")]
@@ -181,7 +181,7 @@ impl Create {
             runner::run(Box::pin(self.create_unless_stopped(config)))?;
         }
         if let Some(mark) = mark {
-            note_creation(mark, data)?;
+            write_mark(mark, data)?;
         }
         Ok(is_new)
     }
@@ -260,7 +260,7 @@ impl Create {
             (Some(token), _) if self.print_token => Some(TokenSource::Printed(token.clone())),
             (_, file) => file.map(TokenSource::detect),
         };
-        let anonymous = rules.anonymous_right(config);
+        let anonymous = rules.anonymous_permission(config);
         say(introduction(
             config,
             ca.public_pem(),
@@ -296,15 +296,15 @@ async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<Peer
         joined = join::register_and_create(config, invitation, node, JoinWait::Endless) => {
             joined.map(|_| PeerState::Joined)
         }
-        never = say_who_is_missing(&bootstrap) => match never {},
+        never = log_missing_peers(&bootstrap) => match never {},
     };
     bootstrap.stop().await;
     found
 }
 
-async fn say_who_is_missing(bootstrap: &Bootstrap) -> std::convert::Infallible {
+async fn log_missing_peers(bootstrap: &Bootstrap) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(LINE_INTERVAL).await;
+        tokio::time::sleep(LOG_INTERVAL).await;
         note(&format!(
             "this node initializes the cluster once {} have started",
             bootstrap.missing().join(", ")
@@ -318,7 +318,7 @@ fn new_id() -> NodeId {
 
 /// Writes the mark file, which records outside the data directory that a node exists. Warns if the
 /// data directory is not on a separate volume.
-fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
+fn write_mark(mark: &Path, data: &Path) -> anyhow::Result<()> {
     if fs::write(mark, format!("{}\n", data.display())).is_err() {
         // A read-only container cannot store the mark, but it cannot hold data outside a volume
         // either.

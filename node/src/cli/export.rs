@@ -30,7 +30,7 @@ use super::{
     backup::BackupRef,
     blob_directory::{BlobDirectory, SavedRef},
     errors::explain,
-    refs::{Empty, Selection},
+    refs::{OnEmpty, Selection},
     terminal::{ProgressLine, note},
 };
 
@@ -40,7 +40,7 @@ pub(super) const REFS: &str = "refs.jsonl";
 const BLOB_BATCH_SIZE: usize = 1_000;
 
 /// Copies the selected refs into a directory.
-pub(super) async fn run(dir: &Path, selection: &Selection, empty: Empty) -> anyhow::Result<()> {
+pub(super) async fn run(dir: &Path, selection: &Selection, empty: OnEmpty) -> anyhow::Result<()> {
     let mut tally = selection.begin(false).await?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut admin = selection.node.admin().await?;
@@ -63,9 +63,9 @@ pub(super) async fn run(dir: &Path, selection: &Selection, empty: Empty) -> anyh
         match export.take(row).await {
             Ok(found) => export.add(found)?,
             Err(error) => {
-                let why = explain(&error);
-                tally.fail(&uri, &format!("is skipped: {why}"));
-                left_out.push(json!({"instance": instance, "uri": uri, "why": why}));
+                let reason = explain(&error);
+                tally.fail(&uri, &format!("is skipped: {reason}"));
+                left_out.push(json!({"instance": instance, "uri": uri, "why": reason}));
             }
         }
         progress.show(&export.text());

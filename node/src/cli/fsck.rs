@@ -71,7 +71,7 @@ impl Fsck {
         let raft_damages =
             raft::check_files(Arc::new(RealDisk::new(self.dir.join("raft"))), has_run)
                 .with_context(|| format!("cannot read the Raft files in {}", self.dir.display()))?;
-        let ends_well = (self.repair || report.is_clean()) && raft_damages.is_empty();
+        let is_ok = (self.repair || report.is_clean()) && raft_damages.is_empty();
         for damage in raft_damages {
             report.damage_first(damage);
         }
@@ -93,7 +93,7 @@ impl Fsck {
         } else {
             say(report.to_string().trim_end());
         }
-        ensure!(ends_well, DAMAGED);
+        ensure!(is_ok, DAMAGED);
         Ok(())
     }
 }

@@ -296,7 +296,7 @@ pub(super) fn init(
 /// Validates the settings now. At its first start, the cluster could report them only in the log.
 fn check(settings: &Settings) -> anyhow::Result<()> {
     let checked = settings.check();
-    checked.map_err(|why| anyhow::anyhow!("settings: {why}"))
+    checked.map_err(|reason| anyhow::anyhow!("settings: {reason}"))
 }
 
 /// Applies `name=value` to cluster settings.

@@ -39,7 +39,7 @@ pub(super) enum JoinWait {
 }
 
 /// Lifetime of a join token that this command creates for itself.
-const INVITATION_TIME: Duration = Duration::from_secs(600);
+const INVITATION_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Add this machine to an existing cluster
 ///
@@ -142,21 +142,22 @@ impl Join {
 
 /// Reads a join token.
 pub(super) fn parse_token(text: &str) -> anyhow::Result<Invitation> {
-    Invitation::parse(text).map_err(|why| anyhow::anyhow!("this is not a join token: {why}"))
+    Invitation::parse(text).map_err(|reason| anyhow::anyhow!("this is not a join token: {reason}"))
 }
 
 /// Reads the secret of a join token from a file.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<JoinSecret> {
     let text = text_file::read(file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-    JoinSecret::parse(&text).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))
+    JoinSecret::parse(&text).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))
 }
 
 /// Requests a short-lived, single-use join token from a node.
 pub(super) async fn invite(node: &NodeArgs) -> anyhow::Result<Invitation> {
-    let text = token::create(node, 1, INVITATION_TIME).await?;
-    Invitation::parse(&text)
-        .map_err(|why| anyhow::anyhow!("{} sent a token that cannot be read: {why}", node.node))
+    let text = token::create(node, 1, INVITATION_LIFETIME).await?;
+    Invitation::parse(&text).map_err(|reason| {
+        anyhow::anyhow!("{} sent a token that cannot be read: {reason}", node.node)
+    })
 }
 
 /// Registers a node with a cluster and creates its data directory.
@@ -164,7 +165,7 @@ pub(super) async fn join(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<NodeId> {
     // The data directory is checked first, so that a local failure leaves no trace in the cluster.
     DataDir::prepare(&config.node.data)?;
@@ -174,7 +175,7 @@ pub(super) async fn join(
         format!("cannot listen on {address}; does listen.peer name a port that is in use?")
     })?;
     let waiting = Bootstrap::start(port, node, &invitation.secret, [])?;
-    let joined = register_and_create(config, invitation, node, patience).await;
+    let joined = register_and_create(config, invitation, node, wait).await;
     waiting.stop().await;
     joined
 }
@@ -184,7 +185,7 @@ pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<NodeId> {
     let addresses = config.addresses();
     let request = JoinRequest {
@@ -199,7 +200,7 @@ pub(super) async fn register_and_create(
         identifies: true,
         ..JoinRequest::default()
     };
-    let Joined { cluster, ca } = register(invitation, request, patience).await?;
+    let Joined { cluster, ca } = register(invitation, request, wait).await?;
     let identity = Identity {
         seeds: invitation.addresses.clone(),
         ..Identity::new(cluster, node, &config.node.name, Origin::Joined)
@@ -213,7 +214,7 @@ pub(super) async fn register_and_create(
 async fn register(
     invitation: &Invitation,
     request: JoinRequest,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<Joined> {
     let began = Instant::now();
     let mut line = ProgressLine::default();
@@ -225,10 +226,10 @@ async fn register(
             }
             Err(failed) => failed,
         };
-        if let JoinError::Refused(why) = error {
-            anyhow::bail!("{address} rejected this node: {why}");
+        if let JoinError::Refused(reason) = error {
+            anyhow::bail!("{address} rejected this node: {reason}");
         }
-        match patience {
+        match wait {
             JoinWait::Short if began.elapsed() > TIMEOUT => {
                 anyhow::bail!("{address} cannot add this node: {error}");
             }
@@ -246,14 +247,14 @@ async fn query_all(
     request: &JoinRequest,
 ) -> anyhow::Result<Result<Joined, (String, JoinError)>> {
     let addresses = invitation.addresses.iter();
-    let mut asked: FuturesUnordered<_> = addresses
+    let mut requests: FuturesUnordered<_> = addresses
         .map(async |address| {
             let joined = client::join(address, &invitation.secret, request.clone()).await;
             joined.map_err(|error| (address.clone(), error))
         })
         .collect();
     let mut failed = None;
-    while let Some(response) = asked.next().await {
+    while let Some(response) = requests.next().await {
         match response {
             Ok(joined) => return Ok(Ok(joined)),
             Err(rejected @ (_, JoinError::Refused(_))) => failed = Some(rejected),

@@ -104,7 +104,7 @@ impl Ready {
             true => "/readyz/quorum",
             false => "/readyz",
         };
-        ask(&self.node, path).await?;
+        check_page(&self.node, path).await?;
         if self.certificate {
             let status = self.node.status().await?;
             let own = status.node(&status.seen_by);
@@ -133,7 +133,7 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
 }
 
 /// Requests the readiness page that load balancers use, and fails unless the node is ready.
-async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
+async fn check_page(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let node = NodeArgs {
         credentials: node.credentials.without_token(),
         ..node.clone()

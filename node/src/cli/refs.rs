@@ -20,7 +20,7 @@ use weir_state::refs::rows::pins_of_row;
 use self::output::Lines;
 pub(super) use self::{
     output::{document, line},
-    selection::{Empty, Selection},
+    selection::{OnEmpty, Selection},
 };
 use super::{export, terminal::note};
 
@@ -43,9 +43,9 @@ pub(super) struct Refs {
 enum RefsCommand {
     /// List refs with their push time, pusher, instance and URI
     #[command(visible_alias = "ls")]
-    List(Reading),
+    List(ReadSelection),
     /// Show all details of refs, and which rules retain them
-    Show(Reading),
+    Show(ReadSelection),
     Explain(Explain),
     Files(contents::Files),
     Log(contents::Log),
@@ -53,7 +53,7 @@ enum RefsCommand {
     Diff(diff::Diff),
     Pin(pins::Add),
     /// List pins by name, with their number of refs, size and expiry
-    Pins(Reading),
+    Pins(ReadSelection),
     Unpin(pins::Unpin),
     Verify(verify::Verify),
     Export(Export),
@@ -90,7 +90,7 @@ struct Export {
     /// The directory
     dir: PathBuf,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadSelection,
     /// Succeed if no ref matches
     #[arg(long)]
     allow_empty: bool,
@@ -109,7 +109,7 @@ struct Remove {
 
 /// A selection of refs that are only read.
 #[derive(Args)]
-struct Reading {
+struct ReadSelection {
     #[command(flatten)]
     selection: Selection,
     /// Work without a quorum: use this node's refs, which may be stale
@@ -117,8 +117,8 @@ struct Reading {
     stale: bool,
 }
 
-impl From<Reading> for Selection {
-    fn from(mut reading: Reading) -> Self {
+impl From<ReadSelection> for Selection {
+    fn from(mut reading: ReadSelection) -> Self {
         reading.selection.stale = reading.stale;
         reading.selection
     }
@@ -142,7 +142,7 @@ impl Refs {
             RefsCommand::Unpin(unpin) => unpin.run().await,
             RefsCommand::Verify(verify) => verify.run().await,
             RefsCommand::Export(export) => {
-                let empty = Empty::of_keeping(export.allow_empty);
+                let empty = OnEmpty::of_keeping(export.allow_empty);
                 export::run(&export.dir, &export.reading.into(), empty).await
             }
             RefsCommand::Rm(remove) => remove.run().await,
@@ -160,7 +160,7 @@ async fn list(selection: &Selection) -> anyhow::Result<()> {
         lines.print(&row);
     }
     note(&format!("{} refs", tally.selected));
-    tally.finish(Empty::Allowed)
+    tally.finish(OnEmpty::Allowed)
 }
 
 async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
@@ -174,13 +174,13 @@ async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
     // Nodes do not remember the pins and the build outcome of a removed ref.
     if with_removed && selection.pin.is_none() && !selection.failed {
         let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
-        while let Some(gone) = removed.message().await? {
-            tally.count(&gone.uri);
-            output::print_removed(&gone, selection.output);
+        while let Some(removal) = removed.message().await? {
+            tally.count(&removal.uri);
+            output::print_removed(&removal, selection.output);
         }
     }
     note(&format!("{} refs", tally.selected));
-    tally.finish(Empty::Allowed)
+    tally.finish(OnEmpty::Allowed)
 }
 
 impl Remove {
@@ -216,6 +216,6 @@ impl Remove {
             true => format!("{count} refs would be removed; nothing was changed"),
             false => format!("{count} refs were removed"),
         });
-        tally.finish(Empty::of_removal(self.allow_empty))
+        tally.finish(OnEmpty::of_removal(self.allow_empty))
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn misspelt() -> Vec<String> {
     let names: Vec<_> = names.collect();
     let known = known();
     let warnings = names.iter().filter_map(|name| {
-        let meant = meant(name, &known)?;
-        Some(format!("{name} is ignored; did you mean {meant}?"))
+        let intended_name = intended_name(name, &known)?;
+        Some(format!("{name} is ignored; did you mean {intended_name}?"))
     });
     warnings.collect()
 }
@@ -44,7 +44,7 @@ fn known() -> Vec<String> {
     names
 }
 
-fn meant<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
+fn intended_name<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
     let upper = name.to_uppercase();
     let rest = upper.strip_prefix("WEIR_")?;
     // A name with two underscores is read as a configuration key, and an unknown key is an error
@@ -87,7 +87,7 @@ mod tests {
             ("WEIR_STORE_SERVICE_HOST", None),
             ("HOME", None),
         ] {
-            assert_eq!(meant(name, &known), expected, "{name}");
+            assert_eq!(intended_name(name, &known), expected, "{name}");
         }
     }
 }

@@ -60,7 +60,7 @@ impl Whoami {
         let text = format_args!("{identity} may {may} at {url}");
         self.output.report(text, &document);
         match rejection {
-            Some(why) => anyhow::bail!("the node rejects the token: {why}"),
+            Some(reason) => anyhow::bail!("the node rejects the token: {reason}"),
             None => Ok(()),
         }
     }

@@ -59,7 +59,7 @@ enum TokenCommand {
 #[derive(Args, Default, PartialEq, Eq)]
 pub(in crate::cli) struct CreateOptions {
     /// Add a rule that grants this permission: pull, store, push or admin
-    #[arg(long, value_name = "PERMISSION", value_parser = right)]
+    #[arg(long, value_name = "PERMISSION", value_parser = permission)]
     may: Option<Permission>,
     /// Limit that rule to an instance and those below it
     #[arg(long, value_name = "NAME", requires = "may")]
@@ -75,7 +75,7 @@ pub(in crate::cli) struct CreateOptions {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Others(Option<Permission>);
 
-fn right(text: &str) -> Result<Permission, String> {
+fn permission(text: &str) -> Result<Permission, String> {
     Permission::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
 }
 
@@ -127,7 +127,7 @@ pub(in crate::cli) async fn create(
     }
     let mut text = format!(
         "This is shown once. token:{name} may: {}.",
-        rights_text(&access, name)
+        permissions_text(&access, name)
     );
     if grant.is_none() && !options.replace {
         text += &format!(" To change that, add a rule with who = \"token:{name}\".");
@@ -147,7 +147,7 @@ pub(in crate::cli) async fn list(node: &NodeArgs, output: Output) -> anyhow::Res
     } else if names.is_empty() {
         note("there are no tokens; create one with `weir client-token create NAME --may push`");
     } else {
-        let row = |name: &str| [name.to_owned(), rights_text(&access, name)];
+        let row = |name: &str| [name.to_owned(), permissions_text(&access, name)];
         let rows = names.into_iter().map(row).collect();
         say(table(["NAME", "MAY"].map(str::to_owned), rows).trim_end());
     }
@@ -164,10 +164,10 @@ pub(in crate::cli) async fn revoke(
     if removal.dry_run {
         let rules = get(node).await?.text;
         edit::remove_token(&rules, name)?;
-        let rights = rights_text(&Access::parse(&rules)?, name);
+        let permissions = permissions_text(&Access::parse(&rules)?, name);
         let document = json!({"name": name, "revoked": false});
         output.report(
-            format_args!("token:{name} would be revoked. It may: {rights}."),
+            format_args!("token:{name} would be revoked. It may: {permissions}."),
             &document,
         );
         return Ok(());
@@ -192,7 +192,7 @@ fn without_prefix(name: &str) -> &str {
 
 /// Describes the permissions of a token, as in `nothing in instance "secret" (rule 1), else push
 /// (rule 2)`.
-fn rights_text(access: &Access, name: &str) -> String {
+fn permissions_text(access: &Access, name: &str) -> String {
     let describe = |rule: &TokenRule| {
         let instance = rule
             .instance

@@ -9,7 +9,7 @@ use weir_proto::cluster::{
 };
 use weir_state::{archive::ArchiveConfig, upstreams::Upstream};
 
-use crate::cli::{NodeArgs, archive::current_config, backup::ONLY_AT_FIRST};
+use crate::cli::{NodeArgs, archive::current_config, backup::INITIAL_NODES_SETTING};
 
 pub(super) async fn current_document(node: &NodeArgs) -> anyhow::Result<String> {
     // All calls go to one node, and the first makes it catch up with the leader.
@@ -47,7 +47,10 @@ fn rules(name: &str, text: &str) -> anyhow::Result<String> {
 }
 
 fn settings(status: &ClusterStatus) -> String {
-    let settings = status.settings.iter().filter(|it| it.name != ONLY_AT_FIRST);
+    let settings = status
+        .settings
+        .iter()
+        .filter(|it| it.name != INITIAL_NODES_SETTING);
     let values = settings.map(|it| {
         let number = it
             .value

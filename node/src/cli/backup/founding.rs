@@ -17,7 +17,7 @@ use weir_state::{
     settings::MAX_INITIAL_NODES,
 };
 
-use super::{ONLY_AT_FIRST, Source, source::Opened, unknown_history};
+use super::{INITIAL_NODES_SETTING, Source, source::Opened, unknown_history};
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin},
@@ -106,7 +106,7 @@ impl Restorable {
             let hashes = purge.hashes.iter();
             let hashes = hashes.map(|text| BlobHash::parse(text).map(|it| ContentHash(it.hash)));
             let added = purges.add(&hashes.collect::<Result<_, _>>()?, purge.at);
-            added.map_err(|why| anyhow!("a purge of the backup: {why}"))?;
+            added.map_err(|reason| anyhow!("a purge of the backup: {reason}"))?;
         }
         if let Some((hash, size)) = backup.summary.head.purged_chunks.split_once('/') {
             let list = Digest::parse(hash, size.parse()?);
@@ -144,7 +144,11 @@ impl Restorable {
     /// and serves immediately.
     pub(in crate::cli) fn settings(&self, keeps_blobs: bool) -> anyhow::Result<Settings> {
         let (head, mut settings) = (&self.backup.summary.head, Settings::default());
-        for (name, value) in head.settings.iter().filter(|it| it.0 != ONLY_AT_FIRST) {
+        for (name, value) in head
+            .settings
+            .iter()
+            .filter(|it| it.0 != INITIAL_NODES_SETTING)
+        {
             let set = settings.set(name, value);
             set.map_err(|error| anyhow!("the setting {name:?} of the backup: {error}"))?;
         }
@@ -306,7 +310,7 @@ fn refs(
     Ok(backup.refs()?.map(move |saved| {
         let saved = saved?;
         let read = ref_of_row(saved.row, REVISION);
-        let (key, row) = read.map_err(|why| anyhow!("a ref of the backup: {why}"))?;
+        let (key, row) = read.map_err(|reason| anyhow!("a ref of the backup: {reason}"))?;
         let is_in_order = greatest.as_ref().is_none_or(|greatest| *greatest < key);
         if is_in_order {
             greatest = Some(key.clone());

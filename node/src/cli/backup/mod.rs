@@ -43,16 +43,16 @@ use crate::data_dir::{DataDir, Salvaged};
 pub(super) use weir_archive::backup_format::BackupRef;
 
 /// The setting that applies only while a cluster is first formed.
-pub(super) const ONLY_AT_FIRST: &str = "initial_nodes";
+pub(super) const INITIAL_NODES_SETTING: &str = "initial_nodes";
 
 /// The file name that stands for standard input or standard output.
-const STANDARD: &str = "-";
+const STDIO_NAME: &str = "-";
 
 const CANNOT_LIST_REFS: &str =
     "the node cannot list its refs; stop it, and use `weir backup --data DIR`";
 
 /// Number of refs between two progress updates.
-const STEP: u64 = 1_000;
+const PROGRESS_STEP_REFS: u64 = 1_000;
 
 /// Save refs, settings, rules and node labels to a file
 ///
@@ -91,7 +91,7 @@ struct Saved {
 
 impl Backup {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let Saved { counts, is_stale } = if self.file == Path::new(STANDARD) {
+        let Saved { counts, is_stale } = if self.file == Path::new(STDIO_NAME) {
             ensure!(
                 !self.output.json,
                 "--json needs a file: the backup itself goes to standard output"
@@ -186,7 +186,7 @@ impl Backup {
 }
 
 fn show_progress(progress: &mut ProgressLine, RefCounts { refs, .. }: RefCounts) {
-    if refs > 0 && refs.is_multiple_of(STEP) {
+    if refs > 0 && refs.is_multiple_of(PROGRESS_STEP_REFS) {
         progress.show(&format!("{refs} refs"));
     }
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::cli::terminal::note;
 
 /// Maximum number of pin names that the error for an unknown name lists.
-const LISTED_NAMES: usize = 200;
+const MAX_LISTED_NAMES: usize = 200;
 
 /// The maximum number of values of one ref that are considered, newest first.
 const MAX_VALUES: usize = 128;
@@ -193,11 +193,14 @@ fn best(newest_first: &[Candidate]) -> Option<&Candidate> {
 }
 
 fn names_text(names: &BTreeSet<String>) -> String {
-    let listed = names.iter().take(LISTED_NAMES).map(|name| printable(name));
+    let listed = names
+        .iter()
+        .take(MAX_LISTED_NAMES)
+        .map(|name| printable(name));
     let listed = listed.collect::<Vec<_>>().join(", ");
     match names.len() {
         0 => "There are no named pins".to_owned(),
-        1..=LISTED_NAMES => format!("There are these pins: {listed}"),
+        1..=MAX_LISTED_NAMES => format!("There are these pins: {listed}"),
         all => format!("There are {all} pins, among them: {listed}"),
     }
 }

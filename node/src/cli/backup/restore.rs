@@ -20,7 +20,7 @@ use weir_state::{
 };
 
 use super::{
-    ONLY_AT_FIRST, Source, purges,
+    INITIAL_NODES_SETTING, Source, purges,
     records::{Records, saved_value},
     release::Release,
     report::{Report, warn_of_access_changes},
@@ -37,7 +37,7 @@ use crate::cli::{
 };
 
 /// Maximum number of unpinned refs in one restore call.
-const CALL_REFS: usize = 200;
+const MAX_REFS_PER_CALL: usize = 200;
 
 /// Number of refs that a pinned ref counts as in a call, because the node checks all its blobs.
 const PINNED_WEIGHT: usize = 25;
@@ -138,7 +138,7 @@ impl Restore {
             report.access = set_access(&mut admin, &head.access).await?;
         }
         let settings = head.settings.iter();
-        let settings = settings.filter(|(name, _)| *name != ONLY_AT_FIRST);
+        let settings = settings.filter(|(name, _)| *name != INITIAL_NODES_SETTING);
         let settings = settings.map(|(name, value)| format!("{name}={value}"));
         let settings = settings.collect();
         admin.settle(SettleRequest { settings }).await?;
@@ -235,7 +235,7 @@ impl Restore {
         let mut progress = ProgressLine::default();
         loop {
             let (mut call, mut weight) = (Vec::new(), 0);
-            while weight < CALL_REFS
+            while weight < MAX_REFS_PER_CALL
                 && let Some(row) = rows.next().transpose()?
             {
                 weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();

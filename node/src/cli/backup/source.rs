@@ -18,7 +18,7 @@ use weir_archive::{
 use weir_core::types::printable::printable;
 use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 
-use super::STANDARD;
+use super::STDIO_NAME;
 use crate::cli::{
     archive::BucketArgs,
     terminal::{ProgressLine, note},
@@ -108,7 +108,7 @@ impl<'a> Source<'a> {
     async fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
         match &self.place {
             Place::File(path) => {
-                let name = match *path == Path::new(STANDARD) {
+                let name = match *path == Path::new(STDIO_NAME) {
                     true => "standard input".to_owned(),
                     false => path.display().to_string(),
                 };
@@ -274,7 +274,7 @@ async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
 
 /// Opens a file. A pipe is copied to a temporary file, because a backup is read more than once.
 fn seekable(path: &Path) -> anyhow::Result<File> {
-    let mut pipe: Box<dyn Read> = if path == Path::new(STANDARD) {
+    let mut pipe: Box<dyn Read> = if path == Path::new(STDIO_NAME) {
         Box::new(io::stdin())
     } else {
         let file = File::open(path)?;

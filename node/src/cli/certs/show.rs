@@ -18,8 +18,11 @@ pub(super) fn show(dir: &Path, output: Output) -> anyhow::Result<()> {
         .collect::<Result<_, _>>()?;
     files.retain(|file| !authority::is_record(file));
     files.sort();
-    let listed: Vec<_> = files.iter().filter_map(|file| Listed::read(file)).collect();
-    let rows = listed.iter().map(Listed::row).collect();
+    let listed: Vec<_> = files
+        .iter()
+        .filter_map(|file| CertificateRow::read(file))
+        .collect();
+    let rows = listed.iter().map(CertificateRow::row).collect();
     let text = table(["FILE", "NAMES", "EXPIRES"].map(str::to_owned), rows);
     output.report_indented(text.trim_end(), &listed);
     Ok(())
@@ -27,14 +30,14 @@ pub(super) fn show(dir: &Path, output: Output) -> anyhow::Result<()> {
 
 /// One row of the certificate listing.
 #[derive(serde::Serialize)]
-struct Listed {
+struct CertificateRow {
     file: String,
     names: Vec<String>,
     /// Expiry in Unix seconds.
     expires_at: u64,
 }
 
-impl Listed {
+impl CertificateRow {
     /// Reads the first certificate in a file. Returns `None` if the file has none.
     fn read(file: &Path) -> Option<Self> {
         let certificate = read_certificates(file).ok()?.swap_remove(0);

@@ -11,7 +11,7 @@ use crate::{config::Config, data_dir::DataDir};
 
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let data = data_directory(&config.node.data).err();
-    let data = data.map(|why| format!("node.data: {why}"));
+    let data = data.map(|reason| format!("node.data: {reason}"));
     let others = [data, no_pushes(config), uncovered_name(config)];
     let listeners = config.listen.all().into_iter().filter_map(|(key, address)| {
         // Binds port 0, because the running node may be using the configured port.

@@ -129,7 +129,7 @@ impl Findings {
         self.warnings.extend(super::settings::warnings(assignments));
         let error = settings.check().err();
         self.errors
-            .extend(error.map(|why| format!("settings: {why}")));
+            .extend(error.map(|reason| format!("settings: {reason}")));
     }
 
     /// Checks a rules file with `check`, which returns the warnings of a valid document or else the

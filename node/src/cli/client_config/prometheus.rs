@@ -74,7 +74,7 @@ impl Job {
         let has_tls = members.is_public || sample.status.certificate_seconds.is_some();
         let is_open = !members.is_public
             && options
-                .anonymous_right(&sample.address, "")
+                .anonymous_permission(&sample.address, "")
                 .await
                 .is_ok_and(|may| may >= Some(Permission::Pull));
         let auth = match options.auth {

@@ -171,9 +171,9 @@ fn tls_error(error: io::Error) -> DialError {
             DialError::Untrusted
         }
         Some(rustls::Error::InvalidCertificate(
-            why @ (C::NotValidForName | C::NotValidForNameContext { .. }),
-        )) => DialError::WrongName(why),
-        Some(rustls::Error::InvalidCertificate(why)) => DialError::Certificate(why),
+            reason @ (C::NotValidForName | C::NotValidForNameContext { .. }),
+        )) => DialError::WrongName(reason),
+        Some(rustls::Error::InvalidCertificate(reason)) => DialError::Certificate(reason),
         Some(rustls::Error::InvalidMessage(_)) => DialError::NoTls,
         Some(rustls::Error::AlertReceived(alert)) => alert_error(alert, error),
         _ => DialError::Broken(error),

@@ -61,7 +61,7 @@ impl Dialer {
         let connection = Connection::new(self.channel(|builder| builder), self.authorization());
         let introduction = introduce(&connection, &self.target.address, instance).await?;
         match introduction.rejection {
-            Some(why) => anyhow::bail!("{self} rejects the token: {why}"),
+            Some(reason) => anyhow::bail!("{self} rejects the token: {reason}"),
             None => Ok((introduction.identity, introduction.may)),
         }
     }

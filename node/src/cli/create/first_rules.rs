@@ -78,7 +78,7 @@ impl FirstRules {
     }
 
     /// Returns the permission of a client without credentials.
-    pub(super) fn anonymous_right(&self, config: &Config) -> Option<Permission> {
+    pub(super) fn anonymous_permission(&self, config: &Config) -> Option<Permission> {
         let port = config.listen.client.port();
         let rules = Access::parse(&self.text).ok()?;
         rules.decide(&Identity::Anonymous, port, "").may

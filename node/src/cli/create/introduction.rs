@@ -73,8 +73,8 @@ pub(super) fn introduction(
     token: Option<&TokenSource>,
 ) -> String {
     let port = config.listen.client.port();
-    let told = config.advertise.client.clone();
-    let address = told.unwrap_or_else(|| format!("localhost:{port}"));
+    let advertised = config.advertise.client.clone();
+    let address = advertised.unwrap_or_else(|| format!("localhost:{port}"));
     let has_tls = config.tls.is_issued() || config.tls.certificate.is_some();
     let is_issued = config.tls.is_issued() && !config.acme.is_enabled();
     let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
@@ -99,7 +99,7 @@ pub(super) fn introduction(
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    for (who, role, right) in [
+    for (who, role, permission) in [
         (
             "developers, who only pull",
             Role::ReadOnly,
@@ -108,7 +108,7 @@ pub(super) fn introduction(
         ("CI, which pushes", Role::Push, Permission::Push),
     ] {
         let auth = match (token, &config.tls.client_ca) {
-            _ if anonymous >= Some(right) => Auth::None,
+            _ if anonymous >= Some(permission) => Auth::None,
             (None, Some(_)) => Auth::Certificate,
             _ => Auth::Token,
         };

@@ -183,12 +183,12 @@ impl Dev {
         for node in layout.nodes.iter().filter(|node| node.exists()) {
             processes.start(node)?;
         }
-        let mut led = false;
+        let mut has_leader = false;
         for node in &layout.nodes {
             if !node.exists() {
-                if !led {
+                if !has_leader {
                     wait_for_leader(first, processes).await?;
-                    led = true;
+                    has_leader = true;
                 }
                 let new = NodeId::mint(&mut rand::rng());
                 let invitation = join::invite(&first.admin()).await?;
@@ -237,11 +237,11 @@ async fn wait_until_ready(
 async fn wait<T>(
     processes: &mut NodeProcesses,
     what: &str,
-    ask: impl AsyncFn() -> Option<T>,
+    probe: impl AsyncFn() -> Option<T>,
 ) -> anyhow::Result<T> {
     let end = Instant::now() + READY_TIMEOUT;
     loop {
-        if let Some(response) = ask().await {
+        if let Some(response) = probe().await {
             return Ok(response);
         }
         if let Some((name, how)) = processes.any_ended()? {

@@ -21,7 +21,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUND_TRIPS: usize = 5;
 
 /// Round-trip time from which the check warns, because it slows down builds with many small calls.
-const DISTANT: Duration = Duration::from_millis(50);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 pub(super) struct Calls<'a> {
     pub(super) connection: Connection,
@@ -32,11 +32,11 @@ pub(super) struct Calls<'a> {
 
 impl Calls<'_> {
     pub(super) async fn check(&self, report: &mut Report, must_push: bool) -> Result<(), Failed> {
-        let introduction = report.require("gRPC", in_time(self.introduce()).await)?;
+        let introduction = report.require("gRPC", with_timeout(self.introduce()).await)?;
         self.identity(report, &introduction)?;
         let may_upload = self.permissions(report, &introduction, must_push).await?;
         let stored = self.write_and_read(report, may_upload).await;
-        match in_time(self.look_up_ref()).await {
+        match with_timeout(self.look_up_ref()).await {
             Ok(()) => report.pass("refs", "lookups work"),
             Err(error) => report.fail("refs", error),
         }
@@ -51,10 +51,10 @@ impl Calls<'_> {
     fn identity(&self, report: &mut Report, node: &Introduction) -> Result<(), Failed> {
         let is_anonymous = node.identity == "anonymous";
         match &node.rejection {
-            Some(why) => {
+            Some(reason) => {
                 let advice =
                     "check the token, or create one on a node with `weir client-token create`";
-                return Err(report.stop("identity", format_args!("{why}; {advice}")));
+                return Err(report.stop("identity", format_args!("{reason}; {advice}")));
             }
             None if is_anonymous && self.client.credentials.has_certificate() => report.warn(
                 "identity",
@@ -100,7 +100,7 @@ impl Calls<'_> {
     async fn write_and_read(&self, report: &mut Report, may_upload: bool) -> Option<Bytes> {
         let blob = new_blob();
         let stored = if may_upload {
-            let written = report.require("write", in_time(self.write(&blob)).await);
+            let written = report.require("write", with_timeout(self.write(&blob)).await);
             written
                 .map(|()| report.pass("write", "stored 64 KiB"))
                 .is_ok()
@@ -109,7 +109,7 @@ impl Calls<'_> {
             false
         };
         match (
-            in_time(self.read(&blob, Compressor::Identity)).await,
+            with_timeout(self.read(&blob, Compressor::Identity)).await,
             stored,
         ) {
             (Ok(Some(read)), true) if read == blob => report.pass("read", "got the same bytes"),
@@ -135,7 +135,7 @@ impl Calls<'_> {
         let Some(blob) = stored else {
             return report.pass(NAME, "zstd is offered");
         };
-        match in_time(self.read(&blob, Compressor::Zstd)).await {
+        match with_timeout(self.read(&blob, Compressor::Zstd)).await {
             Ok(Some(read)) if read == blob => report.pass(NAME, "zstd works"),
             Ok(_) => {
                 report.fail(
@@ -152,13 +152,13 @@ impl Calls<'_> {
         let mut times = Vec::new();
         for _ in 0..ROUND_TRIPS {
             let began = Instant::now();
-            report.require(NAME, in_time(self.introduce()).await)?;
+            report.require(NAME, with_timeout(self.introduce()).await)?;
             times.push(began.elapsed());
         }
         times.sort();
         let median = times[ROUND_TRIPS / 2];
         let text = format!("{:.1} ms", median.as_secs_f64() * 1e3);
-        if median < DISTANT {
+        if median < SLOW_ROUND_TRIP {
             report.pass(NAME, text);
         } else {
             let advice = "every request waits that long; use a closer node if there is one";
@@ -224,7 +224,7 @@ fn new_blob() -> Bytes {
     blob.into()
 }
 
-async fn in_time<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn with_timeout<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
     response.context("no response; run `weir status` on a node")?
 }

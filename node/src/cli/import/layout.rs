@@ -23,14 +23,15 @@ use crate::cli::blob_directory::BlobDirectory;
 
 /// Directories that are skipped. They hold other data, such as action results, in files that are
 /// named like blobs.
-const OTHERS: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
+const SKIPPED_DIRECTORIES: [&str; 5] = ["ac", "ac.v2", "raw", "raw.v2", "tmp"];
 
 /// Directories of buildbox-casd and BuildStream that hold no blobs or refs, whatever their files
 /// are called.
-const OTHERS_OF_CASD: [&str; 5] = ["actioncache", "build", "cas/staging", "logs", "sources"];
+const SKIPPED_CASD_DIRECTORIES: [&str; 5] =
+    ["actioncache", "build", "cas/staging", "logs", "sources"];
 
 /// Directories of buildbox-casd and BuildStream that hold refs, with the format of each.
-const REFS_OF_CASD: [(&str, RefFormat); 4] = [
+const CASD_REF_DIRECTORIES: [(&str, RefFormat); 4] = [
     ("assets/objects", RefFormat::Asset),
     ("artifacts/refs", RefFormat::Artifact),
     ("elementsources", RefFormat::ElementSources),
@@ -105,7 +106,7 @@ impl Walk {
             } else if kind.is_dir() {
                 let refs = self.refs.clone().or_else(|| RefDirectory::at(&path));
                 // Refs are named after projects and elements, which may be called anything.
-                if refs.is_some() || !is_other(&path) {
+                if refs.is_some() || !is_skipped(&path) {
                     self.directories.push((path, refs));
                 }
             }
@@ -148,7 +149,7 @@ impl RefDirectory {
             // This is a Git repository among the sources of BuildStream 1, not a ref directory.
             Some(store) if store.join("HEAD").exists() => return None,
             Some(store) => (RefFormat::BuildStream1, BlobDirectory::of_store(store)),
-            None => REFS_OF_CASD.iter().find_map(of_casd)?,
+            None => CASD_REF_DIRECTORIES.iter().find_map(of_casd)?,
         };
         Some(Self {
             path: path.to_owned(),
@@ -186,14 +187,14 @@ fn casd_above<'a>(path: &'a Path, name: &str) -> Option<&'a Path> {
 
 /// Returns `true` if a directory holds no blobs. `ac` is an exception where it stands for the first
 /// two digits of a hash.
-fn is_other(directory: &Path) -> bool {
+fn is_skipped(directory: &Path) -> bool {
     let is_by_hash = directory.parent().is_some_and(|parent| {
         let by_hash = ["objects", "cas", "cas.v2"];
         by_hash.iter().any(|name| parent.ends_with(name))
     });
     let is = |name: &&str| directory.ends_with(name) && !(is_by_hash && *name == "ac");
     let is_of_casd = |name: &&str| casd_above(directory, name).is_some();
-    OTHERS.iter().any(is) || OTHERS_OF_CASD.iter().any(is_of_casd)
+    SKIPPED_DIRECTORIES.iter().any(is) || SKIPPED_CASD_DIRECTORIES.iter().any(is_of_casd)
 }
 
 /// Returns the blob that a file holds, judging by its path. Returns `None` for other files, and for

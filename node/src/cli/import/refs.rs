@@ -24,7 +24,7 @@ use weir_state::refs::RefKind;
 use super::{
     layout::BlobFile,
     records::FoundRef,
-    totals::{FailedRef, Imported, Sum},
+    totals::{BlobTotals, FailedRef, Imported},
     upload::Uploader,
 };
 use crate::cli::{blob_directory::Closure, errors::explain_status, terminal::ProgressLine};
@@ -37,7 +37,7 @@ const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is 
 
 /// The result of importing one ref.
 enum Outcome {
-    Set { lacks_optional: bool },
+    Set { is_partial: bool },
     Expired,
     Failed(anyhow::Error),
 }
@@ -48,7 +48,7 @@ impl Uploader {
     pub(super) async fn upload_closures(
         &self,
         refs: &[FoundRef],
-        sum: &mut Sum,
+        sum: &mut BlobTotals,
     ) -> anyhow::Result<()> {
         let mut places: BTreeMap<_, (&FoundRef, BTreeSet<Digest>)> = BTreeMap::new();
         for found in refs {
@@ -90,14 +90,14 @@ impl Uploader {
         let mut progress = ProgressLine::default();
         while let Some((instance, uri, outcome)) = outcomes.try_next().await? {
             match outcome {
-                Outcome::Set { lacks_optional } => {
+                Outcome::Set { is_partial } => {
                     imported.refs_set += 1;
-                    imported.partial_refs += u64::from(lacks_optional);
+                    imported.partial_refs += u64::from(is_partial);
                     progress.show(&format!("{} refs checked", imported.refs_set));
                 }
                 Outcome::Expired => imported.expired_refs += 1,
-                Outcome::Failed(why) => {
-                    let failed = FailedRef::report(&instance, &uri, &why);
+                Outcome::Failed(reason) => {
+                    let failed = FailedRef::report(&instance, &uri, &reason);
                     imported.failed_refs.push(failed);
                 }
             }
@@ -142,14 +142,14 @@ impl Uploader {
                 path.display()
             )));
         }
-        let lacks_optional = !self.find_missing(&closure.optional).await?.is_empty();
+        let is_partial = !self.find_missing(&closure.optional).await?.is_empty();
         let fetched = match self.push(found, &closure).await {
             Ok(()) => self.fetch(found).await,
             Err(status) => Err(status),
         };
-        let why = match fetched {
+        let reason = match fetched {
             Ok(Some(digest)) if digest == to_wire(found.saved.target) => {
-                return Ok(Outcome::Set { lacks_optional });
+                return Ok(Outcome::Set { is_partial });
             }
             Ok(Some(_)) => anyhow!(
                 "the cluster keeps other content for it, which may be pinned or immutable; or \
@@ -165,7 +165,7 @@ impl Uploader {
                 _ => return Err(status.into()),
             },
         };
-        Ok(Outcome::Failed(why))
+        Ok(Outcome::Failed(reason))
     }
 
     async fn push(&self, found: &FoundRef, closure: &Closure) -> Result<(), Status> {

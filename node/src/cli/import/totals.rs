@@ -7,7 +7,7 @@ use crate::cli::{errors::explain, terminal::note};
 
 /// Totals of the imported blobs.
 #[derive(Clone, Copy, Default, Serialize)]
-pub(super) struct Sum {
+pub(super) struct BlobTotals {
     pub(super) blobs: u64,
     pub(super) bytes: u64,
     pub(super) uploaded: u64,
@@ -19,7 +19,7 @@ pub(super) struct Sum {
 #[derive(Default, Serialize)]
 pub(super) struct Imported {
     #[serde(flatten)]
-    pub(super) sum: Sum,
+    pub(super) sum: BlobTotals,
     pub(super) refs: u64,
     pub(super) refs_set: u64,
     pub(super) pins_dropped: usize,
@@ -86,7 +86,7 @@ impl Imported {
     }
 }
 
-impl Sum {
+impl BlobTotals {
     pub(super) fn add(&mut self, more: Self) {
         self.blobs += more.blobs;
         self.bytes += more.bytes;

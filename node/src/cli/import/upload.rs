@@ -15,7 +15,7 @@ use weir_core::{Digest, task::spawn_blocking};
 use weir_proto::{bytestream::WriteRequest, reapi::compressor::Value as Compressor};
 use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
 
-use super::{layout::BlobFile, totals::Sum};
+use super::{layout::BlobFile, totals::BlobTotals};
 use crate::cli::{
     connection::Address,
     errors::{RpcResult, Unsupported},
@@ -24,12 +24,12 @@ use crate::cli::{
 
 /// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
 /// [`GROUP_BYTES`] and [`GROUP_BLOBS`].
-const SMALL_BYTES: u64 = 1 << 20;
+const MAX_BATCHED_BLOB_BYTES: u64 = 1 << 20;
 const GROUP_BYTES: u64 = 3 << 20;
 const GROUP_BLOBS: usize = 500;
 
 /// Maximum number of groups that are uploaded concurrently.
-const GROUPS: usize = 8;
+const MAX_CONCURRENT_GROUPS: usize = 8;
 
 /// Number of uncompressed bytes in one message of a streamed upload.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -53,11 +53,12 @@ impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
         };
         let mut bytes = first.digest.size;
         let mut group = vec![first];
-        let is_small = bytes <= SMALL_BYTES;
+        let is_small = bytes <= MAX_BATCHED_BLOB_BYTES;
         while is_small && group.len() < GROUP_BLOBS {
             let fits = |next: &io::Result<BlobFile>| {
                 next.as_ref().is_ok_and(|next| {
-                    next.digest.size <= SMALL_BYTES && bytes + next.digest.size <= GROUP_BYTES
+                    next.digest.size <= MAX_BATCHED_BLOB_BYTES
+                        && bytes + next.digest.size <= GROUP_BYTES
                 })
             };
             match self.blobs.next_if(fits) {
@@ -106,7 +107,7 @@ impl Uploader {
     pub(super) async fn upload_all(
         &self,
         blobs: impl Iterator<Item = io::Result<BlobFile>>,
-        sum: &mut Sum,
+        sum: &mut BlobTotals,
         progress: &mut ProgressLine,
     ) -> anyhow::Result<()> {
         let groups = stream::iter(Groups {
@@ -114,7 +115,7 @@ impl Uploader {
         });
         let mut done = groups
             .map(async |group| self.upload(group?).await)
-            .buffer_unordered(GROUPS);
+            .buffer_unordered(MAX_CONCURRENT_GROUPS);
         while let Some(more) = done.try_next().await? {
             sum.add(more);
             progress.show(&sum.text());
@@ -133,11 +134,11 @@ impl Uploader {
     }
 
     /// Uploads the blobs of a group that the cluster is missing.
-    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
-        let mut sum = Sum {
+    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<BlobTotals> {
+        let mut sum = BlobTotals {
             blobs: group.len() as u64,
             bytes: group.iter().map(|blob| blob.digest.size).sum(),
-            ..Sum::default()
+            ..BlobTotals::default()
         };
         let digests: Vec<_> = group.iter().map(|blob| blob.digest).collect();
         let missing = self.find_missing(&digests).await?;
@@ -145,7 +146,9 @@ impl Uploader {
         let group: Vec<BlobFile> = group.into_iter().filter(is_missing).collect();
         let outcomes = match &group[..] {
             [] => Vec::new(),
-            [large] if large.digest.size > SMALL_BYTES => vec![self.stream(large).await?],
+            [large] if large.digest.size > MAX_BATCHED_BLOB_BYTES => {
+                vec![self.stream(large).await?]
+            }
             _ => self.batch(&group).await?,
         };
         for (blob, outcome) in group.iter().zip(outcomes) {
@@ -156,11 +159,11 @@ impl Uploader {
                     sum.uploaded_bytes += blob.digest.size;
                 }
                 // The content of the file does not match the digest in its name.
-                Some(Err(why)) if why.code() == Code::InvalidArgument => {
+                Some(Err(status)) if status.code() == Code::InvalidArgument => {
                     sum.damaged += 1;
-                    note(&format!("{}: {}", blob.path.display(), why.message()));
+                    note(&format!("{}: {}", blob.path.display(), status.message()));
                 }
-                Some(Err(why)) => return Err(why.into()),
+                Some(Err(status)) => return Err(status.into()),
             }
         }
         Ok(sum)

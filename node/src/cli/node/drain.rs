@@ -76,8 +76,8 @@ impl Drain {
             node: self.member.clone(),
             cancel: self.cancel,
         };
-        let answer = admin.drain(request).await?;
-        let message = answer.into_inner().message;
+        let response = admin.drain(request).await?;
+        let message = response.into_inner().message;
         if !self.wait {
             self.output.confirm(&message);
             return Ok(());

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Maximum number of former clusters whose members a node recognizes.
-const FORMER_CLUSTERS: usize = 8;
+const MAX_FORMER_CLUSTERS: usize = 8;
 
 const UNKNOWN_HISTORY: &str = "Weir cannot know of purges and revocations that did not reach this \
                                node. They are undone: repeat any that are recent.";
@@ -173,19 +173,19 @@ fn recover(
     };
     let former = [old.cluster].into_iter().chain(old.former);
     let identity = Identity {
-        former: former.take(FORMER_CLUSTERS).collect(),
+        former: former.take(MAX_FORMER_CLUSTERS).collect(),
         ..Identity::new(cluster, old.node, &old.name, Origin::Founder(founding))
     };
     let index = salvage.seen_index + 1;
     let fill = |disk| recovery::seed_rows(disk, old.node, index, state, salvage.into_rows()?);
-    let aside = data.replace_cluster(&identity, fill).context(
+    let old_raft_dir = data.replace_cluster(&identity, fill).context(
         "the recovery did not finish; run it again. It needs as much free space as \
          raft/snapshots takes",
     )?;
     Ok(format!(
         "{} is the first node of cluster {cluster}. The old Raft files are in {}.",
         old.name,
-        aside.display()
+        old_raft_dir.display()
     ))
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Survey {
     /// The other members that respond, each with its reported state if its release can report one.
     pub(super) nodes: BTreeMap<NodeId, Option<Located>>,
     /// Addresses of the nodes that have a leader, whether or not they are members.
-    led: Vec<String>,
+    with_leader: Vec<String>,
 }
 
 impl Survey {
@@ -40,7 +40,7 @@ impl Survey {
         let addresses: BTreeSet<&String> = listed.chain(&config.node.seeds).collect();
         let calls = addresses.into_iter();
         let calls = calls.map(async |address| (address, locate(&dial, ids, None, address).await));
-        let (mut nodes, mut led) = (BTreeMap::new(), Vec::new());
+        let (mut nodes, mut with_leader) = (BTreeMap::new(), Vec::new());
         for (address, reply) in join_all(calls).await {
             match reply {
                 Reply::Located(located) => {
@@ -48,7 +48,7 @@ impl Survey {
                         located.node != ids.1,
                         "this data directory is a copy of the node that runs at {address}"
                     );
-                    led.extend(located.has_leader.then(|| address.clone()));
+                    with_leader.extend(located.has_leader.then(|| address.clone()));
                     nodes.insert(located.node, Some(located));
                 }
                 Reply::Unspecific => {
@@ -65,7 +65,7 @@ impl Survey {
             }
         }
         nodes.retain(|id, _| state.members.contains_key(id) && *id != ids.1);
-        Ok(Self { nodes, led })
+        Ok(Self { nodes, with_leader })
     }
 
     /// Fails if the old cluster works, or would work with this node. `me` is `None` if this node
@@ -83,14 +83,14 @@ impl Survey {
                  data directory, and run `weir join`"
             }
         };
-        if let Some(address) = self.led.first() {
+        if let Some(address) = self.with_leader.first() {
             bail!("the cluster needs no recovery: the node at {address} has a leader. {advice}");
         }
-        let is_able = |id: &&NodeId| {
+        let can_vote = |id: &&NodeId| {
             let found = self.nodes.get(id);
             found.is_some_and(|found| found.as_ref().is_none_or(|it| it.is_intact))
         };
-        let able: Vec<&NodeId> = salvage.voters.iter().filter(is_able).collect();
+        let able: Vec<&NodeId> = salvage.voters.iter().filter(can_vote).collect();
         let own = usize::from(me.is_some_and(|me| salvage.voters.contains(&me)));
         ensure!(
             able.is_empty() || 2 * (able.len() + own) <= salvage.voters.len(),

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use weir_core::types::printable::printable;
 
 /// Maximum number of instances, and of keys per instance, that a warning names.
-const SHOWN: usize = 5;
+const MAX_LISTED: usize = 5;
 
 /// The instances of the selected refs.
 #[derive(Default)]
-pub(super) struct Instances(BTreeMap<String, Found>);
+pub(super) struct Instances(BTreeMap<String, InstanceRefs>);
 
 #[derive(Default)]
-struct Found {
+struct InstanceRefs {
     refs: u64,
     /// The entries of `--keys` that the instance has.
     keys: BTreeSet<String>,
@@ -40,7 +40,7 @@ impl Instances {
         )];
         let all: BTreeSet<_> = self.0.values().flat_map(|it| &it.keys).collect();
         let incomplete = self.0.iter().filter(|(_, it)| it.keys.len() < all.len());
-        for (name, found) in incomplete.take(SHOWN) {
+        for (name, found) in incomplete.take(MAX_LISTED) {
             let missing = all.iter().filter(|key| !found.keys.contains(**key));
             warnings.push(format!(
                 "clients of the instance {name:?} get only {} of the {} keys; these were found in another instance: {}",
@@ -54,7 +54,7 @@ impl Instances {
 }
 
 fn list(items: Vec<String>) -> String {
-    match items.split_at_checked(SHOWN) {
+    match items.split_at_checked(MAX_LISTED) {
         Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
         _ => items.join(", "),
     }

@@ -138,17 +138,17 @@ pub(super) fn details(row: &RefRow) -> String {
     format!("{}{}", printable(&row.uri), fields.concat())
 }
 
-pub(super) fn print_removed(gone: &RemovedRef, output: Output) {
+pub(super) fn print_removed(removal: &RemovedRef, output: Output) {
     let (at, uri, why) = (
-        time_text(gone.at),
-        printable(&gone.uri),
-        printable(&gone.why),
+        time_text(removal.at),
+        printable(&removal.uri),
+        printable(&removal.why),
     );
     let document = json!({
-        "instance": gone.instance,
-        "uri": gone.uri,
+        "instance": removal.instance,
+        "uri": removal.uri,
         "removed_at": at,
-        "why": gone.why,
+        "why": removal.why,
     });
     output.report(format_args!("{uri}\n  removed   {at}: {why}"), &document);
 }

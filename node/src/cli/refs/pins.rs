@@ -23,7 +23,7 @@ use weir_state::refs::rows::pins_of_row;
 
 use self::previous_release::started;
 use super::{
-    Empty, Selection,
+    OnEmpty, Selection,
     output::{Lines, pin_document, pin_text, row_document},
 };
 use crate::cli::{
@@ -34,7 +34,7 @@ use crate::cli::{
 };
 
 /// Maximum number of distinct pins that a summary lists.
-const SHOWN_PINS: usize = 10;
+const MAX_LISTED_PINS: usize = 10;
 
 type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
@@ -151,10 +151,10 @@ impl PinCounts {
     }
 
     fn print(&self, what: &str) {
-        for (pin, count) in self.0.iter().take(SHOWN_PINS) {
+        for (pin, count) in self.0.iter().take(MAX_LISTED_PINS) {
             note(&format!("{count} refs {what} {pin}"));
         }
-        if self.0.len() > SHOWN_PINS {
+        if self.0.len() > MAX_LISTED_PINS {
             note("and more pins, which `weir ref pins` lists");
         }
     }
@@ -201,7 +201,7 @@ impl Add {
             longer.add(&outcome.longer);
             match &*outcome.failure {
                 "" => lines.print(&row),
-                why => tally.fail(&row.uri, &format!("is not pinned: {why}")),
+                reason => tally.fail(&row.uri, &format!("is not pinned: {reason}")),
             }
         }
         let pin = pin_text(&NamedPin {
@@ -225,7 +225,7 @@ impl Add {
         if self.name.is_none() && !(replaced.0.is_empty() && longer.0.is_empty()) {
             note("A ref has only one pin without a name: give each release its own with --name.");
         }
-        tally.finish(Empty::of_keeping(self.allow_empty))
+        tally.finish(OnEmpty::of_keeping(self.allow_empty))
     }
 }
 
@@ -310,7 +310,7 @@ impl Unpin {
             );
         }
         note(&format!("{unpinned} refs {after} pinned any more"));
-        tally.finish(Empty::of_removal(self.allow_empty))
+        tally.finish(OnEmpty::of_removal(self.allow_empty))
     }
 }
 

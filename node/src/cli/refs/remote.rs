@@ -46,7 +46,7 @@ pub(super) struct Remote {
 
 /// An artifact with its name, `PROJECT/ELEMENT/KEY`.
 #[derive(Clone)]
-pub(super) struct Found {
+pub(super) struct FoundArtifact {
     pub(super) name: String,
     pub(super) target: Target,
 }
@@ -61,7 +61,7 @@ impl RemoteArgs {
     }
 }
 
-impl Found {
+impl FoundArtifact {
     fn element(&self) -> &str {
         self.name
             .rsplit_once('/')
@@ -76,7 +76,7 @@ impl Found {
 impl Remote {
     /// If the text is `@ID`, returns the value that this history entry replaced or removed. Its name
     /// is empty unless it is a BuildStream artifact.
-    pub(super) async fn replaced(&self, text: &str) -> anyhow::Result<Option<Found>> {
+    pub(super) async fn replaced(&self, text: &str) -> anyhow::Result<Option<FoundArtifact>> {
         let Some(entry) = text.strip_prefix('@').and_then(|id| id.parse().ok()) else {
             return Ok(None);
         };
@@ -86,7 +86,7 @@ impl Remote {
         let previous = response.map_err(browse_error)?.into_inner();
         let blob = digest::unpack(&previous.digest)?.pop();
         let blob = blob.context("the node's response has no digest")?;
-        Ok(Some(Found {
+        Ok(Some(FoundArtifact {
             name: previous.artifact,
             target: match previous.directory {
                 true => Target::Directory(blob),
@@ -97,7 +97,7 @@ impl Remote {
 
     /// Returns the one artifact that a name, a key or a history entry identifies, or the newest
     /// artifact of an element.
-    pub(super) async fn select(&self, text: &str) -> anyhow::Result<Found> {
+    pub(super) async fn select(&self, text: &str) -> anyhow::Result<FoundArtifact> {
         if let Some(found) = self.replaced(text).await? {
             ensure!(
                 !found.name.is_empty(),
@@ -117,8 +117,8 @@ impl Remote {
                 self.instance
             );
         };
-        let is_rival = |it: &&Found| has_key || it.element() != newest.element();
-        if let Some(other) = found[1..].iter().find(is_rival) {
+        let is_ambiguous = |it: &&FoundArtifact| has_key || it.element() != newest.element();
+        if let Some(other) = found[1..].iter().find(is_ambiguous) {
             let advice = if has_key {
                 "give the whole name"
             } else {
@@ -135,7 +135,7 @@ impl Remote {
 
     /// Returns the most similar artifact among those of the same element that were pushed before
     /// `of`.
-    pub(super) async fn previous(&self, of: &Found) -> anyhow::Result<Found> {
+    pub(super) async fn previous(&self, of: &FoundArtifact) -> anyhow::Result<FoundArtifact> {
         let mut selector = Selector::parse(&of.name);
         selector.key.clear();
         let all = self.list(selector).await?;
@@ -153,10 +153,10 @@ impl Remote {
         );
         let closest = closest(self, &of.read(self).await?, &earlier).await?;
         let (name, target) = earlier.swap_remove(closest);
-        Ok(Found { name, target })
+        Ok(FoundArtifact { name, target })
     }
 
-    async fn list(&self, selector: Selector) -> Result<Vec<Found>, Error> {
+    async fn list(&self, selector: Selector) -> Result<Vec<FoundArtifact>, Error> {
         let request = FindArtifactsRequest {
             instance: self.instance.clone(),
             project: selector.project,
@@ -171,7 +171,7 @@ impl Remote {
                 true => Target::Directory(blob),
                 false => Target::Message(blob),
             };
-            Some(Found {
+            Some(FoundArtifact {
                 name: it.name,
                 target,
             })

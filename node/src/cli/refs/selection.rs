@@ -72,7 +72,7 @@ pub(in crate::cli) struct Selection {
 
 /// Whether it is an error if a selection matches nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Empty {
+pub(in crate::cli) enum OnEmpty {
     Error,
     /// Not an error, unless an entry of `--keys` has no artifact.
     Allowed,
@@ -80,7 +80,7 @@ pub(in crate::cli) enum Empty {
     Expected,
 }
 
-impl Empty {
+impl OnEmpty {
     pub(super) fn of_keeping(allow_empty: bool) -> Self {
         if allow_empty {
             Self::Allowed
@@ -300,9 +300,9 @@ impl Tally<'_> {
     }
 
     /// Reports a counted ref for which the command has failed.
-    pub(in crate::cli) fn fail(&mut self, uri: &str, why: &str) {
+    pub(in crate::cli) fn fail(&mut self, uri: &str, reason: &str) {
         self.failed += 1;
-        note(&format!("{} {why}", printable(uri)));
+        note(&format!("{} {reason}", printable(uri)));
     }
 
     pub(super) fn succeeded(&self) -> u64 {
@@ -310,7 +310,7 @@ impl Tally<'_> {
     }
 
     /// Reports what was not found. Fails if a ref has failed, or if `empty` does not allow the result.
-    pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<()> {
+    pub(in crate::cli) fn finish(self, empty: OnEmpty) -> anyhow::Result<()> {
         // A plain listing of everything is expected to span instances.
         if self.selection.require_condition().is_ok() {
             self.instances
@@ -325,12 +325,12 @@ impl Tally<'_> {
             for hint in self.selection.hints() {
                 note(&format!("hint: {}", printable(&hint)));
             }
-            if empty == Empty::Error {
+            if empty == OnEmpty::Error {
                 bail!("no ref matches; if that is expected, add --allow-empty");
             }
         }
-        let lacks_keys = !self.unmatched_keys.is_empty() && empty != Empty::Expected;
-        ensure!(self.failed == 0 && !lacks_keys, Exit::FAILURE);
+        let has_unmatched_keys = !self.unmatched_keys.is_empty() && empty != OnEmpty::Expected;
+        ensure!(self.failed == 0 && !has_unmatched_keys, Exit::FAILURE);
         Ok(())
     }
 }
@@ -360,8 +360,8 @@ mod tests {
         ] {
             assert!(selection(empty).begin(false).await.is_err(), "{empty:?}");
         }
-        for meant in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
-            assert!(selection(meant).begin(false).await.is_ok(), "{meant:?}");
+        for valid in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
+            assert!(selection(valid).begin(false).await.is_ok(), "{valid:?}");
         }
     }
 

@@ -9,14 +9,14 @@ use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 use weir_state::refs::RefFlags;
 
-use super::{Empty, Reading, Selection, output};
+use super::{OnEmpty, ReadSelection, Selection, output};
 use crate::cli::{
     errors::{RpcResult, Unsupported},
     terminal::{ProgressLine, note},
 };
 
 /// Delay before progress is shown, so that a fast check shows none.
-const QUIET: Duration = Duration::from_secs(1);
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Check that clients would get refs now, with every blob, from the nodes or the archive
 ///
@@ -33,7 +33,7 @@ const QUIET: Duration = Duration::from_secs(1);
 #[command(verbatim_doc_comment)]
 pub(super) struct Verify {
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadSelection,
     /// Also read and hash every copy on the nodes' disks, and each blob in the bucket
     #[arg(long)]
     read: bool,
@@ -75,8 +75,8 @@ impl Verify {
                 selection
                     .output
                     .report(text, &document(&row, &verified, &verdict));
-                if let Some(why) = &verdict.problem {
-                    tally.fail(&row.uri, &printable(why));
+                if let Some(reason) = &verdict.problem {
+                    tally.fail(&row.uri, &printable(reason));
                 } else {
                     note_caveats(&row, &verified);
                 }
@@ -84,7 +84,7 @@ impl Verify {
                     let (copies, zones) = fewest.unwrap_or((u32::MAX, u32::MAX));
                     fewest = Some((copies.min(verified.copies), zones.min(verified.zones)));
                 }
-            } else if started.elapsed() >= QUIET {
+            } else if started.elapsed() >= PROGRESS_DELAY {
                 let (refs, blobs) = (tally.selected, update.checked_blobs);
                 progress.show(&format!("checked {refs} refs and {blobs} blobs"));
             }
@@ -98,7 +98,7 @@ impl Verify {
             "{intact} of {all} refs are intact{}",
             copies.unwrap_or_default()
         ));
-        tally.finish(Empty::of_keeping(self.allow_empty))
+        tally.finish(OnEmpty::of_keeping(self.allow_empty))
     }
 }
 

@@ -17,7 +17,7 @@ const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const SECRET_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
 
 /// Lifetime of GitHub's tokens in seconds, assumed for a token whose claims cannot be read.
-const USUAL_LIFETIME: u64 = 300;
+const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
 #[derive(Args)]
 pub(in crate::cli) struct GithubArgs {
@@ -85,7 +85,8 @@ impl Github {
         // The parser's error is discarded, because it may quote a token.
         let response: Option<Response> = serde_json::from_slice(&body).ok();
         let text = clean_token(&response.context("the response has no token")?.value)?;
-        let renew_after = Duration::from_secs((lifetime(&text) / 3).clamp(1, USUAL_LIFETIME));
+        let renew_after =
+            Duration::from_secs((lifetime(&text) / 3).clamp(1, DEFAULT_LIFETIME_SECONDS));
         Ok(JobToken { text, renew_after })
     }
 }
@@ -100,6 +101,6 @@ fn lifetime(token: &str) -> u64 {
     }
     match insecure_decode_claims(token) {
         Ok(Times { iat, exp }) => exp.saturating_sub(iat.unwrap_or_else(unix_now)),
-        Err(_) => USUAL_LIFETIME,
+        Err(_) => DEFAULT_LIFETIME_SECONDS,
     }
 }

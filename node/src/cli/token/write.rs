@@ -23,7 +23,7 @@ use crate::cli::{
 };
 
 /// Maximum pause before a failed renewal is retried.
-const RETRY: Duration = Duration::from_secs(10);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Writes the given token, or else one from GitHub. Then runs `command`, if any, and exits with its
 /// exit code.
@@ -104,7 +104,7 @@ async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infall
         sleep(pause).await;
         pause = renew(file, github).await.unwrap_or_else(|error| {
             note(&format!("weir: warning: {error:#}; trying again"));
-            pause.min(RETRY)
+            pause.min(MAX_RETRY_PAUSE)
         });
     }
 }
