@@ -4,7 +4,6 @@ mod show;
 
 use std::{
     path::{Path, PathBuf},
-    process::ExitCode,
     time::Duration,
 };
 
@@ -18,9 +17,9 @@ use weir_auth::tls::{
 use weir_core::{clock::seconds_until, types::units::display::time_text};
 use weir_net::pem::read_certificates;
 
-use super::{cluster_ca, duration, say, say_json, terminal::note};
+use super::{Output, cluster_ca, duration, say, say_json, terminal::note};
 
-/// Time before its end from which on --keep renews a certificate.
+/// With `--keep`, a certificate is renewed once it expires within this many seconds.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Issue server and client certificates, if you have no CA of your own
@@ -48,9 +47,8 @@ pub(super) struct Certs {
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 
-    /// Print the result as JSON
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 #[derive(Subcommand)]
@@ -87,7 +85,7 @@ struct Names {
     #[arg(required = true, value_parser = name)]
     names: Vec<String>,
     #[command(flatten)]
-    life: Life,
+    validity: Validity,
 }
 
 #[derive(Args)]
@@ -95,11 +93,11 @@ struct Name {
     #[arg(value_parser = name)]
     name: String,
     #[command(flatten)]
-    life: Life,
+    validity: Validity,
 }
 
 #[derive(Args)]
-struct Life {
+struct Validity {
     /// Days until it expires
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
@@ -111,7 +109,8 @@ struct Life {
     keep: bool,
 }
 
-/// A certificate does not outlive its CA. Ten years of 365.25 days are a little longer than that.
+/// Parses a certificate lifetime, and caps it at that of the CA. `10y` is accepted, although ten
+/// years of 365.25 days are slightly longer than the cap.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text).map_err(|error| error.to_string())?;
     match (Duration::from_secs(1)..=(CA_DAYS + 3) * DAY).contains(&lifetime) {
@@ -120,7 +119,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A name is part of a path.
+/// Validates a certificate name, which becomes part of a file name.
 fn name(text: &str) -> Result<String, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@*".contains(&byte);
     if authority::is_reserved(text) {
@@ -133,19 +132,19 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 impl Certs {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         match &self.command {
-            CertsCommand::Server(Names { names, life }) => self.server(names, life)?,
-            CertsCommand::Client(Name { name, life }) => self.client(name, life)?,
+            CertsCommand::Server(Names { names, validity }) => self.server(names, validity)?,
+            CertsCommand::Client(Name { name, validity }) => self.client(name, validity)?,
             CertsCommand::Revoke { name, removal } => self.revoke(name, removal.dry_run)?,
-            CertsCommand::Show => show::show(&self.dir, self.json)?,
-            CertsCommand::Rotate(command) => command.run(self.json)?,
-            CertsCommand::Switch(command) => command.run(self.json)?,
+            CertsCommand::Show => show::show(&self.dir, self.output)?,
+            CertsCommand::Rotate(command) => command.run(self.output).await?,
+            CertsCommand::Switch(command) => command.run(self.output).await?,
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
-    /// Opens the CA, or creates it and says so.
+    /// Opens the CA. If there is none, creates it and prints a note.
     fn authority(&self) -> anyhow::Result<Authority> {
         let is_there = Authority::is_in(&self.dir);
         let authority = Authority::open(&self.dir)?;
@@ -155,13 +154,13 @@ impl Certs {
         Ok(authority)
     }
 
-    fn server(&self, names: &[String], life: &Life) -> anyhow::Result<()> {
+    fn server(&self, names: &[String], validity: &Validity) -> anyhow::Result<()> {
         let path = self.dir.join(format!("{}.pem", names[0]));
-        let is_new = !life.keeps(&path)?;
+        let is_new = !validity.keeps(&path)?;
         if is_new {
             let issued = self
                 .authority()?
-                .issue_for(Purpose::Server, names, life.lifetime());
+                .issue_for(Purpose::Server, names, validity.lifetime());
             let Issued { certificate, key } = issued?;
             authority::write(&path, &(certificate + &key), PRIVATE)?;
         }
@@ -173,17 +172,17 @@ impl Certs {
         self.report_issued([&path, &path], is_new, &text)
     }
 
-    fn client(&self, name: &str, life: &Life) -> anyhow::Result<()> {
+    fn client(&self, name: &str, validity: &Validity) -> anyhow::Result<()> {
         let [certificate_path, key_path] =
             ["crt", "key"].map(|kind| self.dir.join(format!("{name}.{kind}")));
         let paths = [&*certificate_path, &key_path];
-        if life.keeps(&certificate_path)? {
+        if validity.keeps(&certificate_path)? {
             return self.report_issued(paths, false, "");
         }
         let names = [name.to_owned()];
         let authority = self.authority()?;
         let Issued { certificate, key } =
-            authority.issue_for(Purpose::Client, &names, life.lifetime())?;
+            authority.issue_for(Purpose::Client, &names, validity.lifetime())?;
         authority::write(&key_path, &key, PRIVATE)?;
         authority::write(&certificate_path, &certificate, PUBLIC)?;
         // The CA of the nodes' own certificates is usually another one, and not known here.
@@ -202,7 +201,8 @@ impl Certs {
         self.report_issued(paths, true, &text)
     }
 
-    /// Prints `text` for a new certificate, and nothing for one that was kept; or else JSON.
+    /// Prints the result as JSON or, for a new certificate, as `text`. Prints no text if an
+    /// existing certificate was left in place.
     fn report_issued(
         &self,
         [certificate, key]: [&Path; 2],
@@ -218,7 +218,7 @@ impl Certs {
                 time_text(end)
             ));
         }
-        if self.json {
+        if self.output.json {
             say_json(&json!({
                 "certificate": absolute(certificate)?,
                 "key": absolute(key)?,
@@ -252,7 +252,7 @@ impl Certs {
             authority.revoke(&certificates)?;
         }
         let list = authority.revoked();
-        match self.json {
+        match self.output.json {
             true => say_json(&json!({"name": name, "revoked": !dry_run, "crl": absolute(&list)?})),
             false if dry_run => say(format_args!(
                 "{name} would be revoked in {}.",
@@ -268,18 +268,19 @@ impl Certs {
     }
 }
 
-impl Life {
+impl Validity {
     fn lifetime(&self) -> Duration {
         self.valid.unwrap_or(self.days * DAY)
     }
 
-    /// `true` if the certificate in a file is to be kept.
+    /// Returns `true` if `--keep` is given and the certificate in `file` is not yet due for
+    /// renewal.
     fn keeps(&self, file: &Path) -> anyhow::Result<bool> {
         Ok(self.keep && file.exists() && seconds_until(expiry(file)?) > RENEWAL_SECONDS)
     }
 }
 
-/// Unix second at which the first certificate in a file expires.
+/// Returns the expiry of the first certificate in a file, in Unix seconds.
 fn expiry(file: &Path) -> anyhow::Result<u64> {
     certificate_expiry(&read_certificates(file)?[0]).map_err(anyhow::Error::msg)
 }

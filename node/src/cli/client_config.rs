@@ -4,7 +4,7 @@ mod prometheus;
 #[cfg(test)]
 mod tests;
 
-use std::{env, process::ExitCode};
+use std::env;
 
 use anyhow::{Context, bail, ensure};
 use clap::{
@@ -23,10 +23,9 @@ use weir_proto::cluster::GetAccessRequest;
 use weir_server::listen::instance::{InstanceScope, is_unprintable};
 
 use super::{
-    NodeArgs, admin_client, block_on,
+    NodeArgs, Output,
     connection::{Address, Scheme, Target},
-    say, say_json,
-    terminal::{note, warn_once},
+    terminal::{json_help, note, warn_once},
     whoami::introduce,
 };
 
@@ -54,7 +53,7 @@ use super::{
 ///   weir client-config --storage http://cas.example:8980
 ///   weir client-config prometheus > weir-job.yaml
 #[derive(Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, mut_args = json_help("Print JSON"))]
 pub(super) struct ClientConfig {
     /// The build tool, or prometheus
     #[arg(value_name = "TOOL", value_parser = Consumer::parser(), default_value = "bst")]
@@ -102,9 +101,8 @@ pub(super) struct ClientConfig {
     /// Print the CA of the cluster's certificates instead
     #[arg(long)]
     print_ca: bool,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -127,24 +125,22 @@ impl Consumer {
     }
 }
 
-/// What a node reports about the way clients reach it.
+/// What a node reports about how clients connect to it.
 struct Cluster {
     url: String,
-    /// The hosts for which its certificate is from the cluster's CA.
+    /// The hosts for which the node's certificate is issued by the cluster's CA.
     issued: Option<IssuedNames>,
-    /// The highest right of a client without credentials.
+    /// The highest permission of a client without credentials.
     anonymous: Option<Permission>,
 }
 
 impl ClientConfig {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         if self.print_ca {
-            self.show_ca()?;
-            return Ok(ExitCode::SUCCESS);
+            return self.show_ca().await;
         }
         let Some(tool) = self.tool() else {
-            block_on(prometheus::print(&self))??;
-            return Ok(ExitCode::SUCCESS);
+            return prometheus::print(&self).await;
         };
         let cluster = match (&self.index, &self.storage) {
             (Some(index), Some(_)) => Cluster {
@@ -152,22 +148,18 @@ impl ClientConfig {
                 issued: None,
                 anonymous: Some(Permission::Push),
             },
-            _ => block_on(self.query_cluster(tool))??,
+            _ => self.query_cluster(tool).await?,
         };
         let client = self.client(tool, cluster)?;
-        let output = tool.output(&client);
-        if self.json {
-            say_json(&output);
-            return Ok(ExitCode::SUCCESS);
-        }
-        say(output.config.trim_end());
-        if client.role == Role::ReadOnly && !self.read_only {
+        let printed = tool.output(&client);
+        self.output.report(printed.config.trim_end(), &printed);
+        if !self.output.json && client.role == Role::ReadOnly && !self.read_only {
             note("This configuration is read-only. For machines that push, add --push.");
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
-    /// The build tool, unless the configuration is for Prometheus.
+    /// Returns the build tool, or `None` if the configuration is for Prometheus.
     ///
     /// moon hashes its workspace.yml, so machines with different roles in that file would never
     /// get each other's results.
@@ -180,8 +172,8 @@ impl ClientConfig {
         }
     }
 
-    fn show_ca(&self) -> anyhow::Result<()> {
-        let (_, ca) = block_on(admin_client::status_and_ca(&self.node))??;
+    async fn show_ca(&self) -> anyhow::Result<()> {
+        let (_, ca) = self.node.status_and_ca().await?;
         let (ca, _) = ca.with_context(|| {
             let node = &self.node.node;
             format!(
@@ -190,15 +182,12 @@ impl ClientConfig {
                  of `weir certs`"
             )
         })?;
-        match self.json {
-            true => say_json(&serde_json::json!({ "ca": ca })),
-            false => say(ca),
-        }
+        self.output.report(&ca, &serde_json::json!({ "ca": ca }));
         Ok(())
     }
 
     async fn query_cluster(&self, tool: Tool) -> anyhow::Result<Cluster> {
-        let (status, ca) = admin_client::status_and_ca(&self.node).await?;
+        let (status, ca) = self.node.status_and_ca().await?;
         let (issued, instance) = (ca.map(|(_, names)| names), tool.instance(&self.instance));
         let mut anonymous = NodeArgs {
             credentials: self.node.credentials.anonymous(),
@@ -206,13 +195,14 @@ impl ClientConfig {
         }
         .target()?;
         anonymous.token = None;
-        // Only a client port responds to this. Build tools can then use the same address.
-        if let Ok(anonymous_right) = self.right_at(&anonymous, &instance).await {
+        // Only a client port responds to this call. If it succeeds, build tools can use the same
+        // address.
+        if let Ok(anonymous_permission) = self.permission_at(&anonymous, &instance).await {
             self.warn_of_admin_token(tool).await?;
             return Ok(Cluster {
                 url: format!("https://{}", anonymous.endpoint),
                 issued,
-                anonymous: anonymous_right,
+                anonymous: anonymous_permission,
             });
         }
         let row = status.nodes.iter().find(|row| row.name == status.seen_by);
@@ -222,9 +212,9 @@ impl ClientConfig {
             Some(_) => "https",
             None => "http",
         };
-        // Reading the rules takes the admin permission and a quorum. Without them, assume the
+        // Reading the rules needs the admin permission and a quorum. If that fails, assume the
         // usual rules: anyone may pull.
-        let anonymous = self.anonymous_right(&row.client, &instance).await;
+        let anonymous = self.anonymous_permission(&row.client, &instance).await;
         Ok(Cluster {
             url: format!("{scheme}://{}", row.client),
             issued,
@@ -233,7 +223,7 @@ impl ClientConfig {
     }
 
     /// Queries a client port for the highest permission of the target's credentials.
-    async fn right_at(
+    async fn permission_at(
         &self,
         target: &Target,
         instance: &str,
@@ -242,11 +232,12 @@ impl ClientConfig {
         Permission::parse(&introduction.may).map_err(anyhow::Error::msg)
     }
 
-    /// The credential helper cannot warn of this itself: it does not know what a token may do.
+    /// Warns if the credential helper would give Bazel an admin token. The helper cannot warn
+    /// itself, because it does not know a token's permissions.
     async fn warn_of_admin_token(&self, tool: Tool) -> anyhow::Result<()> {
         if tool.is_bazel()
             && self.node.credentials.inherited_token_file().is_some()
-            && self.right_at(&self.node.target()?, "").await? == Some(Permission::Admin)
+            && self.permission_at(&self.node.target()?, "").await? == Some(Permission::Admin)
         {
             warn_once(
                 "WEIR_TOKEN_FILE names an admin token, which the credential helper would give to \
@@ -256,13 +247,13 @@ impl ClientConfig {
         Ok(())
     }
 
-    async fn anonymous_right(
+    async fn anonymous_permission(
         &self,
         address: &str,
         instance: &str,
     ) -> anyhow::Result<Option<Permission>> {
         let (_, port) = address.rsplit_once(':').context("an address has a port")?;
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let rules = admin.get_access(GetAccessRequest {}).await?.into_inner();
         let access = Access::parse(&rules.text)?;
         let verdict = access.decide(&Identity::Anonymous, port.parse()?, instance);
@@ -306,7 +297,7 @@ impl ClientConfig {
         Ok(client)
     }
 
-    /// The directory of the credential files, in a form that the tool can resolve.
+    /// Returns the directory of the credential files, in a form that the tool can resolve.
     fn dir(&self, default: &str, expands_home: bool) -> anyhow::Result<String> {
         let given = self.credentials_dir.as_deref();
         let dir = given.unwrap_or(default);
@@ -328,7 +319,7 @@ impl ClientConfig {
     }
 }
 
-/// The address as `http://HOST:PORT` or `https://HOST:PORT`, without a password.
+/// Formats the address as `http://HOST:PORT` or `https://HOST:PORT`, without a password.
 fn client_url(address: &Address) -> anyhow::Result<String> {
     let text = address.to_string();
     // BuildStream can use a local buildbox-casd.

@@ -1,5 +1,4 @@
-//! `weir serve --create`: creation of a node by a machine that starts by itself, as a
-//! container does.
+//! `weir serve --create`: creates a node on a machine that starts unattended, such as a container.
 
 mod first_rules;
 mod introduction;
@@ -28,10 +27,9 @@ use weir_server::listen::{Listener, PortSettings};
 
 use self::introduction::{TokenSource, introduction};
 use super::{
-    block_on,
     init::{JoinSecretArgs, apply_setting, init},
     join::{self, JoinWait},
-    say,
+    runner, say,
     terminal::note,
 };
 use crate::{
@@ -39,8 +37,8 @@ use crate::{
     data_dir::{DataDir, Founding},
 };
 
-/// Interval of lines that say what is waited for.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between the messages that list the nodes that have not started yet.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 #[command(next_help_heading = "Creating the node")]
@@ -122,7 +120,7 @@ pub(super) struct Create {
 }
 
 impl Create {
-    /// The options that the running node enforces, or compares with its cluster.
+    /// Returns the options that the running node enforces, or compares with its cluster.
     pub(super) fn start_options(&self) -> StartOptions {
         StartOptions {
             private: self.private,
@@ -133,7 +131,8 @@ impl Create {
         }
     }
 
-    /// The given options that only matter while the node is created, and that leave nothing to compare.
+    /// Returns the names of the given options that apply only while the node is created, and that
+    /// cannot be compared with the cluster later.
     pub(super) fn one_time_options(&self) -> Vec<&'static str> {
         let options = [
             ("--join-token", self.join_token().is_some()),
@@ -153,7 +152,8 @@ impl Create {
         self.settings.iter().filter(|text| !text.is_empty())
     }
 
-    /// Creates the node, if that is wanted and there is none. Returns `true` if the node is new.
+    /// Creates the node if that is requested and the data directory has none. Returns `true` if the
+    /// node is new.
     pub(super) fn run(&self, config: &Config) -> anyhow::Result<bool> {
         let data = &config.node.data;
         if !self.create && !self.join_only {
@@ -178,15 +178,16 @@ impl Create {
             if !self.join_only {
                 DataDir::prepare(data)?;
             }
-            block_on(self.create_unless_stopped(config))??;
+            runner::run(Box::pin(self.create_unless_stopped(config)))?;
         }
         if let Some(mark) = mark {
-            note_creation(mark, data)?;
+            write_mark(mark, data)?;
         }
         Ok(is_new)
     }
 
-    /// The first process of a container is not ended by signals that it does not take.
+    /// Creates the node, and fails on SIGINT or SIGTERM. The handlers are needed because the first
+    /// process of a container ignores signals that it does not handle.
     async fn create_unless_stopped(&self, config: &Config) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -228,7 +229,7 @@ impl Create {
         }
     }
 
-    /// Creates the first node of a new cluster, and says how to use it.
+    /// Creates the first node of a new cluster, and prints instructions for clients.
     async fn found(&self, config: &Config, nodes: usize) -> anyhow::Result<()> {
         if let Err(in_use) = check_domains_are_free(&config.acme.domains).await {
             return waiting::instead_of_founding(config, &in_use).await;
@@ -259,7 +260,7 @@ impl Create {
             (Some(token), _) if self.print_token => Some(TokenSource::Printed(token.clone())),
             (_, file) => file.map(TokenSource::detect),
         };
-        let anonymous = rules.anonymous_right(config);
+        let anonymous = rules.anonymous_permission(config);
         say(introduction(
             config,
             ca.public_pem(),
@@ -276,15 +277,15 @@ async fn join_with(config: &Config, token: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// State of the other nodes, as a first node has found it.
+/// The state in which the first node of `--peers` has found the other nodes.
 enum PeerState {
-    /// All of them are as new as this one.
+    /// None of the other nodes belongs to a cluster yet.
     NoCluster,
-    /// There was a cluster, and this node is one of it now.
+    /// A cluster already existed, and this node has joined it.
     Joined,
 }
 
-/// Waits until all others have come, or one of them takes this node in.
+/// Waits until all other nodes have started, or until one of them admits this node to its cluster.
 async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<PeerState> {
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await?;
     let others = invitation.addresses.iter().cloned();
@@ -295,15 +296,15 @@ async fn gather(config: &Config, invitation: &Invitation) -> anyhow::Result<Peer
         joined = join::register_and_create(config, invitation, node, JoinWait::Endless) => {
             joined.map(|_| PeerState::Joined)
         }
-        never = say_who_is_missing(&bootstrap) => match never {},
+        never = log_missing_peers(&bootstrap) => match never {},
     };
     bootstrap.stop().await;
     found
 }
 
-async fn say_who_is_missing(bootstrap: &Bootstrap) -> std::convert::Infallible {
+async fn log_missing_peers(bootstrap: &Bootstrap) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(LINE_INTERVAL).await;
+        tokio::time::sleep(LOG_INTERVAL).await;
         note(&format!(
             "this node initializes the cluster once {} have started",
             bootstrap.missing().join(", ")
@@ -315,11 +316,12 @@ fn new_id() -> NodeId {
     NodeId::mint(&mut rand::rng())
 }
 
-/// Notes outside of the data directory that there is a node, and warns if that directory is
-/// on no volume of its own.
-fn note_creation(mark: &Path, data: &Path) -> anyhow::Result<()> {
+/// Writes the mark file, which records outside the data directory that a node exists. Warns if the
+/// data directory is not on a separate volume.
+fn write_mark(mark: &Path, data: &Path) -> anyhow::Result<()> {
     if fs::write(mark, format!("{}\n", data.display())).is_err() {
-        // A read-only container can remember nothing. It can hold no data either.
+        // A read-only container cannot store the mark, but it cannot hold data outside a volume
+        // either.
         return Ok(());
     }
     let device = |path: &Path| fs::metadata(path).map(|file| file.dev());

@@ -1,19 +1,18 @@
-//! `weir ref export`: refs with all their blobs as files.
+//! `weir ref export`: writes refs and all their blobs to files.
 //!
 //! ```text
 //! DIR/cas/objects/XX/REST   a blob, by its hash, as buildbox-casd has it
 //! DIR/refs.jsonl            a ref a line, as in a backup
 //! ```
 //!
-//! A ref is in the list only when all its blobs are there, so an export that was cut off can be
-//! used, and is continued by the next one.
+//! A ref is added to the list only after all its blobs are written. So an interrupted export is
+//! usable, and the next run continues it.
 
 use std::{
     collections::{BTreeMap, HashSet},
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, bail, ensure};
@@ -27,28 +26,24 @@ use weir_core::{
 use weir_proto::cluster::{ReadBlobsRequest, RefRow};
 
 use super::{
-    admin_client::{self, Client},
+    admin_client::Client,
     backup::BackupRef,
     blob_directory::{BlobDirectory, SavedRef},
-    refs::{Empty, Selection},
-    say,
-    terminal::{ProgressLine, note, say_json},
+    errors::explain,
+    refs::{OnEmpty, Selection},
+    terminal::{ProgressLine, note},
 };
 
 pub(super) const REFS: &str = "refs.jsonl";
 
-/// Blobs that are asked for at once.
+/// Maximum number of blobs in one read request.
 const BLOB_BATCH_SIZE: usize = 1_000;
 
 /// Copies the selected refs into a directory.
-pub(super) async fn run(
-    dir: &Path,
-    selection: &Selection,
-    empty: Empty,
-) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(dir: &Path, selection: &Selection, empty: OnEmpty) -> anyhow::Result<()> {
     let mut tally = selection.begin(false).await?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let mut admin = admin_client::connect(&selection.node).await?;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     let list = open_list(dir)?;
     let mut export = Export {
@@ -68,29 +63,27 @@ pub(super) async fn run(
         match export.take(row).await {
             Ok(found) => export.add(found)?,
             Err(error) => {
-                let why = format!("{error:#}");
-                tally.fail(&uri, &format!("is skipped: {why}"));
-                left_out.push(json!({"instance": instance, "uri": uri, "why": why}));
+                let reason = explain(&error);
+                tally.fail(&uri, &format!("is skipped: {reason}"));
+                left_out.push(json!({"instance": instance, "uri": uri, "why": reason}));
             }
         }
         progress.show(&export.text());
     }
     progress.end();
     export.finish()?;
-    match selection.json {
-        true => say_json(&json!({
-            "selected_refs": tally.selected,
-            "new_refs": export.new_refs,
-            "new_blobs": export.blobs,
-            "new_bytes": export.bytes,
-            "left_out": left_out,
-        })),
-        false => say(export.text()),
-    }
+    let document = json!({
+        "selected_refs": tally.selected,
+        "new_refs": export.new_refs,
+        "new_blobs": export.blobs,
+        "new_bytes": export.bytes,
+        "left_out": left_out,
+    });
+    selection.output.report(export.text(), &document);
     tally.finish(empty)
 }
 
-/// The refs in an exported directory, by key.
+/// Reads the refs of an exported directory, indexed by key.
 pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef>> {
     let list = match fs::read(dir.join(REFS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -108,7 +101,7 @@ pub(super) fn read_refs(dir: &Path) -> anyhow::Result<BTreeMap<String, BackupRef
     Ok(refs)
 }
 
-/// Opens the list of refs for more lines, after its last whole one.
+/// Opens the list of refs for appending, and removes an incomplete last line.
 fn open_list(dir: &Path) -> io::Result<File> {
     let path = dir.join(REFS);
     let list = File::options().create(true).append(true).open(&path)?;
@@ -147,15 +140,15 @@ impl Export {
         )
     }
 
-    /// Fetches all that a ref needs.
+    /// Downloads all blobs that a ref needs.
     async fn take(&mut self, row: RefRow) -> anyhow::Result<BackupRef> {
         if row.index_only {
             bail!("its blobs are on other servers");
         }
         let found = BackupRef::from(row);
         let saved = SavedRef::exported(&found)?;
-        // Each round can read the manifest and the directories that the last one has fetched. A
-        // manifest alone is no proof: it omits what was absent at the push.
+        // Each round can read the manifest and the directories that the previous round has fetched.
+        // The manifest alone is not enough, because it omits blobs that were absent at the push.
         loop {
             let mut needed = self.objects.closure(&saved)?.needed;
             needed.retain(|blob| !self.intact.contains(blob));
@@ -168,7 +161,7 @@ impl Export {
         }
     }
 
-    /// Adds a ref to the list. Of several lines for one ref the last counts.
+    /// Appends a ref to the list. If a ref has several lines, the last one counts.
     fn add(&mut self, found: BackupRef) -> anyhow::Result<()> {
         let line = serde_json::to_string(&found)? + "\n";
         self.list.write_all(line.as_bytes())?;
@@ -193,8 +186,7 @@ impl Export {
             blobs: missing.iter().map(Digest::key).collect(),
             accepts_zstd: true,
         };
-        let response = self.admin.read_blobs(request).await;
-        let mut parts = response.map_err(admin_client::explain)?.into_inner();
+        let mut parts = self.admin.read_blobs(request).await?.into_inner();
         for blob in missing {
             let path = self.objects.path(&blob);
             let directory = path.parent().context("a blob is in a directory")?;
@@ -207,7 +199,7 @@ impl Export {
                 let part = parts.message().await;
                 let part = part.map_err(|status| match status.code() {
                     Code::NotFound => anyhow::anyhow!("no node has its blob {blob}"),
-                    _ => admin_client::explain(status),
+                    _ => status.into(),
                 })?;
                 let part = part.context("the response ended early")?;
                 let frame = match part.uncompressed_bytes {
@@ -234,7 +226,7 @@ impl Export {
         Ok(())
     }
 
-    /// Writes the list anew, with each ref once.
+    /// Rewrites the list with one line per ref.
     fn finish(&self) -> anyhow::Result<()> {
         let temporary = self.dir.join("refs.part");
         let mut file = BufWriter::new(File::create(&temporary)?);

@@ -2,7 +2,6 @@
 
 use std::{
     path::{Path, PathBuf},
-    process::ExitCode,
     time::{Duration, Instant},
 };
 
@@ -18,29 +17,29 @@ use weir_proto::cluster::JoinRequest;
 use weir_server::listen::{Listener, PortSettings};
 
 use super::{
-    ConfigArgs, NodeArgs, Output, block_on, create::start_hint, create_files_for_owner_alone,
-    init::id_for, terminal::ProgressLine, token,
+    ConfigArgs, NodeArgs, Output, create::start_hint, create_files_for_owner_alone, init::id_for,
+    terminal::ProgressLine, token,
 };
 use crate::{
     config::Config,
     data_dir::{DataDir, Identity, Origin},
 };
 
-/// Longest wait for a cluster that is being founded or elects a leader.
+/// Timeout for a cluster that is still being created or is electing a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Length of the wait for a cluster that takes no nodes in yet.
+/// How long to wait for a cluster that cannot admit nodes yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinWait {
-    /// Somebody waits for the command.
+    /// Fail after a timeout, because a person is waiting for the command.
     Short,
-    /// Machines start by themselves, in any order.
+    /// Retry forever, because unattended machines start in any order.
     Endless,
 }
 
-/// Life of a token that is created for this command alone.
-const INVITATION_TIME: Duration = Duration::from_secs(600);
+/// Lifetime of a join token that this command creates for itself.
+const INVITATION_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Add this machine to an existing cluster
 ///
@@ -109,10 +108,11 @@ pub(super) struct Join {
 }
 
 impl Join {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
-        // First: with --keep-blobs, `id_for` takes the node out of its cluster.
+        // The token is validated first, because with `--keep-blobs`, `id_for` detaches the node
+        // from its cluster.
         let given = match (&self.invitation, &self.secret) {
             (Some(text), _) => Some(parse_token(text)?),
             (None, Some(file)) => Some(Invitation {
@@ -122,13 +122,13 @@ impl Join {
             (None, None) => None,
         };
         let id = id_for(&config, self.keep_blobs)?;
-        // Before a token is created for nothing.
+        // The data directory is checked first, so that no token is created in vain.
         DataDir::prepare(&config.node.data)?;
         let invitation = match given {
             Some(invitation) => invitation,
-            None => block_on(invite(&self.node))??,
+            None => invite(&self.node).await?,
         };
-        let node = block_on(join(&config, &invitation, id, JoinWait::Short))??;
+        let node = join(&config, &invitation, id, JoinWait::Short).await?;
         let data = config.node.data.display().to_string();
         let text = format!(
             "{data} is node {node} of the cluster.\n{}",
@@ -136,37 +136,38 @@ impl Join {
         );
         let document = serde_json::json!({ "node": node.to_string(), "data": data });
         self.output.report(text, &document);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }
 
 /// Reads a join token.
 pub(super) fn parse_token(text: &str) -> anyhow::Result<Invitation> {
-    Invitation::parse(text).map_err(|why| anyhow::anyhow!("this is not a join token: {why}"))
+    Invitation::parse(text).map_err(|reason| anyhow::anyhow!("this is not a join token: {reason}"))
 }
 
 /// Reads the secret of a join token from a file.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<JoinSecret> {
     let text = text_file::read(file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-    JoinSecret::parse(&text).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))
+    JoinSecret::parse(&text).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))
 }
 
-/// Has a node create a join token for one node that joins now.
+/// Requests a short-lived, single-use join token from a node.
 pub(super) async fn invite(node: &NodeArgs) -> anyhow::Result<Invitation> {
-    let text = token::create(node, 1, INVITATION_TIME).await?;
-    Invitation::parse(&text)
-        .map_err(|why| anyhow::anyhow!("{} sent a token that cannot be read: {why}", node.node))
+    let text = token::create(node, 1, INVITATION_LIFETIME).await?;
+    Invitation::parse(&text).map_err(|reason| {
+        anyhow::anyhow!("{} sent a token that cannot be read: {reason}", node.node)
+    })
 }
 
-/// Registers a node with a cluster and makes its data directory.
+/// Registers a node with a cluster and creates its data directory.
 pub(super) async fn join(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<NodeId> {
-    // Before the cluster changes: a refusal must leave no trace there.
+    // The data directory is checked first, so that a local failure leaves no trace in the cluster.
     DataDir::prepare(&config.node.data)?;
     let port = Listener::bind(PortSettings::peer(config.listen.peer)).await;
     let port = port.with_context(|| {
@@ -174,17 +175,17 @@ pub(super) async fn join(
         format!("cannot listen on {address}; does listen.peer name a port that is in use?")
     })?;
     let waiting = Bootstrap::start(port, node, &invitation.secret, [])?;
-    let joined = register_and_create(config, invitation, node, patience).await;
+    let joined = register_and_create(config, invitation, node, wait).await;
     waiting.stop().await;
     joined
 }
 
-/// As [`join()`], while a [`Bootstrap`] serves the peer port.
+/// Like [`join()`], for a caller whose [`Bootstrap`] already serves the peer port.
 pub(super) async fn register_and_create(
     config: &Config,
     invitation: &Invitation,
     node: NodeId,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<NodeId> {
     let addresses = config.addresses();
     let request = JoinRequest {
@@ -199,7 +200,7 @@ pub(super) async fn register_and_create(
         identifies: true,
         ..JoinRequest::default()
     };
-    let Joined { cluster, ca } = register(invitation, request, patience).await?;
+    let Joined { cluster, ca } = register(invitation, request, wait).await?;
     let identity = Identity {
         seeds: invitation.addresses.clone(),
         ..Identity::new(cluster, node, &config.node.name, Origin::Joined)
@@ -208,12 +209,12 @@ pub(super) async fn register_and_create(
     Ok(node)
 }
 
-/// Registers the node, with retries while no node answers or the cluster has no leader. An
-/// answer that was lost costs nothing: the same node may ask again.
+/// Registers the node, and retries while no node responds or the cluster has no leader. A lost
+/// response is harmless, because the same node may repeat its request.
 async fn register(
     invitation: &Invitation,
     request: JoinRequest,
-    patience: JoinWait,
+    wait: JoinWait,
 ) -> anyhow::Result<Joined> {
     let began = Instant::now();
     let mut line = ProgressLine::default();
@@ -225,10 +226,10 @@ async fn register(
             }
             Err(failed) => failed,
         };
-        if let JoinError::Refused(why) = error {
-            anyhow::bail!("{address} rejected this node: {why}");
+        if let JoinError::Refused(reason) = error {
+            anyhow::bail!("{address} rejected this node: {reason}");
         }
-        match patience {
+        match wait {
             JoinWait::Short if began.elapsed() > TIMEOUT => {
                 anyhow::bail!("{address} cannot add this node: {error}");
             }
@@ -239,21 +240,21 @@ async fn register(
     }
 }
 
-/// Asks all nodes at once, since some of them may be silent; returns the first that takes the
-/// node in, or else an error, a refusal if there is one.
+/// Sends the request to all nodes concurrently, because some may not respond. Returns the first
+/// success, or else one of the errors, preferring a rejection.
 async fn query_all(
     invitation: &Invitation,
     request: &JoinRequest,
 ) -> anyhow::Result<Result<Joined, (String, JoinError)>> {
     let addresses = invitation.addresses.iter();
-    let mut asked: FuturesUnordered<_> = addresses
+    let mut requests: FuturesUnordered<_> = addresses
         .map(async |address| {
             let joined = client::join(address, &invitation.secret, request.clone()).await;
             joined.map_err(|error| (address.clone(), error))
         })
         .collect();
     let mut failed = None;
-    while let Some(response) = asked.next().await {
+    while let Some(response) = requests.next().await {
         match response {
             Ok(joined) => return Ok(Ok(joined)),
             Err(rejected @ (_, JoinError::Refused(_))) => failed = Some(rejected),

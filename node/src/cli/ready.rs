@@ -1,9 +1,6 @@
-//! `weir ready`: asks whether a node can answer reads, for health checks and scripts.
+//! `weir ready`: checks whether a node can serve reads, for health checks and scripts.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, builder::NonEmptyStringValueParser};
@@ -12,8 +9,7 @@ use tokio::time::sleep;
 use weir_admin::status::ClusterStatus;
 
 use super::{
-    NodeArgs, admin_client, block_on, connection::request_page, duration, say,
-    terminal::ProgressLine,
+    NodeArgs, connection::request_page, duration, errors::explain, say, terminal::ProgressLine,
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -21,8 +17,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause between two checks of `--safe-to-stop`, each of which queries all members.
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a node must remain safe to stop. The status still counts on a node that is shutting
-/// down, which by default takes up to seven seconds, and shows a broken link just as late.
+/// How long a node must remain safe to stop. The status still counts a node that is shutting down
+/// as available, for up to seven seconds by default, and it reports a broken link just as late.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(8);
 
 /// Check whether a node can serve reads, or is safe to stop
@@ -57,67 +53,60 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        match self.safe_to_stop.clone() {
-            Some(member) => block_on(self.wait_until_safe(member))??,
-            None => block_on(self.wait_for_it())??,
-        }
-        Ok(ExitCode::SUCCESS)
-    }
-
-    async fn wait_for_it(&self) -> anyhow::Result<()> {
-        let end = Instant::now() + self.wait;
-        loop {
-            match self.check().await {
-                Err(_) if Instant::now() < end => sleep(RETRY_PAUSE).await,
-                answer => return answer,
-            }
-        }
-    }
-
-    async fn wait_until_safe(&self, mut member: Option<String>) -> anyhow::Result<()> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut member = self.safe_to_stop.clone();
+        let (pause, confirmation_time) = match member {
+            Some(_) => (STATUS_PAUSE, CONFIRMATION_TIME),
+            None => (RETRY_PAUSE, Duration::ZERO),
+        };
         let (began, mut progress) = (Instant::now(), ProgressLine::default());
-        let mut safe_since = None;
+        let mut passing_since = None;
         loop {
-            let checked = async {
-                self.check().await?;
-                let (_, status) = admin_client::status(&self.node).await?;
-                // Another node may respond next time, but the check stays about the first.
-                check_safe(
-                    &status,
-                    member.get_or_insert_with(|| status.seen_by.clone()),
-                )
-            };
-            let is_confirmed =
-                safe_since.is_some_and(|since: Instant| since.elapsed() >= CONFIRMATION_TIME);
-            match checked.await {
-                Ok(name) if is_confirmed => {
-                    progress.end();
-                    say(format_args!("{name} is safe to stop"));
-                    return Ok(());
+            let checked_at = Instant::now();
+            match self.check(member.as_mut()).await {
+                Ok(safe_node) => {
+                    let since = *passing_since.get_or_insert_with(Instant::now);
+                    if checked_at.saturating_duration_since(since) >= confirmation_time {
+                        progress.end();
+                        if let Some(name) = safe_node {
+                            say(format_args!("{name} is safe to stop"));
+                        }
+                        return Ok(());
+                    }
                 }
-                Ok(_) => safe_since = safe_since.or(Some(Instant::now())),
-                Err(error) if began.elapsed() >= self.wait => {
-                    progress.end();
-                    return Err(error);
-                }
+                Err(error) if began.elapsed() >= self.wait => return Err(error),
                 Err(error) => {
-                    safe_since = None;
-                    progress.show(&format!("waiting: {error:#}"));
+                    passing_since = None;
+                    if member.is_some() {
+                        progress.show(&format!("waiting: {}", explain(&error)));
+                    }
                 }
             }
-            sleep(STATUS_PAUSE).await;
+            sleep(pause).await;
         }
     }
 
-    async fn check(&self) -> anyhow::Result<()> {
+    /// Runs all requested checks once. `member` is the value of `--safe-to-stop`; if that option is
+    /// given, returns the name of the node that is safe to stop.
+    async fn check(&self, member: Option<&mut Option<String>>) -> anyhow::Result<Option<String>> {
+        self.check_ready().await?;
+        let Some(member) = member else {
+            return Ok(None);
+        };
+        let status = self.node.status().await?;
+        // Another node may respond next time, but the check stays about the first.
+        let member = member.get_or_insert_with(|| status.seen_by.clone());
+        check_safe(&status, member).map(Some)
+    }
+
+    async fn check_ready(&self) -> anyhow::Result<()> {
         let path = match self.quorum {
             true => "/readyz/quorum",
             false => "/readyz",
         };
-        ask(&self.node, path).await?;
+        check_page(&self.node, path).await?;
         if self.certificate {
-            let (_, status) = admin_client::status(&self.node).await?;
+            let status = self.node.status().await?;
             let own = status.node(&status.seen_by);
             let trouble = own.and_then(|own| own.acme_trouble.as_ref());
             let trouble = trouble.context("not ready: this node has no acme.domains")?;
@@ -143,8 +132,8 @@ fn check_safe(status: &ClusterStatus, member: &str) -> anyhow::Result<String> {
     bail!("{} is not safe to stop: {reason}", node.name)
 }
 
-/// Asks the same page as load balancers do.
-async fn ask(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
+/// Requests the readiness page that load balancers use, and fails unless the node is ready.
+async fn check_page(node: &NodeArgs, path: &str) -> anyhow::Result<()> {
     let node = NodeArgs {
         credentials: node.credentials.without_token(),
         ..node.clone()

@@ -10,7 +10,7 @@ mod remote;
 mod selection;
 mod verify;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
@@ -20,9 +20,9 @@ use weir_state::refs::rows::pins_of_row;
 use self::output::Lines;
 pub(super) use self::{
     output::{document, line},
-    selection::{Empty, Selection},
+    selection::{OnEmpty, Selection},
 };
-use super::{admin_client, block_on, export, say, terminal::note};
+use super::{export, terminal::note};
 
 /// List, inspect, pin and remove refs: the names of artifacts, sources and other results
 ///
@@ -43,9 +43,9 @@ pub(super) struct Refs {
 enum RefsCommand {
     /// List refs with their push time, pusher, instance and URI
     #[command(visible_alias = "ls")]
-    List(Reading),
+    List(ReadSelection),
     /// Show all details of refs, and which rules retain them
-    Show(Reading),
+    Show(ReadSelection),
     Explain(Explain),
     Files(contents::Files),
     Log(contents::Log),
@@ -53,7 +53,7 @@ enum RefsCommand {
     Diff(diff::Diff),
     Pin(pins::Add),
     /// List pins by name, with their number of refs, size and expiry
-    Pins(Reading),
+    Pins(ReadSelection),
     Unpin(pins::Unpin),
     Verify(verify::Verify),
     Export(Export),
@@ -90,7 +90,7 @@ struct Export {
     /// The directory
     dir: PathBuf,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadSelection,
     /// Succeed if no ref matches
     #[arg(long)]
     allow_empty: bool,
@@ -109,7 +109,7 @@ struct Remove {
 
 /// A selection of refs that are only read.
 #[derive(Args)]
-struct Reading {
+struct ReadSelection {
     #[command(flatten)]
     selection: Selection,
     /// Work without a quorum: use this node's refs, which may be stale
@@ -117,98 +117,94 @@ struct Reading {
     stale: bool,
 }
 
-impl From<Reading> for Selection {
-    fn from(mut reading: Reading) -> Self {
+impl From<ReadSelection> for Selection {
+    fn from(mut reading: ReadSelection) -> Self {
         reading.selection.stale = reading.stale;
         reading.selection
     }
 }
 
 impl Refs {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(async {
-            match self.command {
-                RefsCommand::List(reading) => list(&reading.into()).await,
-                RefsCommand::Show(reading) => show(&reading.into(), false).await,
-                RefsCommand::Explain(Explain { selection }) => {
-                    selection.require_condition()?;
-                    show(&selection, true).await
-                }
-                RefsCommand::Files(files) => files.run().await,
-                RefsCommand::Log(log) => log.run().await,
-                RefsCommand::Get(get) => get.run().await,
-                RefsCommand::Diff(diff) => diff.run().await,
-                RefsCommand::Pin(add) => add.run().await,
-                RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
-                RefsCommand::Unpin(unpin) => unpin.run().await,
-                RefsCommand::Verify(verify) => verify.run().await,
-                RefsCommand::Export(export) => {
-                    let empty = Empty::of_keeping(export.allow_empty);
-                    export::run(&export.dir, &export.reading.into(), empty).await
-                }
-                RefsCommand::Rm(remove) => remove.run().await,
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match self.command {
+            RefsCommand::List(reading) => list(&reading.into()).await,
+            RefsCommand::Show(reading) => show(&reading.into(), false).await,
+            RefsCommand::Explain(Explain { selection }) => {
+                selection.require_condition()?;
+                show(&selection, true).await
             }
-        })?
+            RefsCommand::Files(files) => files.run().await,
+            RefsCommand::Log(log) => log.run().await,
+            RefsCommand::Get(get) => get.run().await,
+            RefsCommand::Diff(diff) => diff.run().await,
+            RefsCommand::Pin(add) => add.run().await,
+            RefsCommand::Pins(reading) => pins::list(&reading.into()).await,
+            RefsCommand::Unpin(unpin) => unpin.run().await,
+            RefsCommand::Verify(verify) => verify.run().await,
+            RefsCommand::Export(export) => {
+                let empty = OnEmpty::of_keeping(export.allow_empty);
+                export::run(&export.dir, &export.reading.into(), empty).await
+            }
+            RefsCommand::Rm(remove) => remove.run().await,
+        }
     }
 }
 
-async fn list(selection: &Selection) -> anyhow::Result<ExitCode> {
-    let mut tally = selection.begin(selection.json).await?;
-    tally.filter.brief = !selection.json && !selection.pinned;
-    let mut admin = admin_client::connect(&selection.node).await?;
+async fn list(selection: &Selection) -> anyhow::Result<()> {
+    let mut tally = selection.begin(selection.output.json).await?;
+    tally.filter.brief = !selection.output.json && !selection.pinned;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     let mut lines = Lines::new(selection, selection.pinned || selection.pin.is_some());
     while let Some(row) = tally.next(&mut rows).await? {
         lines.print(&row);
     }
     note(&format!("{} refs", tally.selected));
-    tally.finish(Empty::Allowed)
+    tally.finish(OnEmpty::Allowed)
 }
 
-async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<ExitCode> {
+async fn show(selection: &Selection, with_removed: bool) -> anyhow::Result<()> {
     let mut tally = selection.begin(true).await?;
-    let mut admin = admin_client::connect(&selection.node).await?;
+    let mut admin = selection.node.admin().await?;
     let mut rows = tally.list(&mut admin).await?;
     while let Some(row) = tally.next(&mut rows).await? {
-        say(match selection.json {
-            true => document(&row),
-            false => output::details(&row),
-        });
+        let (text, document) = (output::details(&row), output::row_document(&row));
+        selection.output.report(text, &document);
     }
-    // The pins and the outcome of a removed ref are not remembered.
+    // Nodes do not remember the pins and the build outcome of a removed ref.
     if with_removed && selection.pin.is_none() && !selection.failed {
-        let removed = admin.list_removed(tally.filter.clone()).await;
-        let mut removed = removed.map_err(admin_client::explain)?.into_inner();
-        while let Some(gone) = removed.message().await.map_err(admin_client::explain)? {
-            tally.count(&gone.uri);
-            say(output::removed(&gone, selection.json));
+        let mut removed = admin.list_removed(tally.filter.clone()).await?.into_inner();
+        while let Some(removal) = removed.message().await? {
+            tally.count(&removal.uri);
+            output::print_removed(&removal, selection.output);
         }
     }
     note(&format!("{} refs", tally.selected));
-    tally.finish(Empty::Allowed)
+    tally.finish(OnEmpty::Allowed)
 }
 
 impl Remove {
-    async fn run(self) -> anyhow::Result<ExitCode> {
+    async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
-        // A node of the previous release would ignore it, and remove too much.
+        // A node of the previous release would ignore `--pin`, and remove too much.
         ensure!(
             selection.pin.is_none(),
             "pinned refs cannot be removed; to end a pin, use `weir ref unpin --name NAME`"
         );
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
-        let mut admin = admin_client::connect(&selection.node).await?;
+        let mut admin = selection.node.admin().await?;
         let rows = match self.removal.dry_run {
-            true => admin.list_refs(tally.filter.clone()).await,
-            false => admin.remove_refs(tally.filter.clone()).await,
+            true => admin.list_refs(tally.filter.clone()).await?,
+            false => admin.remove_refs(tally.filter.clone()).await?,
         };
-        let mut rows = rows.map_err(admin_client::explain)?.into_inner();
+        let mut rows = rows.into_inner();
         let mut lines = Lines::new(selection, false);
         while let Some(row) = tally.next(&mut rows).await? {
-            // A removal returns only the pins that hold.
+            // A removal returns only active pins, but the listing of a dry run includes expired
+            // ones.
             let holds = |until| !self.removal.dry_run || until == 0 || until > unix_now();
             match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
                 true => tally.fail(&row.uri, "is pinned and stays"),
@@ -220,6 +216,6 @@ impl Remove {
             true => format!("{count} refs would be removed; nothing was changed"),
             false => format!("{count} refs were removed"),
         });
-        tally.finish(Empty::of_removal(self.allow_empty))
+        tally.finish(OnEmpty::of_removal(self.allow_empty))
     }
 }

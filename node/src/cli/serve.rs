@@ -1,21 +1,23 @@
 //! `weir serve`: runs a node.
 
-use std::{process::ExitCode, time::Duration};
+use std::time::Duration;
 
+use anyhow::ensure;
 use clap::Args;
 use weir_core::types::{hasher::Backend, printable::printable};
 
-use super::{ConfigArgs, create::Create, create_files_for_owner_alone, variables};
+use super::{ConfigArgs, create::Create, create_files_for_owner_alone, runner::Exit, variables};
 use crate::{
     allocator, serve,
     telemetry::{self, Telemetry},
 };
 
-/// Longest wait at the exit for blocking work that is left, which may hang on a disk.
+/// Maximum time to wait at exit for remaining blocking work, which may hang on a disk.
 const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tasks that a busy thread runs before it polls the sockets again. One that encrypts a turn of a large
-/// transfer takes half a millisecond, so Tokio's default of 61 would delay small requests.
+/// Number of tasks that a busy thread runs before it polls the sockets again. A task that encrypts
+/// one slice of a large transfer takes half a millisecond, so Tokio's default of 61 would delay
+/// small requests.
 const TASKS_BETWEEN_POLLS: u32 = 7;
 
 /// Run a node until Ctrl-C or SIGTERM
@@ -45,7 +47,7 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) fn run(self) -> anyhow::Result<()> {
         let mut config = self.config.load_quietly()?;
         config.start = self.create.start_options();
         create_files_for_owner_alone();
@@ -79,8 +81,10 @@ impl Serve {
         let served = runtime.block_on(serve::run(config));
         telemetry.stop();
         runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
-        // The caller would print the error directly, and wait for a blocked standard error.
+        // The error goes through the log. The caller would print it directly, and hang if standard
+        // error is blocked.
         telemetry::finish_log(served.as_ref().err());
-        Ok(served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+        ensure!(served.is_ok(), Exit::FAILURE);
+        Ok(())
     }
 }

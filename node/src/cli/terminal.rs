@@ -1,4 +1,4 @@
-//! Everything that commands print. Control characters are escaped here, whatever their source.
+//! Terminal output of all commands. Control characters are escaped here, whatever their source.
 
 use std::{
     fmt::Display,
@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{Arg, Args};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -19,7 +19,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// elsewhere.
 #[derive(Default)]
 pub(super) struct ProgressLine {
-    /// The line that is on the terminal.
+    /// The progress line that is currently drawn on the terminal.
     bar: Option<ProgressBar>,
     last_logged: Option<(Instant, String)>,
 }
@@ -60,7 +60,8 @@ impl Drop for ProgressLine {
     }
 }
 
-/// A bar that shows only its message; none unless standard error is a terminal that can redraw.
+/// Returns a progress bar that shows only its message, or `None` if standard error is not a
+/// terminal that can redraw.
 fn terminal_bar() -> Option<ProgressBar> {
     let target = ProgressDrawTarget::stderr();
     if target.is_hidden() {
@@ -81,9 +82,19 @@ pub(super) struct Output {
 impl Output {
     /// Prints a result in the chosen form.
     pub(super) fn report(self, text: impl Display, document: &impl Serialize) {
-        match self.json {
-            true => say_json(document),
-            false => say(text),
+        if self.json {
+            say_json(document);
+        } else {
+            say(text);
+        }
+    }
+
+    /// Like [`Self::report`], but indents the JSON.
+    pub(super) fn report_indented(self, text: impl Display, document: &impl Serialize) {
+        if self.json {
+            say(serde_json::to_string_pretty(document).expect("results have strings as keys"));
+        } else {
+            say(text);
         }
     }
 
@@ -93,12 +104,23 @@ impl Output {
     }
 }
 
+/// Returns a function for clap's `mut_args` that replaces the help text of `--json`.
+pub(super) fn json_help(text: &'static str) -> impl Fn(Arg) -> Arg {
+    move |arg| {
+        if arg.get_id() == "json" {
+            arg.help(text)
+        } else {
+            arg
+        }
+    }
+}
+
 /// Prints a line to standard output. A closed pipe (`weir status | head`) is no error.
 pub(super) fn say(text: impl Display) {
     let _ = try_say(text);
 }
 
-/// Like [`say`], for commands that print until nobody reads.
+/// Like [`say`], but returns the write error, so that a command can stop when its pipe is closed.
 pub(super) fn try_say(text: impl Display) -> std::io::Result<()> {
     writeln!(std::io::stdout(), "{}", printable_lines(&text.to_string()))
 }
@@ -108,7 +130,7 @@ pub(super) fn say_json(value: &impl Serialize) {
     say(serde_json::to_string(value).expect("results have strings as keys"));
 }
 
-/// Prints a line to standard error, beside the result of the command.
+/// Prints a line to standard error, apart from the result of the command.
 pub(super) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable_lines(text));
 }
@@ -121,9 +143,4 @@ pub(super) fn warn_once(text: &str) {
         printed.push(text.into());
         note(&format!("warning: {text}"));
     }
-}
-
-/// Prints an error and its causes to standard error.
-pub(super) fn print_error(error: &anyhow::Error) {
-    note(&format!("weir: {error:#}"));
 }

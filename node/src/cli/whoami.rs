@@ -1,6 +1,4 @@
-//! `weir whoami`: asks a node what a client may do there.
-
-use std::process::ExitCode;
+//! `weir whoami`: queries a node for a client's identity and permissions.
 
 use anyhow::Context;
 use clap::Args;
@@ -11,8 +9,9 @@ use weir_proto::reapi::CacheCapabilities;
 use weir_reapi::client::Client;
 
 use super::{
-    Output, block_on,
-    connection::{Address, ClientArgs, Connection, explain},
+    Output,
+    connection::{Address, ClientArgs, Connection},
+    errors::{RpcResult, Unsupported},
 };
 
 /// Show your identity and permissions, as a node sees them
@@ -35,37 +34,34 @@ pub(super) struct Whoami {
     output: Output,
 }
 
-/// What a node tells a client about itself and about the client.
+/// A node's capabilities, and the identity and permission that it assigns to the client.
 pub(super) struct Introduction {
     pub(super) identity: String,
     /// The highest permission, or `nothing`.
     pub(super) may: String,
-    /// Why the node does not accept the credentials.
+    /// The reason why the node rejects the credentials, if it does.
     pub(super) rejection: Option<String>,
     pub(super) capabilities: CacheCapabilities,
 }
 
 impl Whoami {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let url = &self.url;
-        let introduction = block_on(async {
-            let connection = self.client.connect(url).await?;
-            introduce(&connection, url, &self.client.instance).await
-        })??;
+        let connection = self.client.connect(url).await?;
         let Introduction {
             identity,
             may,
             rejection,
             ..
-        } = introduction;
+        } = introduce(&connection, url, &self.client.instance).await?;
         let document = json!({
             "identity": identity, "may": may, "url": url.to_string(), "rejection": rejection,
         });
         let text = format_args!("{identity} may {may} at {url}");
         self.output.report(text, &document);
         match rejection {
-            Some(why) => anyhow::bail!("the node rejects the token: {why}"),
-            None => Ok(ExitCode::SUCCESS),
+            Some(reason) => anyhow::bail!("the node rejects the token: {reason}"),
+            None => Ok(()),
         }
     }
 }
@@ -77,7 +73,7 @@ pub(super) async fn introduce(
 ) -> anyhow::Result<Introduction> {
     let client = Client::new(connection.clone(), instance).without_retries();
     let response = client.capabilities().await;
-    let response = response.map_err(|status| explain(url, status))?;
+    let response = response.or_unsupported(Unsupported::ClientPort(url))?;
     let header = |key| {
         let value = response.metadata().get(key)?;
         Some(value.to_str().ok()?.to_owned())
@@ -97,8 +93,8 @@ pub(super) async fn introduce(
     })
 }
 
-/// The node's reason for letting a client do nothing. Capabilities are for everybody, so it takes
-/// another call to hear it.
+/// Returns the node's reason for denying a client everything. This needs another call, because
+/// anyone may query the capabilities.
 pub(super) async fn denial(connection: &Connection, instance: &str) -> String {
     let client = Client::new(connection.clone(), instance).without_retries();
     match client.find_missing(&[]).await {

@@ -1,4 +1,4 @@
-//! Creates, lists and revokes the tokens of clients; and `weir access token`, the former name of
+//! Creates, lists and revokes client tokens. Also defines `weir access token`, the former name of
 //! `weir client-token`.
 
 use anyhow::{bail, ensure};
@@ -11,7 +11,7 @@ use weir_auth::access::{
 };
 
 use super::{change, get, new_token};
-use crate::cli::{NodeArgs, removal::Immediate, say, say_json, terminal::note};
+use crate::cli::{NodeArgs, Output, removal::Immediate, say, say_json, terminal::note};
 
 /// Create, list and revoke the tokens of clients
 ///
@@ -59,7 +59,7 @@ enum TokenCommand {
 #[derive(Args, Default, PartialEq, Eq)]
 pub(in crate::cli) struct CreateOptions {
     /// Add a rule that grants this permission: pull, store, push or admin
-    #[arg(long, value_name = "PERMISSION", value_parser = right)]
+    #[arg(long, value_name = "PERMISSION", value_parser = permission)]
     may: Option<Permission>,
     /// Limit that rule to an instance and those below it
     #[arg(long, value_name = "NAME", requires = "may")]
@@ -75,7 +75,7 @@ pub(in crate::cli) struct CreateOptions {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Others(Option<Permission>);
 
-fn right(text: &str) -> Result<Permission, String> {
+fn permission(text: &str) -> Result<Permission, String> {
     Permission::parse(text)?.ok_or_else(|| "expected pull, store, push or admin".into())
 }
 
@@ -84,19 +84,19 @@ fn others(text: &str) -> Result<Others, String> {
 }
 
 impl Tokens {
-    pub(super) async fn run(self, node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+    pub(super) async fn run(self, node: &NodeArgs, output: Output) -> anyhow::Result<()> {
         ensure!(
             self.command.is_none() || self.options == CreateOptions::default(),
             "the options of a new token belong after `create NAME`"
         );
         match (self.command, self.name) {
-            (None, Some(name)) => create(node, &name, self.options, json).await,
+            (None, Some(name)) => create(node, &name, self.options, output).await,
             (Some(TokenCommand::Create { name, options }), None) => {
-                create(node, &name, options, json).await
+                create(node, &name, options, output).await
             }
-            (Some(TokenCommand::List), None) => list(node, json).await,
+            (Some(TokenCommand::List), None) => list(node, output).await,
             (Some(TokenCommand::Revoke { name, removal }), None) => {
-                revoke(node, &name, removal, json).await
+                revoke(node, &name, removal, output).await
             }
             _ => bail!("expected one of `create NAME`, `list` and `revoke NAME`"),
         }
@@ -107,7 +107,7 @@ pub(in crate::cli) async fn create(
     node: &NodeArgs,
     name: &str,
     options: CreateOptions,
-    json: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     let token = new_token();
@@ -121,13 +121,13 @@ pub(in crate::cli) async fn create(
         false => edit::add_token(rules, name, &token, grant.as_ref()),
     })
     .await?;
-    if json {
+    if output.json {
         say_json(&json!({"name": name, "token": token, "rules": access.rules_for_token(name)}));
         return Ok(());
     }
     let mut text = format!(
         "This is shown once. token:{name} may: {}.",
-        rights_text(&access, name)
+        permissions_text(&access, name)
     );
     if grant.is_none() && !options.replace {
         text += &format!(" To change that, add a rule with who = \"token:{name}\".");
@@ -137,17 +137,17 @@ pub(in crate::cli) async fn create(
     Ok(())
 }
 
-pub(in crate::cli) async fn list(node: &NodeArgs, json: bool) -> anyhow::Result<()> {
+pub(in crate::cli) async fn list(node: &NodeArgs, output: Output) -> anyhow::Result<()> {
     let access = Access::parse(&get(node).await?.text)?;
     let mut names: Vec<_> = access.token_names().collect();
     names.sort_unstable();
-    if json {
+    if output.json {
         let entry = |name| json!({"name": name, "rules": access.rules_for_token(name)});
         say_json(&Vec::from_iter(names.into_iter().map(entry)));
     } else if names.is_empty() {
         note("there are no tokens; create one with `weir client-token create NAME --may push`");
     } else {
-        let row = |name: &str| [name.to_owned(), rights_text(&access, name)];
+        let row = |name: &str| [name.to_owned(), permissions_text(&access, name)];
         let rows = names.into_iter().map(row).collect();
         say(table(["NAME", "MAY"].map(str::to_owned), rows).trim_end());
     }
@@ -158,41 +158,41 @@ pub(in crate::cli) async fn revoke(
     node: &NodeArgs,
     name: &str,
     removal: Immediate,
-    json: bool,
+    output: Output,
 ) -> anyhow::Result<()> {
     let name = without_prefix(name);
     if removal.dry_run {
         let rules = get(node).await?.text;
         edit::remove_token(&rules, name)?;
-        let rights = rights_text(&Access::parse(&rules)?, name);
-        match json {
-            true => say_json(&json!({"name": name, "revoked": false})),
-            false => say(format_args!(
-                "token:{name} would be revoked. It may: {rights}."
-            )),
-        }
+        let permissions = permissions_text(&Access::parse(&rules)?, name);
+        let document = json!({"name": name, "revoked": false});
+        output.report(
+            format_args!("token:{name} would be revoked. It may: {permissions}."),
+            &document,
+        );
         return Ok(());
     }
     let (access, _) = change(node, |rules| edit::remove_token(rules, name)).await?;
     if !access.has_rules() {
         note("warning: there are no rules, so everyone may do everything, also without a token");
     }
-    match json {
-        true => say_json(&json!({"name": name, "revoked": true})),
-        false => say(format_args!(
-            "token:{name} is revoked. To see what was pushed with it: weir ref list --by token:{name}"
-        )),
-    }
+    let document = json!({"name": name, "revoked": true});
+    let text = format!(
+        "token:{name} is revoked. To see what was pushed with it: \
+         weir ref list --by token:{name}"
+    );
+    output.report(text, &document);
     Ok(())
 }
 
-/// Rules and logs write a token as `token:NAME`.
+/// Removes the prefix from `token:NAME`, the form in which rules and logs name a token.
 fn without_prefix(name: &str) -> &str {
     name.strip_prefix("token:").unwrap_or(name)
 }
 
-/// As in `nothing in instance "secret" (rule 1), else push (rule 2)`.
-fn rights_text(access: &Access, name: &str) -> String {
+/// Describes the permissions of a token, as in `nothing in instance "secret" (rule 1), else push
+/// (rule 2)`.
+fn permissions_text(access: &Access, name: &str) -> String {
     let describe = |rule: &TokenRule| {
         let instance = rule
             .instance

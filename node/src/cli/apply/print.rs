@@ -9,27 +9,24 @@ use weir_proto::cluster::{
 };
 use weir_state::{archive::ArchiveConfig, upstreams::Upstream};
 
-use crate::cli::{
-    NodeArgs,
-    admin_client::{self, explain},
-    archive::current_config,
-    backup::ONLY_AT_FIRST,
-};
+use crate::cli::{NodeArgs, archive::current_config, backup::INITIAL_NODES_SETTING};
 
 pub(super) async fn current_document(node: &NodeArgs) -> anyhow::Result<String> {
     // All calls go to one node, and the first makes it catch up with the leader.
-    let mut admin = admin_client::connect(node).await?;
-    let access = admin.get_access(GetAccessRequest {}).await;
-    let access = StoredRules::parse(&access.map_err(explain)?.get_ref().text);
-    let retention = admin.get_retention(GetRetentionRequest {}).await;
-    let status = admin.status(StatusRequest {}).await.map_err(explain)?;
+    let mut admin = node.admin().await?;
+    let access = admin.get_access(GetAccessRequest {}).await?;
+    let access = StoredRules::parse(&access.get_ref().text);
+    let retention = admin.get_retention(GetRetentionRequest {}).await?;
+    let status = admin.status(StatusRequest {}).await?;
     let mut sections = vec![
         rules("access", &access.text)?,
-        rules("retention", &retention.map_err(explain)?.get_ref().text)?,
-        settings(&admin_client::parse(node, &status.get_ref().json)?),
+        rules("retention", &retention.get_ref().text)?,
+        settings(&node.parse(&status.get_ref().json)?),
     ];
-    let listed = admin.list_upstreams(ListUpstreamsRequest::default()).await;
-    let rows = listed.map_err(explain)?.into_inner().rows.into_iter();
+    let response = admin
+        .list_upstreams(ListUpstreamsRequest::default())
+        .await?;
+    let rows = response.into_inner().rows.into_iter();
     sections.extend(
         rows.filter_map(|row| row.upstream)
             .map(from_message)
@@ -39,7 +36,7 @@ pub(super) async fn current_document(node: &NodeArgs) -> anyhow::Result<String> 
     Ok(sections.join("\n"))
 }
 
-/// Moves a document of rules into a section, with its comments and without its tokens.
+/// Converts a rules document into the section `name`. Keeps its comments and omits its tokens.
 fn rules(name: &str, text: &str) -> anyhow::Result<String> {
     let mut document: DocumentMut = text.replace("\r\n", "\n").parse()?;
     let mut section = std::mem::take(document.as_table_mut());
@@ -50,7 +47,10 @@ fn rules(name: &str, text: &str) -> anyhow::Result<String> {
 }
 
 fn settings(status: &ClusterStatus) -> String {
-    let settings = status.settings.iter().filter(|it| it.name != ONLY_AT_FIRST);
+    let settings = status
+        .settings
+        .iter()
+        .filter(|it| it.name != INITIAL_NODES_SETTING);
     let values = settings.map(|it| {
         let number = it
             .value
@@ -106,7 +106,7 @@ fn archive(config: ArchiveConfig) -> String {
     table("[archive]", values)
 }
 
-/// Writes a table with the keys that have a value.
+/// Formats a TOML table, omitting the keys that have no value.
 fn table<'a, V: Into<Value>>(
     header: &str,
     values: impl IntoIterator<Item = (&'a str, Option<V>)>,

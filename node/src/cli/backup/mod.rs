@@ -1,4 +1,4 @@
-//! `weir backup`: refs, settings, rules and labels of nodes, from a running or a stopped node.
+//! `weir backup`: saves refs, settings, rules and node labels, from a running or a stopped node.
 
 mod founding;
 mod previous_release;
@@ -13,13 +13,12 @@ use std::{
     fs::{self, File},
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::json;
-use tonic::Code;
+use tonic::{Code, Response};
 use weir_archive::backup_format::{BackupPurge, Head, Writer};
 use weir_core::{
     clock::unix_now,
@@ -36,20 +35,24 @@ use weir_state::{
 
 pub(super) use self::{founding::Restorable, restore::Restore, source::Source};
 use super::{
-    NodeArgs, admin_client, block_on, say,
-    terminal::{ProgressLine, note, say_json},
+    NodeArgs, Output, admin_client,
+    errors::RpcResult,
+    terminal::{ProgressLine, note},
 };
 use crate::data_dir::{DataDir, Salvaged};
 pub(super) use weir_archive::backup_format::BackupRef;
 
-/// The setting that has no effect after the beginning of a cluster.
-pub(super) const ONLY_AT_FIRST: &str = "initial_nodes";
+/// The setting that applies only while a cluster is first formed.
+pub(super) const INITIAL_NODES_SETTING: &str = "initial_nodes";
 
-/// The name of standard input and standard output.
-const STANDARD: &str = "-";
+/// The file name that stands for standard input or standard output.
+const STDIO_NAME: &str = "-";
 
-/// Refs between two lines of progress.
-const STEP: u64 = 1_000;
+const CANNOT_LIST_REFS: &str =
+    "the node cannot list its refs; stop it, and use `weir backup --data DIR`";
+
+/// Number of refs between two progress updates.
+const PROGRESS_STEP_REFS: u64 = 1_000;
 
 /// Save refs, settings, rules and node labels to a file
 ///
@@ -74,41 +77,39 @@ pub(super) struct Backup {
     /// Fail unless a majority confirms that the state is current
     #[arg(long, conflicts_with = "data")]
     require_quorum: bool,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The new file, or - for standard output
     file: PathBuf,
 }
 
-/// What a backup has.
+/// Summary of a backup that has been written.
 struct Saved {
     counts: RefCounts,
     is_stale: bool,
 }
 
 impl Backup {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        let Saved { counts, is_stale } = if self.file == Path::new(STANDARD) {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let Saved { counts, is_stale } = if self.file == Path::new(STDIO_NAME) {
             ensure!(
-                !self.json,
+                !self.output.json,
                 "--json needs a file: the backup itself goes to standard output"
             );
-            let saved = self.write(&mut io::stdout().lock())?;
+            let saved = self.write(&mut io::stdout().lock()).await?;
             note(&format!("{} refs were written", saved.counts.refs));
             saved
         } else {
-            let saved = self.write_file()?;
+            let saved = self.write_file().await?;
             let (refs, file) = (saved.counts.refs, self.file.display().to_string());
-            match self.json {
-                true => say_json(&json!({
-                    "file": file,
-                    "refs": refs,
-                    "pinned_refs": saved.counts.pinned,
-                    "stale": saved.is_stale,
-                })),
-                false => say(format_args!("{refs} refs are in {file}")),
-            }
+            let document = json!({
+                "file": file,
+                "refs": refs,
+                "pinned_refs": saved.counts.pinned,
+                "stale": saved.is_stale,
+            });
+            self.output
+                .report(format_args!("{refs} refs are in {file}"), &document);
             saved
         };
         if is_stale {
@@ -117,16 +118,16 @@ impl Backup {
                 age_text(&counts)
             ));
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
-    /// Writes under another name, and renames the file once it is complete.
-    fn write_file(&self) -> anyhow::Result<Saved> {
+    /// Writes the backup to a `.part` file, and renames that once it is complete.
+    async fn write_file(&self) -> anyhow::Result<Saved> {
         let mut part = self.file.clone().into_os_string();
         part.push(".part");
         let part = PathBuf::from(part);
         let mut file = File::create(&part).with_context(|| part.display().to_string())?;
-        let saved = self.write(&mut file).and_then(|saved| {
+        let saved = self.write(&mut file).await.and_then(|saved| {
             file.sync_all()?;
             fs::rename(&part, &self.file).with_context(|| self.file.display().to_string())?;
             Ok(saved)
@@ -134,43 +135,39 @@ impl Backup {
         saved.inspect_err(|_| drop(fs::remove_file(&part)))
     }
 
-    fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
+    async fn write(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
         match &self.data {
             Some(dir) => from_directory(dir, out),
-            None => block_on(self.query_node(out))?,
+            None => self.query_node(out).await,
         }
     }
 
     async fn query_node(&self, out: &mut dyn Write) -> anyhow::Result<Saved> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         // After this read barrier the node's own state is current.
         let is_stale = match admin.get_access(GetAccessRequest {}).await {
             Ok(_) => false,
             Err(status) if status.code() == Code::Unavailable && !self.require_quorum => true,
-            Err(status) => return Err(admin_client::explain(status)),
+            Err(status) => return Err(status.into()),
         };
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         // An empty backup must not replace the last good one.
         ensure!(
             !status.nodes.is_empty(),
             "this node has not received the cluster's state yet; use another node"
         );
         let mut backups = BackupsClient::new(self.node.connect().await?);
-        // A node without the service may say so only in place of the first message.
+        // A node without the service may report UNIMPLEMENTED only when the first message is read.
         let first = async {
             let request = WriteBackupRequest { stale: is_stale };
             let mut parts = backups.write_backup(request).await?.into_inner();
             Ok::<_, tonic::Status>((parts.message().await?, parts))
         };
-        let parts = match first.await {
-            Err(error) if error.code() == Code::Unimplemented => {
-                let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
-                return Ok(Saved { counts, is_stale });
-            }
-            parts => parts.map_err(admin_client::explain),
+        let first = first.await.if_implemented().context(CANNOT_LIST_REFS)?;
+        let Some((mut next, mut parts)) = first else {
+            let counts = previous_release::write(&mut admin, status, is_stale, out).await?;
+            return Ok(Saved { counts, is_stale });
         };
-        let (mut next, mut parts) = parts
-            .context("the node cannot list its refs; stop it, and use `weir backup --data DIR`")?;
         let (mut counts, mut progress) = (RefCounts::default(), ProgressLine::default());
         while let Some(part) = next {
             out.write_all(&part.data)
@@ -181,7 +178,7 @@ impl Backup {
                 newest_push: part.newest_push,
             };
             show_progress(&mut progress, counts);
-            next = parts.message().await.map_err(admin_client::explain)?;
+            next = parts.message().await?;
         }
         out.flush().context("cannot write the backup")?;
         Ok(Saved { counts, is_stale })
@@ -189,18 +186,17 @@ impl Backup {
 }
 
 fn show_progress(progress: &mut ProgressLine, RefCounts { refs, .. }: RefCounts) {
-    if refs > 0 && refs.is_multiple_of(STEP) {
+    if refs > 0 && refs.is_multiple_of(PROGRESS_STEP_REFS) {
         progress.show(&format!("{refs} refs"));
     }
 }
 
-/// The purges that are in force, and the list of their chunks; none if the node's version has no
-/// purges.
+/// Returns the active purges, and the digest of the blob that lists their chunks. Both are empty
+/// if the node's release has no purges.
 async fn purges(admin: &mut admin_client::Client) -> anyhow::Result<(Vec<BackupPurge>, String)> {
-    let listed = match admin.list_purges(ListPurgesRequest {}).await {
-        Err(status) if status.code() == Code::Unimplemented => Default::default(),
-        listed => listed.map_err(admin_client::explain)?.into_inner(),
-    };
+    let listed = admin.list_purges(ListPurgesRequest {}).await;
+    let listed = listed.if_implemented()?.map(Response::into_inner);
+    let listed = listed.unwrap_or_default();
     let purges = listed.purges.into_iter().map(|purge| BackupPurge {
         hashes: purge.hashes,
         at: purge.at,
@@ -250,7 +246,8 @@ fn from_directory(dir: &Path, out: &mut dyn Write) -> anyhow::Result<Saved> {
     })
 }
 
-/// Reads the releases of a stopped node. They are stored after the refs, but saved before them.
+/// Reads the releases of a stopped node. They need a separate pass, because the node stores them
+/// after the refs and a backup has them before the refs.
 fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
     let (salvaged, mut releases) = (data.salvage()?, BTreeMap::new());
     for row in salvaged.salvage.into_rows()? {
@@ -263,7 +260,7 @@ fn releases_in(data: &DataDir) -> anyhow::Result<BTreeMap<u64, (PinId, Pin)>> {
     Ok(releases)
 }
 
-/// The warning for a cluster that has nothing but this backup of its predecessor.
+/// Returns the warning for a cluster that knows nothing about its predecessor except this backup.
 fn unknown_history(head: &Head) -> String {
     let time = match head.taken_at {
         0 => String::new(),
@@ -275,7 +272,8 @@ fn unknown_history(head: &Head) -> String {
     )
 }
 
-/// What a state that no majority has confirmed may lack. It is no older than its newest push.
+/// Describes the changes that may be missing from a state that no majority has confirmed. The state
+/// is at least as recent as its newest push.
 pub(super) fn age_text(counts: &RefCounts) -> String {
     match counts.newest_push {
         0 => "any change that did not reach this node; it has no refs".to_owned(),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use tonic::Code;
 use weir_archive::{
     authenticity::Authenticator,
     backup_format::{Positions, ReleaseTable, SavedRecord, Verified},
@@ -22,41 +21,38 @@ use weir_state::{
 
 use crate::cli::{
     NodeArgs,
-    admin_client::{self, explain},
     connection::Connection,
+    errors::RpcResult,
     terminal::{ProgressLine, note},
 };
 
 pub(super) struct Records {
-    /// None for a node of a release without this service.
+    /// `None` if the node's release does not have this service.
     client: Option<BackupsClient<Connection>>,
-    /// `true` if the cluster version has releases and blocks.
+    /// `true` if the cluster version supports releases and blocks.
     pub(super) has_releases: bool,
-    /// What the cluster knows about the backups in its archive, if that was requested.
+    /// Checks backups against the keys of the cluster's archive. Empty unless that was requested.
     pub(super) authenticator: Authenticator,
 }
 
 impl Records {
     pub(super) async fn connect(node: &NodeArgs, from_archive: bool) -> anyhow::Result<Self> {
         let mut client = BackupsClient::new(node.connect().await?);
-        let (client, prepared) = match client
-            .prepare_restore(PrepareRestoreRequest { from_archive })
-            .await
-        {
-            Err(status) if status.code() == Code::Unimplemented => (None, Default::default()),
-            prepared => (Some(client), prepared.map_err(explain)?.into_inner()),
-        };
+        let request = PrepareRestoreRequest { from_archive };
+        let response = client.prepare_restore(request).await.if_implemented()?;
+        let client = response.is_some().then_some(client);
+        let prepared = response.map(|it| it.into_inner()).unwrap_or_default();
         Ok(Self {
             client,
             has_releases: prepared.has_releases,
             authenticator: match &*prepared.authenticator {
                 "" => Authenticator::default(),
-                json => admin_client::parse(node, json)?,
+                json => node.parse(json)?,
             },
         })
     }
 
-    /// `false` if the node's release cannot tell failed builds from successful ones.
+    /// Returns `false` if the node's release cannot distinguish failed builds from successful ones.
     pub(super) fn can_inspect(&self) -> bool {
         self.client.is_some()
     }
@@ -72,8 +68,8 @@ impl Records {
         };
         let mut results = Vec::new();
         for values in values.chunks(MAX_BATCH_REFS).map(<[_]>::to_vec) {
-            let inspected = client.inspect_values(InspectValuesRequest { values }).await;
-            results.extend(inspected.map_err(explain)?.into_inner().values);
+            let inspected = client.inspect_values(InspectValuesRequest { values });
+            results.extend(inspected.await?.into_inner().values);
         }
         Ok(results)
     }
@@ -104,13 +100,14 @@ impl Records {
             for values in blocked.chunks(MAX_BATCH_REFS) {
                 let (values, writer) = (values.iter().map(blocked_value).collect(), writer.clone());
                 let restored = client.restore_blocks(RestoreBlocksRequest { values, writer, at });
-                count += restored.await.map_err(explain)?.into_inner().count;
+                count += restored.await?.into_inner().count;
             }
         }
         Ok(count)
     }
 
-    /// Adds all their releases to the refs that have been restored with only their longest one.
+    /// Adds all releases to the refs that have several. Such refs are first restored with only the
+    /// release that lasts longest.
     pub(super) async fn restore_releases(&mut self, backup: &Verified) -> anyhow::Result<()> {
         let Some(client) = self.client.as_mut().filter(|_| self.has_releases) else {
             return Ok(());
@@ -141,7 +138,7 @@ impl Records {
                 .collect();
             for positions in used.chunks(MAX_BATCH_PINS) {
                 let request = pins_request(&batch, table, positions);
-                client.restore_pins(request).await.map_err(explain)?;
+                client.restore_pins(request).await?;
             }
             done += batch.len();
             progress.show(&format!("the releases of {done} refs"));
@@ -173,7 +170,8 @@ fn blocked_value((key, digest): &(RefKey, weir_core::Digest)) -> SavedValue {
     saved_value(&row_of_ref(key.clone(), Ref::new(value, 0)))
 }
 
-/// The request for the releases at some ascending positions, of which there is at least one.
+/// Builds the request that restores the releases at `positions`, which must be ascending and not
+/// empty.
 fn pins_request(
     refs: &[(SavedValue, Positions)],
     table: &ReleaseTable,

@@ -1,26 +1,22 @@
-//! What `weir restore` reports.
+//! The report that `weir restore` prints.
 
-use std::process::ExitCode;
-
+use anyhow::bail;
 use serde::Serialize;
 use weir_auth::access::AccessChanges;
 use weir_core::types::printable::printable;
 use weir_proto::cluster::RestoreRefsResponse;
 use weir_state::RefKey;
 
-use crate::cli::{
-    say,
-    terminal::{note, say_json},
-};
+use crate::cli::{Output, runner::Exit, terminal::note};
 
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     pub(super) restored: u64,
     pub(super) kept: u64,
-    /// Refs that are neither pinned nor archived, so that nobody has looked for their blobs.
+    /// Number of refs whose blobs were not checked, because they are neither pinned nor archived.
     pub(super) unchecked_refs: u64,
     pub(super) lost_pins: Vec<LostPin>,
-    /// Refs of a release whose pin has expired.
+    /// Number of refs of a release whose pin has expired.
     pub(super) ended_pins: u64,
     /// Hashes of the backup's purges that are not in force.
     pub(super) missing_purges: Vec<String>,
@@ -29,9 +25,9 @@ pub(super) struct Report {
     #[serde(flatten)]
     pub(super) access: AccessChanges,
     pub(super) node_warnings: Vec<String>,
-    /// Blocks of the backup that the cluster did not have.
+    /// Number of blocks from the backup that the cluster did not have.
     pub(super) restored_blocks: u64,
-    /// Unpinned refs that were left out, because their values are blocked.
+    /// Number of unpinned refs that were skipped because their values are blocked.
     pub(super) blocked_refs: u64,
     /// `true` if the backup was checked against a fingerprint, or against the cluster's keys.
     pub(super) authenticated: bool,
@@ -62,8 +58,8 @@ impl Report {
         self.lost_pins.push(LostPin { instance, uri, why });
     }
 
-    /// Returns the exit code of the command.
-    pub(super) fn print(&self, json: bool) -> ExitCode {
+    /// Prints the report, and fails if a pin was not restored.
+    pub(super) fn print(&self, output: Output) -> anyhow::Result<()> {
         for hash in &self.missing_purges {
             note(&format!(
                 "The backup has a purge that is not active here: weir blob purge {}",
@@ -73,18 +69,15 @@ impl Report {
         if let Some(warning) = &self.unknown_history {
             note(warning);
         }
-        match json {
-            true => say_json(self),
-            false => say(self.text()),
-        }
+        output.report(self.text(), self);
         if self.lost_pins.is_empty() {
-            return ExitCode::SUCCESS;
+            return Ok(());
         }
         for lost in &self.lost_pins {
             note(&format!("{}: {}", printable(&lost.uri), lost.why));
         }
         note(&format!("{} pins were not restored", self.lost_pins.len()));
-        ExitCode::FAILURE
+        bail!(Exit::FAILURE)
     }
 
     fn text(&self) -> String {

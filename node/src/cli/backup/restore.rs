@@ -1,6 +1,6 @@
-//! `weir restore`: brings a backup into a running cluster.
+//! `weir restore`: restores a backup into a running cluster.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, builder::NonEmptyStringValueParser};
@@ -20,7 +20,7 @@ use weir_state::{
 };
 
 use super::{
-    ONLY_AT_FIRST, Source, purges,
+    INITIAL_NODES_SETTING, Source, purges,
     records::{Records, saved_value},
     release::Release,
     report::{Report, warn_of_access_changes},
@@ -28,17 +28,18 @@ use super::{
     unknown_history,
 };
 use crate::cli::{
-    NodeArgs,
-    admin_client::{self, Client},
+    NodeArgs, Output,
+    admin_client::Client,
     archive::{BucketArgs, current_config},
-    block_on, say,
+    errors::{explain, explain_status},
+    say,
     terminal::{ProgressLine, note},
 };
 
-/// Refs that are restored by one call.
-const CALL_REFS: usize = 200;
+/// Maximum number of unpinned refs in one restore call.
+const MAX_REFS_PER_CALL: usize = 200;
 
-/// Number of refs that a pinned one counts as: all its blobs are looked for.
+/// Number of refs that a pinned ref counts as in a call, because the node checks all its blobs.
 const PINNED_WEIGHT: usize = 25;
 
 /// Restore a backup into a running cluster
@@ -67,9 +68,8 @@ const PINNED_WEIGHT: usize = 25;
 pub(in crate::cli) struct Restore {
     #[command(flatten)]
     node: NodeArgs,
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// Restore only the refs with a pin of this name, or the archived ref with this URI
     ///
     /// Searches every backup in an archive, and prefers a successful build to a newer failure.
@@ -90,24 +90,25 @@ pub(in crate::cli) struct Restore {
 }
 
 impl Restore {
-    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(in crate::cli) async fn run(self) -> anyhow::Result<()> {
         let mut source = Source::parse(&self.file, &self.bucket, self.fingerprint.clone())?;
         if self.fingerprint.is_none() && source.is_bucket() {
-            block_on(self.use_keys_of_cluster(&mut source))??;
+            self.use_keys_of_cluster(&mut source).await?;
         }
         let report = match &self.release {
-            None => block_on(self.restore(&source.open()?))??,
+            None => self.restore(&source.open().await?).await?,
             Some(name) => {
-                let (release, newest) = Release::find(&source, name)?;
-                block_on(self.restore_release(release, &newest))??
+                let (release, newest) = Release::find(&source, name).await?;
+                self.restore_release(release, &newest).await?
             }
         };
-        Ok(report.print(self.json))
+        report.print(self.output)
     }
 
-    /// Has the backups checked as the cluster checks them, if the source is its archive.
+    /// If the source is the cluster's own archive, makes it verify backups against the cluster's
+    /// keys.
     async fn use_keys_of_cluster(&self, source: &mut Source<'_>) -> anyhow::Result<()> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         if let Some(archive) = current_config(&mut admin).await?
             && source.is_archive(&archive).await
         {
@@ -126,32 +127,32 @@ impl Restore {
 
     async fn restore(&self, opened: &Opened) -> anyhow::Result<Report> {
         let (backup, head) = (&opened.backup, &opened.backup.summary.head);
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, opened).await?;
         let mut records = self.connect_records().await?;
-        // The access rules come first, unless they might lock the caller out: one on loopback
-        // without a token may always administer the node.
+        // The access rules are restored first, unless they might lock the caller out. A caller on
+        // loopback without a token may always administer the node.
         let target = self.node.target()?;
         let is_local = target.token.is_none() && target.endpoint.is_loopback();
         if is_local {
             report.access = set_access(&mut admin, &head.access).await?;
         }
         let settings = head.settings.iter();
-        let settings = settings.filter(|(name, _)| *name != ONLY_AT_FIRST);
+        let settings = settings.filter(|(name, _)| *name != INITIAL_NODES_SETTING);
         let settings = settings.map(|(name, value)| format!("{name}={value}"));
         let settings = settings.collect();
-        let settled = admin.settle(SettleRequest { settings }).await;
-        settled.map_err(admin_client::explain)?;
+        admin.settle(SettleRequest { settings }).await?;
         report.node_warnings = self.relabel(&mut admin, &head.nodes).await?;
-        if !self.json {
+        if !self.output.json {
             report.node_warnings.iter().for_each(say);
         }
-        // Before the refs, whose blobs may be in the archive alone.
+        // Upstreams and the archive are restored before the refs, whose blobs may be only in the
+        // archive.
         restore_upstreams(&mut admin, head).await;
         restore_archive(&mut admin, head).await;
         report.restored_blocks = records.restore_blocks(backup).await?;
         let (table, has_releases) = (&backup.summary.releases, records.has_releases);
-        // The longest release protects a ref until the others follow in batches.
+        // The release that lasts longest protects a ref until the others are added in batches.
         let to_row = |saved: SavedRef| match (table.at(&saved.releases), has_releases) {
             (releases, true) => saved.row_with(releases.max_by_key(|(_, pin)| pin.end())),
             (releases, false) => saved.row_with(releases),
@@ -164,11 +165,10 @@ impl Restore {
             .await?;
         records.restore_releases(backup).await?;
         if !head.retention.is_empty() {
-            let now = admin.get_retention(GetRetentionRequest {}).await;
-            let revision = now.map_err(admin_client::explain)?.into_inner().revision;
+            let response = admin.get_retention(GetRetentionRequest {}).await?;
+            let revision = response.into_inner().revision;
             let text = head.retention.clone();
-            let set = admin.set_retention(Rules { text, revision }).await;
-            set.map_err(admin_client::explain)?;
+            admin.set_retention(Rules { text, revision }).await?;
         }
         if !is_local {
             report.access = set_access(&mut admin, &head.access).await?;
@@ -181,7 +181,7 @@ impl Restore {
         mut release: Release,
         newest: &Opened,
     ) -> anyhow::Result<Report> {
-        let mut admin = admin_client::connect(&self.node).await?;
+        let mut admin = self.node.admin().await?;
         let mut report = self.begin_report(&mut admin, newest).await?;
         let mut records = self.connect_records().await?;
         if release.is_archived() {
@@ -192,7 +192,7 @@ impl Restore {
             release.exclude_blocks_of(&newest.backup)?;
         }
         let rows = release.choose(&mut records, &mut report).await?;
-        let now = admin_client::cluster_time(&self.node).await?;
+        let now = self.node.cluster_time().await?;
         let pins = rows.iter().filter_map(|row| row.pin.as_ref());
         report.ended_pins = pins.filter(|pin| (1..=now).contains(&pin.until)).count() as u64;
         let (count, rows) = (rows.len() as u64, rows.into_iter().map(Ok));
@@ -201,11 +201,11 @@ impl Restore {
         Ok(report)
     }
 
-    /// Compares the purges of the backup and the cluster. None is reapplied: it may have been
-    /// lifted since, and it would remove refs that are newer.
+    /// Starts the report, with the purges of the backup that are not active in the cluster. They
+    /// are not reapplied: a purge may have been lifted since, and it would remove newer refs.
     async fn begin_report(&self, admin: &mut Client, opened: &Opened) -> anyhow::Result<Report> {
         let head = &opened.backup.summary.head;
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         let (in_force, _) = purges(admin).await?;
         let hashes = head.purges.iter().filter_map(|purge| purge.hashes.first());
         let missing = hashes.filter(|hash| !in_force.iter().any(|it| it.hashes.contains(hash)));
@@ -226,7 +226,7 @@ impl Restore {
         count: u64,
         report: &mut Report,
     ) -> anyhow::Result<()> {
-        let now = admin_client::cluster_time(&self.node).await?;
+        let now = self.node.cluster_time().await?;
         let archive = current_config(admin).await?.map(|config| config.id.0);
         let is_checked = |row: &RefRow| {
             let holds = |pin: &Pin| pin.until == 0 || pin.until > now;
@@ -235,7 +235,7 @@ impl Restore {
         let mut progress = ProgressLine::default();
         loop {
             let (mut call, mut weight) = (Vec::new(), 0);
-            while weight < CALL_REFS
+            while weight < MAX_REFS_PER_CALL
                 && let Some(row) = rows.next().transpose()?
             {
                 weight += if row.pin.is_some() { PINNED_WEIGHT } else { 1 } + row.pins.len();
@@ -247,22 +247,21 @@ impl Restore {
             }
             report.blocked_refs += remove_blocked(records, &mut call).await?;
             report.unchecked_refs += call.iter().filter(|row| !is_checked(row)).count() as u64;
-            let done = admin.restore_refs(stream::iter(call)).await;
-            report.add(done.map_err(admin_client::explain)?.into_inner());
+            report.add(admin.restore_refs(stream::iter(call)).await?.into_inner());
             let so_far = report.restored + report.kept;
             progress.show(&format!("{so_far} of {count} refs"));
         }
     }
 
-    /// Gives nodes that have kept their ids the labels that they had. Returns warnings about the
-    /// others.
+    /// Restores the labels of the nodes that have kept their ids. Returns warnings about the other
+    /// nodes.
     async fn relabel(
         &self,
         admin: &mut Client,
         nodes: &[BackupNode],
     ) -> anyhow::Result<Vec<String>> {
         let mut warnings = Vec::new();
-        let (_, status) = admin_client::status(&self.node).await?;
+        let status = self.node.status().await?;
         for BackupNode {
             name,
             id,
@@ -280,7 +279,7 @@ impl Restore {
                     "{name} in zone {zone} is absent: blobs that only it had are missing"
                 )),
                 Some(node) if is_as_before(node) => {}
-                // An old backup may have such labels, and its refs must still come back.
+                // An old backup may have invalid labels, and its refs must still be restored.
                 Some(_) if check_label(zone).and(check_label(host)).is_err() => warnings.push(
                     format!("{name} stays as it is: zone {zone:?} or host {host:?} is not valid"),
                 ),
@@ -289,10 +288,10 @@ impl Restore {
                         node: id.clone(),
                         zone: Some(zone.clone()),
                         host: Some(host.clone()),
-                        // An old backup may have a larger one, which counted as this.
+                        // An old backup may have a larger weight, which counted as the limit.
                         weight: Some(WEIGHT_LIMIT.min(*weight)),
                     });
-                    relabelled.await.map_err(admin_client::explain)?;
+                    relabelled.await?;
                 }
             }
         }
@@ -313,7 +312,7 @@ async fn remove_blocked(records: &mut Records, rows: &mut Vec<RefRow>) -> anyhow
     Ok((values.len() - rows.len()) as u64)
 }
 
-/// Failures are warnings, since refs are useful without upstreams.
+/// Restores the upstreams. Failures are only warnings, because refs are useful without upstreams.
 async fn restore_upstreams(admin: &mut Client, head: &Head) {
     for (name, upstream) in &head.upstreams {
         let added = admin.add_upstream(AddUpstreamRequest {
@@ -321,22 +320,24 @@ async fn restore_upstreams(admin: &mut Client, head: &Head) {
             replace: true,
             skip_check: true,
         });
-        if let Err(error) = added.await.map_err(admin_client::explain) {
+        if let Err(status) = added.await {
+            let reason = explain_status(&status);
             note(&format!(
-                "warning: the upstream {name} was not restored: {error:#}"
+                "warning: the upstream {name} was not restored: {reason}"
             ));
         }
     }
 }
 
-/// A failure is a warning: the pinned refs that need the archive are reported as lost.
+/// Restores the archive configuration. A failure is only a warning, because the pinned refs that
+/// need the archive are then reported as lost.
 async fn restore_archive(admin: &mut Client, head: &Head) {
     if let Some(config) = &head.archive
         && let Err(error) = set_archive(admin, config).await
     {
-        let url = &config.bucket.url;
+        let (url, reason) = (&config.bucket.url, explain(&error));
         note(&format!(
-            "warning: the archive {url} was not restored: {error:#}"
+            "warning: the archive {url} was not restored: {reason}"
         ));
     }
 }
@@ -357,26 +358,23 @@ async fn set_archive(admin: &mut Client, config: &ArchiveConfig) -> anyhow::Resu
         discard_later_history: false,
         new_key: false,
     });
-    let set = set.await.map_err(admin_client::explain)?;
-    note(&set.into_inner().message);
+    note(&set.await?.into_inner().message);
     Ok(())
 }
 
-/// Sets the access rules. A backup without any leaves those of the cluster in force.
+/// Sets the access rules. If the backup has none, the cluster's rules stay in force.
 ///
-/// Warns at once of what has changed, since a later step may fail.
+/// Prints the warnings about the changes immediately, because a later step may fail.
 async fn set_access(admin: &mut Client, text: &str) -> anyhow::Result<AccessChanges> {
     if text.is_empty() {
         return Ok(AccessChanges::default());
     }
-    let current = admin.get_access(GetAccessRequest {}).await;
-    let current = current.map_err(admin_client::explain)?.into_inner();
+    let current = admin.get_access(GetAccessRequest {}).await?.into_inner();
     let rules = Rules {
         text: text.to_owned(),
         revision: current.revision,
     };
-    let set = admin.set_access(rules).await;
-    set.map_err(admin_client::explain)?;
+    admin.set_access(rules).await?;
     let changes = AccessChanges::between(&current.text, text).unwrap_or_else(|error| {
         note(&format!(
             "warning: this weir cannot read the access rules, so it cannot know which \

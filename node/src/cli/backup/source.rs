@@ -18,10 +18,9 @@ use weir_archive::{
 use weir_core::types::printable::printable;
 use weir_state::archive::{ArchiveConfig, BucketConfig, signing::Fingerprint};
 
-use super::STANDARD;
+use super::STDIO_NAME;
 use crate::cli::{
     archive::BucketArgs,
-    block_on,
     terminal::{ProgressLine, note},
 };
 
@@ -34,15 +33,16 @@ pub(in crate::cli) struct Source<'a> {
     pub(super) authenticator: Authenticator,
 }
 
-/// A backup that has not been rejected.
+/// A backup that is intact and has not been rejected as forged.
 pub(super) struct Opened {
     pub(super) backup: Verified,
-    /// `false` if there was nothing to check it against, or another backup that was searched.
+    /// `false` if there was no key to check this backup against, or to check any other backup that
+    /// was searched.
     pub(super) is_authentic: bool,
 }
 
 enum Place<'a> {
-    /// `-` is standard input.
+    /// A local file, or standard input for `-`.
     File(&'a Path),
     Bucket {
         config: BucketConfig,
@@ -81,7 +81,7 @@ impl<'a> Source<'a> {
         matches!(self.place, Place::Bucket { .. })
     }
 
-    /// `true` if the source is this archive, or a copy of it.
+    /// Returns `true` if the source is this archive, or a copy of it.
     pub(super) async fn is_archive(&self, archive: &ArchiveConfig) -> bool {
         let Place::Bucket { config, .. } = &self.place else {
             return false;
@@ -95,20 +95,20 @@ impl<'a> Source<'a> {
                 .is_some_and(|it| it.id == archive.id)
     }
 
-    /// The newest intact backup.
-    pub(super) fn open(&self) -> anyhow::Result<Opened> {
-        self.read(None)
+    /// Opens the newest intact backup.
+    pub(super) async fn open(&self) -> anyhow::Result<Opened> {
+        self.read(None).await
     }
 
-    /// Like [`Self::open`], but also shows every intact backup to `visit`, the newest first.
-    pub(super) fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
-        self.read(Some(visit))
+    /// Like [`Self::open`], but also calls `visit` for every intact backup, newest first.
+    pub(super) async fn open_all(&self, visit: Visitor<'_>) -> anyhow::Result<Opened> {
+        self.read(Some(visit)).await
     }
 
-    fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
+    async fn read(&self, visit: Option<Visitor<'_>>) -> anyhow::Result<Opened> {
         match &self.place {
             Place::File(path) => {
-                let name = match *path == Path::new(STANDARD) {
+                let name = match *path == Path::new(STDIO_NAME) {
                     true => "standard input".to_owned(),
                     false => path.display().to_string(),
                 };
@@ -117,12 +117,12 @@ impl<'a> Source<'a> {
                     .context(name)
             }
             Place::Bucket { config, object } => {
-                let found = block_on(async {
+                let found = async {
                     let (bucket, authenticator) =
                         (Bucket::open(config).await?, self.authenticator.clone());
                     newest_intact(&bucket, authenticator, object.as_deref(), visit).await
-                })?;
-                let mut opened = found.with_context(|| config.url.clone())?;
+                };
+                let mut opened = found.await.with_context(|| config.url.clone())?;
                 if !opened.is_authentic {
                     note(
                         "Without --fingerprint, Weir cannot tell whether somebody with access to \
@@ -139,11 +139,12 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Skips damaged backups, but none that it cannot download: an older one would lose changes.
-/// With a visitor it goes on to the oldest.
+/// Opens the newest intact backup in a bucket. Skips damaged backups, but fails if a download
+/// fails, because using an older backup would lose changes. With a visitor, continues to the oldest
+/// backup.
 ///
-/// If a newer backup is not authentic, the operator has to name the older one. The fingerprint may
-/// be from before a take-over, and falling back would silently undo everything since.
+/// If a newer backup is not authentic, the operator has to name the older one explicitly. The
+/// fingerprint may predate a take-over, and falling back would silently undo everything since.
 async fn newest_intact(
     bucket: &Bucket,
     mut authenticator: Authenticator,
@@ -165,7 +166,7 @@ async fn newest_intact(
     for (number, object) in (1..).zip(&objects) {
         let name = &object.name;
         let file = match download(bucket, name).await? {
-            // A running cluster thins out its older backups.
+            // A running cluster may have deleted this older backup since the listing.
             None if newest.is_some() => continue,
             file => file.ok_or_else(|| BucketError::NotFound(name.clone()))?,
         };
@@ -216,7 +217,7 @@ async fn newest_intact(
     newest.context(rejection.unwrap_or_else(|| "there is no intact backup".into()))
 }
 
-/// Opens an object to which an operator has given a name of their own. It is checked like a file.
+/// Opens a backup that an operator has stored under a custom name. It is checked like a local file.
 async fn open_copy(
     bucket: &Bucket,
     authenticator: &Authenticator,
@@ -242,7 +243,7 @@ fn open_file(
     })
 }
 
-/// Finds out which earlier backups the expected key vouches for.
+/// Reads backups, newest first, to learn which earlier backups the expected key vouches for.
 async fn learn_from_newest(
     bucket: &Bucket,
     authenticator: &mut Authenticator,
@@ -258,7 +259,7 @@ async fn learn_from_newest(
     Ok(())
 }
 
-/// Copies an object to a temporary file, if it exists.
+/// Downloads an object to a temporary file. Returns `None` if the object does not exist.
 async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
     let mut object = match bucket.get(name, None).await {
         Err(BucketError::NotFound(_)) => return Ok(None),
@@ -271,9 +272,9 @@ async fn download(bucket: &Bucket, name: &str) -> anyhow::Result<Option<File>> {
     Ok(Some(file))
 }
 
-/// Opens a file, or copies a pipe to a temporary one: it is read more than once.
+/// Opens a file. A pipe is copied to a temporary file, because a backup is read more than once.
 fn seekable(path: &Path) -> anyhow::Result<File> {
-    let mut pipe: Box<dyn Read> = if path == Path::new(STANDARD) {
+    let mut pipe: Box<dyn Read> = if path == Path::new(STDIO_NAME) {
         Box::new(io::stdin())
     } else {
         let file = File::open(path)?;

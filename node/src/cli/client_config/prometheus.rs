@@ -11,9 +11,7 @@ use weir_auth::access::Permission;
 use weir_net::address::host_and_port;
 
 use super::ClientConfig;
-use crate::cli::{
-    NodeArgs, admin_client, connection::members::Members, say, say_json, terminal::warn_once,
-};
+use crate::cli::{NodeArgs, connection::members::Members, errors::explain, terminal::warn_once};
 
 const DEFAULT_DIR: &str = "/etc/prometheus";
 
@@ -38,12 +36,9 @@ pub(super) async fn print(options: &ClientConfig) -> anyhow::Result<()> {
         "--push, --instance, --index and --storage are for build tools, not for Prometheus"
     );
     let job = Job::query(options).await?;
-    match options.json {
-        true => {
-            say_json(&json!({ "tool": "prometheus", "auth": job.auth, "config": job.to_yaml() }))
-        }
-        false => say(job.to_yaml().trim_end()),
-    }
+    let yaml = job.to_yaml();
+    let document = json!({ "tool": "prometheus", "auth": job.auth, "config": yaml });
+    options.output.report(yaml.trim_end(), &document);
     Ok(())
 }
 
@@ -53,7 +48,7 @@ impl Job {
             node: options.url.as_ref().unwrap_or(&options.node.node).clone(),
             ..options.node.clone()
         };
-        let (status, ca) = admin_client::status_and_ca(&node).await?;
+        let (status, ca) = node.status_and_ca().await?;
         let members = Members::locate(&node, &status).await?;
         report_missing(&members, &status)?;
         let Some(sample) = members.get(&status.seen_by).or(members.found.first()) else {
@@ -79,7 +74,7 @@ impl Job {
         let has_tls = members.is_public || sample.status.certificate_seconds.is_some();
         let is_open = !members.is_public
             && options
-                .anonymous_right(&sample.address, "")
+                .anonymous_permission(&sample.address, "")
                 .await
                 .is_ok_and(|may| may >= Some(Permission::Pull));
         let auth = match options.auth {
@@ -108,7 +103,7 @@ impl Job {
         })
     }
 
-    /// Values are written as JSON strings, which YAML reads unchanged.
+    /// Formats the scrape job. Values are written as JSON strings, which YAML reads unchanged.
     fn to_yaml(&self) -> String {
         let mut yaml = "# Add this job to prometheus.yml. Print it again when nodes or their addresses change.\n\
                         scrape_configs:\n- job_name: weir\n".to_owned();
@@ -183,14 +178,15 @@ fn report_missing(members: &Members, status: &ClusterStatus) -> anyhow::Result<(
         warn_once(&text);
     }
     for (socket, error) in &members.unidentified {
+        let reason = explain(error);
         warn_once(&format!(
-            "{socket} is listed without a name and zone: {error:#}"
+            "{socket} is listed without a name and zone: {reason}"
         ));
     }
     Ok(())
 }
 
-/// Returns the host if all are the same.
+/// Returns the common host if all hosts are equal.
 fn shared(mut hosts: impl Iterator<Item = String>) -> Option<String> {
     hosts
         .next()

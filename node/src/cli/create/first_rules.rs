@@ -1,12 +1,11 @@
-//! The access rules with which a cluster begins, and `weir client-token initial`.
+//! The initial access rules of a cluster, and `weir client-token initial`.
 //!
-//! The first token is kept in the data directory and not printed: a container's output stays in
-//! its log, which more people can read than its volume.
+//! The first token is stored in the data directory instead of being printed. A container's output
+//! stays in its log, which more people can read than its volume.
 
 use std::{
     io,
     path::{Path, PathBuf},
-    process::ExitCode,
 };
 
 use anyhow::{Context, bail};
@@ -30,12 +29,12 @@ use crate::{
 /// The access rules of a new cluster.
 pub(in crate::cli) struct FirstRules {
     pub(in crate::cli) text: String,
-    /// The token that they name, if it was created with them.
+    /// The push token that the rules name, if it was generated with them.
     pub(super) token: Option<String>,
 }
 
 impl FirstRules {
-    /// Anyone may pull, and whoever has a new token may push.
+    /// Returns rules under which anyone may pull, and a newly generated token may push.
     pub(in crate::cli) fn with_new_token() -> Self {
         let token = new_token();
         let rule = |who: &str, may: &str| format!("[[rule]]\nwho = {who:?}\nmay = {may:?}\n\n");
@@ -46,7 +45,7 @@ impl FirstRules {
         }
     }
 
-    /// Nobody may do anything, until an operator creates tokens.
+    /// Returns rules that deny everything until an operator creates tokens.
     pub(in crate::cli) fn private() -> Self {
         Self {
             text: PRIVATE_RULES.into(),
@@ -67,7 +66,8 @@ impl FirstRules {
         Ok(Self { text, token: None })
     }
 
-    /// Writes the token, if there is one, into the new node's directory. Returns the file.
+    /// Writes the token, if there is one, to the new node's data directory. Returns the path of the
+    /// file.
     pub(in crate::cli) fn save_token(&self, data: &Path) -> anyhow::Result<Option<PathBuf>> {
         let Some(token) = &self.token else {
             return Ok(None);
@@ -77,8 +77,8 @@ impl FirstRules {
         Ok(Some(file))
     }
 
-    /// What a client without credentials may do.
-    pub(super) fn anonymous_right(&self, config: &Config) -> Option<Permission> {
+    /// Returns the permission of a client without credentials.
+    pub(super) fn anonymous_permission(&self, config: &Config) -> Option<Permission> {
         let port = config.listen.client.port();
         let rules = Access::parse(&self.text).ok()?;
         rules.decide(&Identity::Anonymous, port, "").may
@@ -103,7 +103,7 @@ pub(in crate::cli) struct PushToken {
 }
 
 impl PushToken {
-    pub(in crate::cli) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
         let file = self.config.load()?.node.data.join(INITIAL_TOKEN_FILE);
         match text_file::read(&file) {
             Ok(token) => {
@@ -118,6 +118,6 @@ impl PushToken {
             ),
             Err(error) => bail!("cannot read {}: {error}", file.display()),
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

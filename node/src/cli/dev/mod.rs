@@ -11,7 +11,6 @@ mod processes;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    process::ExitCode,
     time::{Duration, Instant},
 };
 
@@ -32,13 +31,13 @@ use self::{
     processes::NodeProcesses,
 };
 use super::{
-    admin_client, init,
+    init,
     join::{self, JoinWait},
     say,
 };
 use crate::data_dir::Founding;
 
-/// Time limit until every node serves.
+/// Timeout for all nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of status polls.
@@ -90,7 +89,8 @@ pub(super) struct Dev {
     overrides: Vec<String>,
 }
 
-/// `DIR/dev.json`: addresses, folders and process ids, written once every node serves.
+/// The content of `DIR/dev.json`: addresses, directories and process ids. It is written once every
+/// node serves.
 #[derive(Serialize)]
 struct DevFile {
     nodes: Vec<DevFileNode>,
@@ -107,12 +107,9 @@ struct DevFileNode {
 }
 
 impl Dev {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        // One thread: children are tied to the life of the thread that starts them.
-        super::block_on(self.run_cluster())?
-    }
-
-    async fn run_cluster(self) -> anyhow::Result<ExitCode> {
+    /// Needs a runtime with one thread, because each child stops when the thread that started it
+    /// exits.
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut processes = NodeProcesses::default();
@@ -124,8 +121,7 @@ impl Dev {
         say("stopping");
         let stopped = processes.stop().await;
         outcome?;
-        stopped?;
-        Ok(ExitCode::SUCCESS)
+        stopped
     }
 
     async fn start_and_watch(&self, processes: &mut NodeProcesses) -> anyhow::Result<()> {
@@ -133,7 +129,7 @@ impl Dev {
         std::fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create {}", self.dir.display()))?;
         let dir = self.dir.canonicalize()?;
-        // It goes into files that hold nothing else.
+        // The path is written to TOML and JSON files, which can hold only UTF-8.
         if dir.to_str().is_none() {
             bail!("{} is not UTF-8; choose another --dir", dir.display());
         }
@@ -187,12 +183,12 @@ impl Dev {
         for node in layout.nodes.iter().filter(|node| node.exists()) {
             processes.start(node)?;
         }
-        let mut led = false;
+        let mut has_leader = false;
         for node in &layout.nodes {
             if !node.exists() {
-                if !led {
+                if !has_leader {
                     wait_for_leader(first, processes).await?;
-                    led = true;
+                    has_leader = true;
                 }
                 let new = NodeId::mint(&mut rand::rng());
                 let invitation = join::invite(&first.admin()).await?;
@@ -210,7 +206,7 @@ impl Dev {
 async fn wait_for_leader(node: &DevNode, processes: &mut NodeProcesses) -> anyhow::Result<()> {
     let what = format!("{} has no leader yet", node.name());
     wait(processes, &what, async || {
-        let status = admin_client::status(&node.admin()).await.ok()?.1;
+        let status = node.admin().status().await.ok()?;
         status.leader.map(drop)
     })
     .await
@@ -225,7 +221,7 @@ async fn wait_until_ready(
     let mut last = None;
     for node in &layout.nodes {
         let status = wait(processes, what, async || {
-            let status = admin_client::status(&node.admin()).await.ok()?.1;
+            let status = node.admin().status().await.ok()?;
             let all_active = status.nodes.len() >= layout.nodes.len()
                 && status.nodes.iter().all(|node| node.state == "active");
             (status.leader.is_some() && all_active && status.under_replicated == 0)
@@ -237,15 +233,15 @@ async fn wait_until_ready(
     last.context("a cluster has at least one node")
 }
 
-/// Polls until there is an answer, a process ends, or the time limit is reached.
+/// Polls until the query returns a value. Fails if a node process exits or the timeout passes.
 async fn wait<T>(
     processes: &mut NodeProcesses,
     what: &str,
-    ask: impl AsyncFn() -> Option<T>,
+    probe: impl AsyncFn() -> Option<T>,
 ) -> anyhow::Result<T> {
     let end = Instant::now() + READY_TIMEOUT;
     loop {
-        if let Some(response) = ask().await {
+        if let Some(response) = probe().await {
             return Ok(response);
         }
         if let Some((name, how)) = processes.any_ended()? {
@@ -284,7 +280,8 @@ fn write_dev_file(dir: &Path, layout: &Layout, processes: &NodeProcesses) -> any
     Ok(())
 }
 
-/// Prints changes: processes that end, nodes that go down or up, a new leader.
+/// Prints changes as they happen: processes that exit, nodes that go down or come up, and new
+/// leaders.
 async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result<()> {
     let mut seen = String::new();
     loop {
@@ -308,11 +305,11 @@ async fn watch(layout: &Layout, processes: &mut NodeProcesses) -> anyhow::Result
     }
 }
 
-/// The status from the first node that answers and knows a leader.
+/// Returns the status from the first node that knows a leader, or else from any node that responds.
 async fn any_status(layout: &Layout) -> Option<ClusterStatus> {
     let mut leaderless = None;
     for node in &layout.nodes {
-        if let Ok((_, status)) = admin_client::status(&node.admin()).await {
+        if let Ok(status) = node.admin().status().await {
             if status.leader.is_some() {
                 return Some(status);
             }

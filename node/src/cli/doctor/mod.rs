@@ -1,11 +1,9 @@
-//! `weir doctor`: checks the way from a client machine to the cache, step by step.
+//! `weir doctor`: checks each step of the connection from a client machine to the cache.
 
 mod addresses;
 mod calls;
 mod network;
 mod report;
-
-use std::process::ExitCode;
 
 use clap::Args;
 
@@ -14,7 +12,7 @@ use self::{
     report::{Failed, Report},
 };
 use super::{
-    Output, block_on,
+    Output,
     connection::{Address, ClientArgs},
 };
 
@@ -49,14 +47,14 @@ pub(super) struct Doctor {
 }
 
 impl Doctor {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let mut report = Report::new(self.output);
-        // The report has the failure.
-        let _ = block_on(self.check(&mut report))?;
-        Ok(report.finish(&self.url))
+        // A failure is already recorded in the report.
+        let _ = self.check(&mut report).await;
+        report.finish(&self.url)
     }
 
-    /// Ends at the first failure that the later checks would only repeat.
+    /// Runs the checks. Stops at the first failure that the later checks would only repeat.
     async fn check(&self, report: &mut Report) -> Result<(), Failed> {
         let target = network::options(report, self.client.target(&self.url))?;
         let target = network::check(report, target).await?;

@@ -1,12 +1,14 @@
-//! The results of the checks: a line for each as it ends, or one JSON document.
+//! Prints the results of the checks: one line as each check finishes, or one JSON document at the
+//! end.
 
-use std::{fmt::Display, process::ExitCode};
+use std::fmt::Display;
 
+use anyhow::ensure;
 use serde::Serialize;
 use serde_json::json;
 use weir_core::types::printable::printable;
 
-use crate::cli::{Output, connection::Address, say};
+use crate::cli::{Output, connection::Address, runner::Exit, say};
 
 pub(super) struct Report {
     output: Output,
@@ -20,7 +22,7 @@ struct Check {
     detail: String,
 }
 
-/// A check has failed, and the report says why.
+/// Marks a failed check whose reason is already in the report.
 pub(super) struct Failed;
 
 const FAILED: &str = "failed";
@@ -55,7 +57,7 @@ impl Report {
         Failed
     }
 
-    /// Reports an error as the failure of a check.
+    /// Returns the value of `result`, or reports its error as a failure that ends the checks.
     pub(super) fn require<T>(
         &mut self,
         name: &'static str,
@@ -65,7 +67,7 @@ impl Report {
     }
 
     fn add(&mut self, name: &'static str, result: &'static str, detail: impl Display) {
-        // With the causes of an error.
+        // The alternate format includes the causes of an error.
         let detail = format!("{detail:#}");
         if !self.output.json {
             say(format_args!("{result:8} {name:12} {}", printable(&detail)));
@@ -77,17 +79,19 @@ impl Report {
         });
     }
 
-    pub(super) fn finish(self, url: &Address) -> ExitCode {
+    pub(super) fn finish(self, url: &Address) -> anyhow::Result<()> {
         let failed = self.checks.iter().filter(|check| check.result == FAILED);
         let mut failed: Vec<_> = failed.map(|check| check.name).collect();
         failed.dedup();
-        let (summary, code) = match failed.is_empty() {
-            true => (format!("{url} works from here."), ExitCode::SUCCESS),
-            false => (format!("Failed: {}.", failed.join(", ")), ExitCode::FAILURE),
+        let summary = if failed.is_empty() {
+            format!("{url} works from here.")
+        } else {
+            format!("Failed: {}.", failed.join(", "))
         };
         let document =
             json!({ "url": url.to_string(), "ok": failed.is_empty(), "checks": self.checks });
         self.output.report(format_args!("\n{summary}"), &document);
-        code
+        ensure!(failed.is_empty(), Exit::FAILURE);
+        Ok(())
     }
 }

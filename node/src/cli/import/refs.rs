@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 use weir_core::{Digest, clock::unix_now, task::spawn_blocking};
@@ -24,30 +24,31 @@ use weir_state::refs::RefKind;
 use super::{
     layout::BlobFile,
     records::FoundRef,
-    totals::{FailedRef, Imported, Sum},
+    totals::{BlobTotals, FailedRef, Imported},
     upload::Uploader,
 };
-use crate::cli::{admin_client, blob_directory::Closure, terminal::ProgressLine};
+use crate::cli::{blob_directory::Closure, errors::explain_status, terminal::ProgressLine};
 
-/// Refs that are under way at once.
+/// Maximum number of refs that are imported concurrently.
 const MAX_CONCURRENT_REFS: usize = 8;
 
 const DROPPED: &str = "the cluster has not kept the push: it is full, a blob is purged, the value \
                        is blocked, or an access rule skips pushes";
 
-/// What became of a ref.
+/// The result of importing one ref.
 enum Outcome {
-    Set { lacks_optional: bool },
+    Set { is_partial: bool },
     Expired,
     Failed(anyhow::Error),
 }
 
 impl Uploader {
-    /// Uploads blobs to the instances whose refs need them, and to no other: one may be isolated.
+    /// Uploads the blobs of the refs, each only to the instances whose refs need it, because an
+    /// instance may be isolated.
     pub(super) async fn upload_closures(
         &self,
         refs: &[FoundRef],
-        sum: &mut Sum,
+        sum: &mut BlobTotals,
     ) -> anyhow::Result<()> {
         let mut places: BTreeMap<_, (&FoundRef, BTreeSet<Digest>)> = BTreeMap::new();
         for found in refs {
@@ -89,14 +90,14 @@ impl Uploader {
         let mut progress = ProgressLine::default();
         while let Some((instance, uri, outcome)) = outcomes.try_next().await? {
             match outcome {
-                Outcome::Set { lacks_optional } => {
+                Outcome::Set { is_partial } => {
                     imported.refs_set += 1;
-                    imported.partial_refs += u64::from(lacks_optional);
+                    imported.partial_refs += u64::from(is_partial);
                     progress.show(&format!("{} refs checked", imported.refs_set));
                 }
                 Outcome::Expired => imported.expired_refs += 1,
-                Outcome::Failed(why) => {
-                    let failed = FailedRef::report(&instance, &uri, &why);
+                Outcome::Failed(reason) => {
+                    let failed = FailedRef::report(&instance, &uri, &reason);
                     imported.failed_refs.push(failed);
                 }
             }
@@ -105,7 +106,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// The uploader for the instance and the digest function of a ref.
+    /// Returns an uploader for the instance and the digest function of a ref.
     fn for_ref(&self, found: &FoundRef) -> Self {
         let mut uploader = self.clone();
         if let Some(instance) = &found.exported_from {
@@ -117,7 +118,7 @@ impl Uploader {
         uploader
     }
 
-    /// An error is one that other refs would meet too.
+    /// Sets one ref. Returns an error only for failures that would affect other refs too.
     async fn set_ref(&self, found: &FoundRef) -> anyhow::Result<Outcome> {
         let end = found.expire_at.map(|time| time.seconds.unsigned_abs());
         if end.is_some_and(|end| end <= unix_now()) {
@@ -141,14 +142,14 @@ impl Uploader {
                 path.display()
             )));
         }
-        let lacks_optional = !self.find_missing(&closure.optional).await?.is_empty();
+        let is_partial = !self.find_missing(&closure.optional).await?.is_empty();
         let fetched = match self.push(found, &closure).await {
             Ok(()) => self.fetch(found).await,
             Err(status) => Err(status),
         };
-        let why = match fetched {
+        let reason = match fetched {
             Ok(Some(digest)) if digest == to_wire(found.saved.target) => {
-                return Ok(Outcome::Set { lacks_optional });
+                return Ok(Outcome::Set { is_partial });
             }
             Ok(Some(_)) => anyhow!(
                 "the cluster keeps other content for it, which may be pinned or immutable; or \
@@ -156,17 +157,15 @@ impl Uploader {
             ),
             Ok(None) => anyhow!(DROPPED),
             Err(status) => match status.code() {
-                Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => {
-                    admin_client::explain(status)
-                }
+                Code::NotFound | Code::FailedPrecondition | Code::InvalidArgument => status.into(),
                 Code::PermissionDenied => {
-                    let error = admin_client::explain(status);
-                    return Err(anyhow!("{error}\nTo import no refs, add --blobs-only"));
+                    let reason = explain_status(&status);
+                    bail!("{reason}\nTo import no refs, add --blobs-only");
                 }
-                _ => return Err(admin_client::explain(status)),
+                _ => return Err(status.into()),
             },
         };
-        Ok(Outcome::Failed(why))
+        Ok(Outcome::Failed(reason))
     }
 
     async fn push(&self, found: &FoundRef, closure: &Closure) -> Result<(), Status> {
@@ -226,7 +225,7 @@ impl Uploader {
         }
     }
 
-    /// The target that clients get for a ref; none for a miss.
+    /// Returns the target that clients get for a ref, or `None` for a miss.
     async fn fetch(&self, found: &FoundRef) -> Result<Option<reapi::Digest>, Status> {
         let uri = &found.saved.uri;
         let fetched = match found.saved.kind {
@@ -259,7 +258,7 @@ impl Uploader {
     }
 }
 
-/// The needed blobs without the manifest, which each cluster makes itself.
+/// Removes the manifest from the needed blobs, because each cluster creates its own.
 fn needed_by_clients(found: &FoundRef, mut needed: Vec<Digest>) -> Vec<Digest> {
     needed.retain(|blob| Some(*blob) != found.saved.manifest);
     needed

@@ -1,4 +1,4 @@
-//! Uploads the files of blobs that the cluster lacks.
+//! Uploads the blob files that the cluster is missing.
 
 use std::{
     collections::HashSet,
@@ -15,29 +15,30 @@ use weir_core::{Digest, task::spawn_blocking};
 use weir_proto::{bytestream::WriteRequest, reapi::compressor::Value as Compressor};
 use weir_reapi::client::{Client, MAX_CALL_DIGESTS, is_interrupted};
 
-use super::{layout::BlobFile, totals::Sum};
+use super::{layout::BlobFile, totals::BlobTotals};
 use crate::cli::{
-    admin_client,
-    connection::{Address, explain},
+    connection::Address,
+    errors::{RpcResult, Unsupported},
     terminal::{ProgressLine, note},
 };
 
-/// Blobs of up to so many bytes are uploaded together; at most [`GROUP_BYTES`] and
-/// [`GROUP_BLOBS`] of them.
-const SMALL_BYTES: u64 = 1 << 20;
+/// Maximum size in bytes of a blob that is uploaded in a batch. A batch is limited by
+/// [`GROUP_BYTES`] and [`GROUP_BLOBS`].
+const MAX_BATCHED_BLOB_BYTES: u64 = 1 << 20;
 const GROUP_BYTES: u64 = 3 << 20;
 const GROUP_BLOBS: usize = 500;
 
-/// Groups that are under way at once.
-const GROUPS: usize = 8;
+/// Maximum number of groups that are uploaded concurrently.
+const MAX_CONCURRENT_GROUPS: usize = 8;
 
-/// Bytes of a message of an upload.
+/// Number of uncompressed bytes in one message of a streamed upload.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// The fastest regular level, so that a near cluster does not wait for it.
+/// The fastest regular Zstandard level, so that compression does not slow down uploads to a nearby
+/// cluster.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Blobs that are uploaded together: many small ones, or a large one.
+/// Iterator that groups blobs for upload: many small blobs together, or a large blob alone.
 struct Groups<I: Iterator> {
     blobs: std::iter::Peekable<I>,
 }
@@ -52,11 +53,12 @@ impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
         };
         let mut bytes = first.digest.size;
         let mut group = vec![first];
-        let is_small = bytes <= SMALL_BYTES;
+        let is_small = bytes <= MAX_BATCHED_BLOB_BYTES;
         while is_small && group.len() < GROUP_BLOBS {
             let fits = |next: &io::Result<BlobFile>| {
                 next.as_ref().is_ok_and(|next| {
-                    next.digest.size <= SMALL_BYTES && bytes + next.digest.size <= GROUP_BYTES
+                    next.digest.size <= MAX_BATCHED_BLOB_BYTES
+                        && bytes + next.digest.size <= GROUP_BYTES
                 })
             };
             match self.blobs.next_if(fits) {
@@ -71,7 +73,7 @@ impl<I: Iterator<Item = io::Result<BlobFile>>> Iterator for Groups<I> {
     }
 }
 
-/// Outcome of an upload; none if the file has gone meanwhile.
+/// The outcome of an upload, or `None` if the file has been deleted in the meantime.
 type Outcome = Option<Result<(), Status>>;
 
 #[derive(Clone)]
@@ -85,7 +87,7 @@ pub(super) struct Uploader {
 
 impl Uploader {
     pub(super) async fn new(client: Client, url: Address) -> Self {
-        // The first real call explains a failure.
+        // Errors are ignored here, because the first real call reports them.
         let announced = client.clone().without_retries().capabilities().await.ok();
         let announced = announced.and_then(|it| it.into_inner().cache_capabilities);
         let announced = announced.unwrap_or_default();
@@ -101,11 +103,11 @@ impl Uploader {
         }
     }
 
-    /// Uploads the blobs that the cluster lacks, and adds them to the sum.
+    /// Uploads the blobs that the cluster is missing, and adds all blobs to the totals.
     pub(super) async fn upload_all(
         &self,
         blobs: impl Iterator<Item = io::Result<BlobFile>>,
-        sum: &mut Sum,
+        sum: &mut BlobTotals,
         progress: &mut ProgressLine,
     ) -> anyhow::Result<()> {
         let groups = stream::iter(Groups {
@@ -113,7 +115,7 @@ impl Uploader {
         });
         let mut done = groups
             .map(async |group| self.upload(group?).await)
-            .buffer_unordered(GROUPS);
+            .buffer_unordered(MAX_CONCURRENT_GROUPS);
         while let Some(more) = done.try_next().await? {
             sum.add(more);
             progress.show(&sum.text());
@@ -121,22 +123,22 @@ impl Uploader {
         Ok(())
     }
 
-    /// Those of the blobs that the cluster lacks.
+    /// Returns the blobs that the cluster is missing.
     pub(super) async fn find_missing(&self, blobs: &[Digest]) -> anyhow::Result<HashSet<Digest>> {
         let mut missing = HashSet::new();
         for blobs in blobs.chunks(MAX_CALL_DIGESTS) {
             let found = self.client.find_missing(blobs).await;
-            missing.extend(found.map_err(|status| explain(&self.url, status))?);
+            missing.extend(found.or_unsupported(Unsupported::ClientPort(&self.url))?);
         }
         Ok(missing)
     }
 
-    /// Uploads the blobs of a group that the cluster lacks.
-    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<Sum> {
-        let mut sum = Sum {
+    /// Uploads the blobs of a group that the cluster is missing.
+    async fn upload(&self, group: Vec<BlobFile>) -> anyhow::Result<BlobTotals> {
+        let mut sum = BlobTotals {
             blobs: group.len() as u64,
             bytes: group.iter().map(|blob| blob.digest.size).sum(),
-            ..Sum::default()
+            ..BlobTotals::default()
         };
         let digests: Vec<_> = group.iter().map(|blob| blob.digest).collect();
         let missing = self.find_missing(&digests).await?;
@@ -144,7 +146,9 @@ impl Uploader {
         let group: Vec<BlobFile> = group.into_iter().filter(is_missing).collect();
         let outcomes = match &group[..] {
             [] => Vec::new(),
-            [large] if large.digest.size > SMALL_BYTES => vec![self.stream(large).await?],
+            [large] if large.digest.size > MAX_BATCHED_BLOB_BYTES => {
+                vec![self.stream(large).await?]
+            }
             _ => self.batch(&group).await?,
         };
         for (blob, outcome) in group.iter().zip(outcomes) {
@@ -154,12 +158,12 @@ impl Uploader {
                     sum.uploaded += 1;
                     sum.uploaded_bytes += blob.digest.size;
                 }
-                // Its bytes are not those of its name.
-                Some(Err(why)) if why.code() == Code::InvalidArgument => {
+                // The content of the file does not match the digest in its name.
+                Some(Err(status)) if status.code() == Code::InvalidArgument => {
                     sum.damaged += 1;
-                    note(&format!("{}: {}", blob.path.display(), why.message()));
+                    note(&format!("{}: {}", blob.path.display(), status.message()));
                 }
-                Some(Err(why)) => return Err(admin_client::explain(why)),
+                Some(Err(status)) => return Err(status.into()),
             }
         }
         Ok(sum)
@@ -186,8 +190,7 @@ impl Uploader {
             });
             requests.collect::<io::Result<Vec<_>>>()
         });
-        let written = self.client.write_encoded(&reading.await??).await;
-        let mut outcomes = written.map_err(admin_client::explain)?;
+        let mut outcomes = self.client.write_encoded(&reading.await??).await?;
         Ok(group.iter().map(|it| outcomes.remove(&it.digest)).collect())
     }
 
@@ -209,7 +212,7 @@ impl Uploader {
         let written = self.client.write(ReceiverStream::new(received)).await;
         match reading.await? {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // Nobody has listened to the end: the answer says why.
+            // A broken pipe means that the call ended early. Its response has the reason.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
             _ => Ok(Some(written)),
         }
@@ -217,7 +220,7 @@ impl Uploader {
 }
 
 impl BlobFile {
-    /// Reads the blob's own bytes.
+    /// Opens the file for reading the uncompressed content of the blob.
     fn open(&self) -> io::Result<Box<dyn Read>> {
         let file = File::open(&self.path)?;
         Ok(match self.is_compressed {
@@ -227,8 +230,8 @@ impl BlobFile {
     }
 }
 
-/// A decoder that ends where its input is damaged. The blob is too short then, and the node
-/// rejects it like any other damaged one.
+/// A decoder that reports the end of the file where its input is damaged. The blob is then too
+/// short, and the node rejects it like any other damaged blob.
 struct UntilDamage<R>(R);
 
 impl<R: Read> Read for UntilDamage<R> {

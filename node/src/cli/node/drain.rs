@@ -1,17 +1,18 @@
 //! `weir node drain`: moves a node's blobs to the others.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
 use weir_admin::status::{ClusterStatus, NodeStatus};
 use weir_proto::cluster::DrainRequest;
 
 use super::{
     super::{
-        NodeArgs, Output, admin_client, block_on, duration, say,
+        NodeArgs, Output, duration,
+        errors::explain,
+        runner::Exit,
+        say,
         terminal::{ProgressLine, note},
     },
     progress::Progress,
@@ -53,8 +54,8 @@ pub(super) struct Drain {
     output: Output,
 }
 
-/// Polls in a row without a drain after which it counts as cancelled. After fewer, the
-/// node that answers may only be behind, as after its start.
+/// Number of consecutive polls without a drain after which the drain counts as cancelled. Until
+/// then, the responding node may just be behind, for example after a restart.
 const NOT_DRAINING_POLLS: u32 = 10;
 
 /// Progress of a drain.
@@ -62,28 +63,24 @@ const NOT_DRAINING_POLLS: u32 = 10;
 enum DrainState {
     /// Every blob of the node is confirmed elsewhere, or the node was removed.
     Done(String),
-    /// Blobs still move.
+    /// Blobs are still being moved.
     Moving { bytes_left: u64, what: String },
-    /// The node does not drain, as far as the node that answers knows.
+    /// The node is not draining, as far as the responding node knows.
     NotDraining,
 }
 
 impl Drain {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
-        block_on(self.drain())?
-    }
-
-    async fn drain(self) -> anyhow::Result<ExitCode> {
-        let mut admin = admin_client::connect(&self.node).await?;
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let mut admin = self.node.admin().await?;
         let request = DrainRequest {
             node: self.member.clone(),
             cancel: self.cancel,
         };
-        let answer = admin.drain(request).await.map_err(admin_client::explain)?;
-        let message = answer.into_inner().message;
+        let response = admin.drain(request).await?;
+        let message = response.into_inner().message;
         if !self.wait {
             self.output.confirm(&message);
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         if !self.output.json {
             say(message);
@@ -91,14 +88,15 @@ impl Drain {
         let began = Instant::now();
         let mut line = ProgressLine::default();
         let mut progress = Progress::default();
-        // By id from the first answer on: another node may get the name.
+        // After the first response the node is tracked by id, because another node may take its
+        // name.
         let mut member = self.member.clone();
         let mut not_draining = 0;
         loop {
-            // The node that answers may be restarted meanwhile.
-            let text = match admin_client::status(&self.node).await {
-                Err(error) => format!("{error:#}; trying again"),
-                Ok((_, status)) => {
+            // The responding node may be restarted during the wait.
+            let text = match self.node.status().await {
+                Err(error) => format!("{}; trying again", explain(&error)),
+                Ok(status) => {
                     if let Some(node) = status.node(&member) {
                         member.clone_from(&node.id);
                     }
@@ -106,11 +104,11 @@ impl Drain {
                         DrainState::Done(text) => {
                             line.end();
                             self.output.confirm(&text);
-                            return Ok(ExitCode::SUCCESS);
+                            return Ok(());
                         }
                         DrainState::NotDraining if not_draining == NOT_DRAINING_POLLS => {
                             line.end();
-                            anyhow::bail!("the drain of {} was cancelled", self.member);
+                            bail!("the drain of {} was cancelled", self.member);
                         }
                         DrainState::NotDraining => {
                             not_draining += 1;
@@ -128,7 +126,7 @@ impl Drain {
             if self.timeout.is_some_and(|limit| began.elapsed() >= limit) {
                 line.end();
                 note("timed out; the drain continues, and the same command shows its progress");
-                return Ok(ExitCode::FAILURE);
+                bail!(Exit::FAILURE);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -154,7 +152,7 @@ fn drain_state(status: &ClusterStatus, member: &str, name: &str) -> DrainState {
     }
 }
 
-/// The condition that a drain waits for, apart from bytes.
+/// Describes what a drain is waiting for, apart from the transfer of bytes.
 fn waits_for(status: &ClusterStatus, node: &NodeStatus) -> String {
     if !node.is_up() {
         return format!("; it does not respond: {}", node.why);

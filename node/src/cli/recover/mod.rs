@@ -3,7 +3,7 @@
 
 mod survey;
 
-use std::{collections::BTreeSet, process::ExitCode, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -18,16 +18,16 @@ use weir_state::{
 
 use self::survey::Survey;
 use super::{
-    ConfigArgs, Output, backup::age_text, block_on, create::start_hint,
-    create_files_for_owner_alone, say, terminal::note,
+    ConfigArgs, Output, backup::age_text, create::start_hint, create_files_for_owner_alone, runner,
+    say, terminal::note,
 };
 use crate::{
     config::Config,
     data_dir::{DataDir, Founding, Identity, Origin, Salvaged},
 };
 
-/// Most former clusters whose members a node recognizes.
-const FORMER_CLUSTERS: usize = 8;
+/// Maximum number of former clusters whose members a node recognizes.
+const MAX_FORMER_CLUSTERS: usize = 8;
 
 const UNKNOWN_HISTORY: &str = "Weir cannot know of purges and revocations that did not reach this \
                                node. They are undone: repeat any that are recent.";
@@ -71,7 +71,7 @@ pub(super) struct Recover {
 }
 
 impl Recover {
-    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let config = self.config.load()?;
         create_files_for_owner_alone();
         let data = match self.yes {
@@ -82,7 +82,7 @@ impl Recover {
         if !data.identity().former.is_empty() && !boots.has_started {
             let text = format!("This node is recovered already.\n{}", self.next_steps(&[]));
             self.output.report(text, &json!({ "recovered": true }));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         let Salvaged {
             salvage,
@@ -93,7 +93,7 @@ impl Recover {
             salvage.state.members.contains_key(&me),
             "this node is not a member of the cluster whose state it has; recover another node"
         );
-        let survey = block_on(Survey::take(&config, &data, &salvage.state))??;
+        let survey = Survey::take(&config, &data, &salvage.state).await?;
         survey.check_majority_is_lost(&salvage, boots.may_vote.then_some(me))?;
         let mut survivors: BTreeSet<NodeId> = survey.nodes.keys().copied().chain([me]).collect();
         for name in &self.survivors {
@@ -105,7 +105,7 @@ impl Recover {
         for objection in &objections {
             text += &format!("\n\nWarning: {objection}");
         }
-        // With --json the report is for the person who watches.
+        // With `--json`, the text report goes to standard error for the operator.
         match self.output.json {
             true => note(&text),
             false => say(text),
@@ -126,12 +126,14 @@ impl Recover {
             (true, false) => {
                 let others = survivors.iter().filter(|id| **id != me);
                 let others = names(&salvage.state, others);
-                let done = recover(&config, data, salvage, &survey, &survivors)?;
+                let done =
+                    runner::blocking(|| recover(&config, data, salvage, &survey, &survivors))
+                        .await?;
                 format!("{done}\n{}", self.next_steps(&others))
             }
         };
         self.output.report(format_args!("\n{outcome}"), &document);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 
     fn next_steps(&self, survivors: &[String]) -> String {
@@ -147,7 +149,7 @@ impl Recover {
     }
 }
 
-/// Returns what it has done, for people.
+/// Replaces the node's cluster with the recovered one. Returns a message for the operator.
 fn recover(
     config: &Config,
     data: DataDir,
@@ -171,23 +173,23 @@ fn recover(
     };
     let former = [old.cluster].into_iter().chain(old.former);
     let identity = Identity {
-        former: former.take(FORMER_CLUSTERS).collect(),
+        former: former.take(MAX_FORMER_CLUSTERS).collect(),
         ..Identity::new(cluster, old.node, &old.name, Origin::Founder(founding))
     };
     let index = salvage.seen_index + 1;
     let fill = |disk| recovery::seed_rows(disk, old.node, index, state, salvage.into_rows()?);
-    let aside = data.replace_cluster(&identity, fill).context(
+    let old_raft_dir = data.replace_cluster(&identity, fill).context(
         "the recovery did not finish; run it again. It needs as much free space as \
          raft/snapshots takes",
     )?;
     Ok(format!(
         "{} is the first node of cluster {cluster}. The old Raft files are in {}.",
         old.name,
-        aside.display()
+        old_raft_dir.display()
     ))
 }
 
-/// What would be kept and lost, and the state of each member.
+/// Returns a report of what would be retained and lost, and of the state of each member.
 fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<NodeId>) -> String {
     let Salvage { state, counts, .. } = salvage;
     let rules = [
@@ -235,7 +237,7 @@ fn report(me: NodeId, salvage: &Salvage, survey: &Survey, survivors: &BTreeSet<N
     lines.join("\n")
 }
 
-/// Losses that the operator may be able to avoid.
+/// Returns warnings about losses that the operator may be able to avoid.
 fn objections(
     me: NodeId,
     salvage: &Salvage,

@@ -1,4 +1,4 @@
-//! Which members of the old cluster respond, and how new their state is.
+//! Finds out which members of the old cluster respond, and how recent their state is.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,14 @@ use super::names;
 use crate::{config::Config, data_dir::DataDir};
 
 pub(super) struct Survey {
-    /// Other members that respond, with what they say if their version can.
+    /// The other members that respond, each with its reported state if its release can report one.
     pub(super) nodes: BTreeMap<NodeId, Option<Located>>,
-    /// Addresses of nodes that follow a leader, members or not.
-    led: Vec<String>,
+    /// Addresses of the nodes that have a leader, whether or not they are members.
+    with_leader: Vec<String>,
 }
 
 impl Survey {
-    /// Asks the addresses of the node table and the seeds.
+    /// Queries all addresses in the node table, and the seeds.
     pub(super) async fn take(
         config: &Config,
         data: &DataDir,
@@ -40,7 +40,7 @@ impl Survey {
         let addresses: BTreeSet<&String> = listed.chain(&config.node.seeds).collect();
         let calls = addresses.into_iter();
         let calls = calls.map(async |address| (address, locate(&dial, ids, None, address).await));
-        let (mut nodes, mut led) = (BTreeMap::new(), Vec::new());
+        let (mut nodes, mut with_leader) = (BTreeMap::new(), Vec::new());
         for (address, reply) in join_all(calls).await {
             match reply {
                 Reply::Located(located) => {
@@ -48,7 +48,7 @@ impl Survey {
                         located.node != ids.1,
                         "this data directory is a copy of the node that runs at {address}"
                     );
-                    led.extend(located.has_leader.then(|| address.clone()));
+                    with_leader.extend(located.has_leader.then(|| address.clone()));
                     nodes.insert(located.node, Some(located));
                 }
                 Reply::Unspecific => {
@@ -65,10 +65,11 @@ impl Survey {
             }
         }
         nodes.retain(|id, _| state.members.contains_key(id) && *id != ids.1);
-        Ok(Self { nodes, led })
+        Ok(Self { nodes, with_leader })
     }
 
-    /// Fails if the old cluster works, or would with this node. `me` is none if it may not vote.
+    /// Fails if the old cluster works, or would work with this node. `me` is `None` if this node
+    /// may not vote.
     pub(super) fn check_majority_is_lost(
         &self,
         salvage: &Salvage,
@@ -82,14 +83,14 @@ impl Survey {
                  data directory, and run `weir join`"
             }
         };
-        if let Some(address) = self.led.first() {
+        if let Some(address) = self.with_leader.first() {
             bail!("the cluster needs no recovery: the node at {address} has a leader. {advice}");
         }
-        let is_able = |id: &&NodeId| {
+        let can_vote = |id: &&NodeId| {
             let found = self.nodes.get(id);
             found.is_some_and(|found| found.as_ref().is_none_or(|it| it.is_intact))
         };
-        let able: Vec<&NodeId> = salvage.voters.iter().filter(is_able).collect();
+        let able: Vec<&NodeId> = salvage.voters.iter().filter(can_vote).collect();
         let own = usize::from(me.is_some_and(|me| salvage.voters.contains(&me)));
         ensure!(
             able.is_empty() || 2 * (able.len() + own) <= salvage.voters.len(),
@@ -99,7 +100,7 @@ impl Survey {
         Ok(())
     }
 
-    /// The survivor with the newest state, if that is newer than this.
+    /// Returns the survivor with the newest state, if its log ends after `end`.
     pub(super) fn newer_than(&self, end: LogEnd) -> Option<(NodeId, LogEnd)> {
         let ends = self.nodes.values().flatten();
         let newest = ends.max_by_key(|located| located.log_end)?;

@@ -11,12 +11,13 @@ use weir_proto::cluster::{NamedPin, RefRow, RemovedRef};
 use weir_state::refs::{RefFlags, rows::pins_of_row};
 
 use super::Selection;
-use crate::cli::{say, terminal::note};
+use crate::cli::{Output, say, terminal::note};
 
-/// Widths of the columns for identity and instance on a terminal. Rows are printed as they come.
+/// Widths of the identity and instance columns on a terminal. They are fixed, because rows are
+/// printed as they arrive.
 const WIDTHS: (usize, usize) = (16, 10);
 
-/// Prints refs, one a line. The header goes to standard error, so that scripts see only refs.
+/// Prints refs, one per line. The header goes to standard error, so that scripts see only refs.
 pub(super) struct Lines<'a> {
     selection: &'a Selection,
     with_pins: bool,
@@ -36,7 +37,7 @@ impl<'a> Lines<'a> {
     }
 
     pub(super) fn print(&mut self, row: &RefRow) {
-        if self.selection.json {
+        if self.selection.output.json {
             return say(document(row));
         }
         if !std::mem::replace(&mut self.has_header, true) {
@@ -77,7 +78,7 @@ pub(super) fn or_dash(text: &str) -> String {
     }
 }
 
-/// `as 4.2 by token:ci until 2031-01-01T00:00:00Z: note`, without what the pin lacks.
+/// Formats a pin as `as 4.2 by token:ci until 2031-01-01T00:00:00Z: note`, omitting empty parts.
 pub(super) fn pin_text(pin: &NamedPin) -> String {
     let part = |before: &str, text: &str, after: &str| match text {
         "" => String::new(),
@@ -137,19 +138,19 @@ pub(super) fn details(row: &RefRow) -> String {
     format!("{}{}", printable(&row.uri), fields.concat())
 }
 
-pub(super) fn removed(gone: &RemovedRef, as_json: bool) -> String {
-    let at = time_text(gone.at);
-    if !as_json {
-        let (uri, why) = (printable(&gone.uri), printable(&gone.why));
-        return format!("{uri}\n  removed   {at}: {why}");
-    }
-    json!({
-        "instance": gone.instance,
-        "uri": gone.uri,
+pub(super) fn print_removed(removal: &RemovedRef, output: Output) {
+    let (at, uri, why) = (
+        time_text(removal.at),
+        printable(&removal.uri),
+        printable(&removal.why),
+    );
+    let document = json!({
+        "instance": removal.instance,
+        "uri": removal.uri,
         "removed_at": at,
-        "why": gone.why,
-    })
-    .to_string()
+        "why": removal.why,
+    });
+    output.report(format_args!("{uri}\n  removed   {at}: {why}"), &document);
 }
 
 pub(super) fn pin_document(pin: &NamedPin) -> Value {

@@ -3,12 +3,12 @@
 mod list;
 mod previous_release;
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use clap::Args;
 use futures::{TryStreamExt, stream::BoxStream};
-use tonic::{Code, Status};
+use tonic::Status;
 use weir_proto::cluster::{
     AddPinRequest, NamedPin, PinOutcome, RemovePinsRequest, pins_client::PinsClient,
 };
@@ -23,17 +23,18 @@ use weir_state::refs::rows::pins_of_row;
 
 use self::previous_release::started;
 use super::{
-    Empty, Selection,
+    OnEmpty, Selection,
     output::{Lines, pin_document, pin_text, row_document},
 };
 use crate::cli::{
     admin_client,
+    errors::{RpcResult, Unsupported},
     terminal::{note, say_json, warn_once},
     times,
 };
 
-/// Different pins that a summary names.
-const SHOWN_PINS: usize = 10;
+/// Maximum number of distinct pins that a summary lists.
+const MAX_LISTED_PINS: usize = 10;
 
 type Outcomes = BoxStream<'static, Result<PinOutcome, Status>>;
 
@@ -108,7 +109,7 @@ pub(super) struct Unpin {
 /// The value of `--until`.
 #[derive(Clone)]
 struct End {
-    /// Unix second; none for never.
+    /// The expiry in Unix seconds, or `None` for no expiry.
     at: Option<u64>,
     typed: String,
 }
@@ -123,7 +124,8 @@ impl End {
         Ok(Self { at, typed })
     }
 
-    /// The end as nodes take it; fails if a pin would have ended at the Unix second `now`.
+    /// Returns the expiry as nodes expect it, with 0 for never. Fails if it is not after `now`, in
+    /// Unix seconds.
     fn resolve(&self, now: u64) -> anyhow::Result<u64> {
         match self.at {
             Some(at) if at <= now => bail!(
@@ -137,7 +139,7 @@ impl End {
     }
 }
 
-/// Numbers of refs by pin, as text.
+/// Number of refs for each pin, keyed by the pin's description.
 #[derive(Default)]
 struct PinCounts(BTreeMap<String, u64>);
 
@@ -149,20 +151,20 @@ impl PinCounts {
     }
 
     fn print(&self, what: &str) {
-        for (pin, count) in self.0.iter().take(SHOWN_PINS) {
+        for (pin, count) in self.0.iter().take(MAX_LISTED_PINS) {
             note(&format!("{count} refs {what} {pin}"));
         }
-        if self.0.len() > SHOWN_PINS {
+        if self.0.len() > MAX_LISTED_PINS {
             note("and more pins, which `weir ref pins` lists");
         }
     }
 }
 
 impl Add {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         selection.require_condition()?;
-        // An unset variable of a script must not turn a release's pin into the shared one.
+        // An unset variable in a script must not turn a release's pin into the shared unnamed pin.
         ensure!(self.name.as_deref() != Some(""), "--name is empty");
         let mut until = 0;
         if let Some(end) = &self.until {
@@ -171,8 +173,8 @@ impl Add {
                 warn_once(&warning);
             }
         }
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let request = AddPinRequest {
             filter: Some(tally.filter.clone()),
@@ -185,22 +187,21 @@ impl Add {
         let connection = selection.node.connect().await?;
         let mut client = PinsClient::new(connection.clone())
             .max_decoding_message_size(admin_client::MAX_MESSAGE_BYTES);
-        let mut outcomes = match started(client.add_pin(request.clone()).await).await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                previous_release::add_pin(connection, request.clone()).await?
-            }
-            added => added.map_err(admin_client::explain)?,
+        let added = started(client.add_pin(request.clone()).await).await;
+        let mut outcomes = match added.if_implemented()? {
+            Some(outcomes) => outcomes,
+            None => previous_release::add_pin(connection, request.clone()).await?,
         };
         let mut lines = Lines::new(selection, false);
         let (mut replaced, mut longer) = (PinCounts::default(), PinCounts::default());
-        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+        while let Some(outcome) = outcomes.try_next().await? {
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             replaced.add(&outcome.removed);
             longer.add(&outcome.longer);
             match &*outcome.failure {
                 "" => lines.print(&row),
-                why => tally.fail(&row.uri, &format!("is not pinned: {why}")),
+                reason => tally.fail(&row.uri, &format!("is not pinned: {reason}")),
             }
         }
         let pin = pin_text(&NamedPin {
@@ -224,12 +225,12 @@ impl Add {
         if self.name.is_none() && !(replaced.0.is_empty() && longer.0.is_empty()) {
             note("A ref has only one pin without a name: give each release its own with --name.");
         }
-        tally.finish(Empty::of_keeping(self.allow_empty))
+        tally.finish(OnEmpty::of_keeping(self.allow_empty))
     }
 }
 
 impl Unpin {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = &self.selection;
         let name = self.name.clone().unwrap_or_default();
         ensure!(self.owner.as_deref() != Some(""), "--owner is empty");
@@ -241,11 +242,12 @@ impl Unpin {
         if name.is_empty() {
             selection.require_condition()?;
         }
-        let mut tally = selection.begin(selection.json).await?;
-        tally.filter.brief = !selection.json;
+        let mut tally = selection.begin(selection.output.json).await?;
+        tally.filter.brief = !selection.output.json;
         tally.check_node().await?;
         let mut filter = tally.filter.clone();
-        // With keys, a ref without the pin has to be told from a key without a ref.
+        // With `--keys` the pin is not part of the filter, to distinguish a ref without the pin
+        // from a key without a ref.
         if filter.pin.is_empty() && filter.keys.is_empty() {
             filter.pin.clone_from(&name);
         }
@@ -261,21 +263,15 @@ impl Unpin {
             true => client.preview_remove_pins(request.clone()).await,
             false => client.remove_pins(request.clone()).await,
         };
-        let mut outcomes = match started(response).await {
-            Err(status) if status.code() == Code::Unimplemented && self.removal.dry_run => {
-                bail!(
-                    "this node is too old for --dry-run; `weir ref list --pin NAME` shows the refs"
-                )
-            }
-            Err(status) if status.code() == Code::Unimplemented => {
-                previous_release::remove_pins(connection, request).await?
-            }
-            removed => removed.map_err(admin_client::explain)?,
+        let mut outcomes = match started(response).await.if_implemented()? {
+            Some(outcomes) => outcomes,
+            None if self.removal.dry_run => bail!("{}", Unsupported::UnpinDryRun),
+            None => previous_release::remove_pins(connection, request).await?,
         };
         let mut lines = Lines::new(selection, false);
         let (mut removed, mut left) = (PinCounts::default(), PinCounts::default());
         let mut unpinned = 0;
-        while let Some(outcome) = outcomes.try_next().await.map_err(admin_client::explain)? {
+        while let Some(outcome) = outcomes.try_next().await? {
             let row = outcome.row.unwrap_or_default();
             tally.count_row(&row);
             if outcome.removed.is_empty() && !name.is_empty() {
@@ -286,9 +282,9 @@ impl Unpin {
             unpinned += u64::from(pins.is_empty() && !outcome.removed.is_empty());
             left.add(&pins);
             removed.add(&outcome.removed);
-            if selection.json {
+            if selection.output.json {
                 let mut document = row_document(&row);
-                // Here `pin` has always been what was removed.
+                // For this command, the field `pin` has always been the removed pin.
                 document["pin"] = outcome.removed.first().map(pin_document).into();
                 document["removed_pins"] = outcome.removed.iter().map(pin_document).collect();
                 say_json(&document);
@@ -314,7 +310,7 @@ impl Unpin {
             );
         }
         note(&format!("{unpinned} refs {after} pinned any more"));
-        tally.finish(Empty::of_removal(self.allow_empty))
+        tally.finish(OnEmpty::of_removal(self.allow_empty))
     }
 }
 

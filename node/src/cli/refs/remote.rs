@@ -15,7 +15,11 @@ use weir_proto::cluster::{
 use weir_reapi::inspect::closest::closest;
 use weir_reapi::inspect::{Artifact, Content, Error, Source, Target};
 
-use crate::cli::{NodeArgs, connection::Connection};
+use crate::cli::{
+    NodeArgs,
+    connection::Connection,
+    errors::{Unsupported, explain_status, is_unimplemented},
+};
 
 #[derive(Args)]
 pub(super) struct RemoteArgs {
@@ -42,7 +46,7 @@ pub(super) struct Remote {
 
 /// An artifact with its name, `PROJECT/ELEMENT/KEY`.
 #[derive(Clone)]
-pub(super) struct Found {
+pub(super) struct FoundArtifact {
     pub(super) name: String,
     pub(super) target: Target,
 }
@@ -57,7 +61,7 @@ impl RemoteArgs {
     }
 }
 
-impl Found {
+impl FoundArtifact {
     fn element(&self) -> &str {
         self.name
             .rsplit_once('/')
@@ -72,17 +76,17 @@ impl Found {
 impl Remote {
     /// If the text is `@ID`, returns the value that this history entry replaced or removed. Its name
     /// is empty unless it is a BuildStream artifact.
-    pub(super) async fn replaced(&self, text: &str) -> anyhow::Result<Option<Found>> {
+    pub(super) async fn replaced(&self, text: &str) -> anyhow::Result<Option<FoundArtifact>> {
         let Some(entry) = text.strip_prefix('@').and_then(|id| id.parse().ok()) else {
             return Ok(None);
         };
         let instance = self.instance.clone();
         let request = FindPreviousRequest { instance, entry };
         let response = self.client.clone().find_previous(request).await;
-        let previous = response.map_err(explain)?.into_inner();
+        let previous = response.map_err(browse_error)?.into_inner();
         let blob = digest::unpack(&previous.digest)?.pop();
         let blob = blob.context("the node's response has no digest")?;
-        Ok(Some(Found {
+        Ok(Some(FoundArtifact {
             name: previous.artifact,
             target: match previous.directory {
                 true => Target::Directory(blob),
@@ -91,8 +95,9 @@ impl Remote {
         }))
     }
 
-    /// The one artifact that a name, a key or a history entry stands for, or the newest of an element.
-    pub(super) async fn select(&self, text: &str) -> anyhow::Result<Found> {
+    /// Returns the one artifact that a name, a key or a history entry identifies, or the newest
+    /// artifact of an element.
+    pub(super) async fn select(&self, text: &str) -> anyhow::Result<FoundArtifact> {
         if let Some(found) = self.replaced(text).await? {
             ensure!(
                 !found.name.is_empty(),
@@ -112,8 +117,8 @@ impl Remote {
                 self.instance
             );
         };
-        let is_rival = |it: &&Found| has_key || it.element() != newest.element();
-        if let Some(other) = found[1..].iter().find(is_rival) {
+        let is_ambiguous = |it: &&FoundArtifact| has_key || it.element() != newest.element();
+        if let Some(other) = found[1..].iter().find(is_ambiguous) {
             let advice = if has_key {
                 "give the whole name"
             } else {
@@ -128,8 +133,9 @@ impl Remote {
         Ok(newest.clone())
     }
 
-    /// The closest of the artifacts of the same element that were pushed before this one.
-    pub(super) async fn previous(&self, of: &Found) -> anyhow::Result<Found> {
+    /// Returns the most similar artifact among those of the same element that were pushed before
+    /// `of`.
+    pub(super) async fn previous(&self, of: &FoundArtifact) -> anyhow::Result<FoundArtifact> {
         let mut selector = Selector::parse(&of.name);
         selector.key.clear();
         let all = self.list(selector).await?;
@@ -147,10 +153,10 @@ impl Remote {
         );
         let closest = closest(self, &of.read(self).await?, &earlier).await?;
         let (name, target) = earlier.swap_remove(closest);
-        Ok(Found { name, target })
+        Ok(FoundArtifact { name, target })
     }
 
-    async fn list(&self, selector: Selector) -> Result<Vec<Found>, Error> {
+    async fn list(&self, selector: Selector) -> Result<Vec<FoundArtifact>, Error> {
         let request = FindArtifactsRequest {
             instance: self.instance.clone(),
             project: selector.project,
@@ -158,14 +164,14 @@ impl Remote {
             key: selector.key,
         };
         let response = self.client.clone().find_artifacts(request).await;
-        let artifacts = response.map_err(explain)?.into_inner().artifacts;
+        let artifacts = response.map_err(browse_error)?.into_inner().artifacts;
         let found = artifacts.into_iter().filter_map(|it| {
             let blob = digest::unpack(&it.digest).ok()?.pop()?;
             let target = match it.buildstream1 {
                 true => Target::Directory(blob),
                 false => Target::Message(blob),
             };
-            Some(Found {
+            Some(FoundArtifact {
                 name: it.name,
                 target,
             })
@@ -179,7 +185,7 @@ impl Remote {
             digests: digest::pack(blobs).into(),
         };
         let response = self.client.clone().peek_blobs(request).await;
-        Ok(response.map_err(explain)?.into_inner())
+        Ok(response.map_err(browse_error)?.into_inner())
     }
 }
 
@@ -187,7 +193,7 @@ impl Remote {
 impl Source for Remote {
     async fn find(&self, name: &str) -> Result<Option<Target>, Error> {
         let selector = Selector::parse(name);
-        // Without a key it would match every artifact of an element.
+        // Without a key, the name would match every artifact of an element.
         if selector.key.is_empty() {
             return Ok(None);
         }
@@ -197,7 +203,7 @@ impl Source for Remote {
     async fn read(&self, blobs: &[Digest]) -> Result<Vec<Bytes>, Error> {
         let (mut pieces, mut contents, mut content) =
             (self.peek(blobs).await?, Vec::new(), Vec::new());
-        while let Some(piece) = pieces.message().await.map_err(explain)? {
+        while let Some(piece) = pieces.message().await.map_err(browse_error)? {
             content.extend_from_slice(&piece.data);
             if piece.ends {
                 contents.push(Bytes::from(std::mem::take(&mut content)));
@@ -213,19 +219,17 @@ impl Source for Remote {
 
     async fn open(&self, blob: Digest) -> Result<Content, Error> {
         let pieces = self.peek(&[blob]).await?;
-        Ok(pieces.map_ok(|piece| piece.data).map_err(explain).boxed())
+        Ok(pieces
+            .map_ok(|piece| piece.data)
+            .map_err(browse_error)
+            .boxed())
     }
 }
 
-fn explain(status: Status) -> Error {
+fn browse_error(status: Status) -> Error {
     match status.code() {
         Code::NotFound => Error::NotFound(status.message().to_owned()),
-        Code::Unimplemented => Error::Unavailable(
-            "this port does not serve artifacts: the node is older than this command, or has \
-             api.browsing = false"
-                .into(),
-        ),
-        code if status.message().is_empty() => Error::Unavailable(code.to_string()),
-        _ => Error::Unavailable(status.message().to_owned()),
+        _ if is_unimplemented(&status) => Error::Unavailable(Unsupported::Browsing.to_string()),
+        _ => Error::Unavailable(explain_status(&status)),
     }
 }

@@ -1,6 +1,6 @@
 //! The options that select refs, and the check that a command found what they name.
 
-use std::{collections::BTreeSet, path::PathBuf, process::ExitCode};
+use std::{collections::BTreeSet, path::PathBuf};
 
 use anyhow::{bail, ensure};
 use clap::Args;
@@ -18,14 +18,17 @@ use weir_state::refs::{
 
 use super::{instances::Instances, key_list, output::has_flag};
 use crate::cli::{
-    NodeArgs,
-    admin_client::{self, Client},
+    NodeArgs, Output,
+    admin_client::Client,
+    errors::explain_status,
     identity,
-    terminal::{note, warn_once},
+    runner::Exit,
+    terminal::{json_help, note, warn_once},
     times::Moment,
 };
 
 #[derive(Args)]
+#[command(mut_args = json_help("Print JSON, one document per line"))]
 pub(in crate::cli) struct Selection {
     #[command(flatten)]
     pub(in crate::cli) node: NodeArgs,
@@ -61,24 +64,23 @@ pub(in crate::cli) struct Selection {
     /// Only BuildStream artifacts of failed builds
     #[arg(long)]
     pub(super) failed: bool,
-    /// Print JSON, one document per line
-    #[arg(long)]
-    pub(in crate::cli) json: bool,
+    #[command(flatten)]
+    pub(in crate::cli) output: Output,
     #[arg(skip)]
     pub(super) stale: bool,
 }
 
-/// What it means for a command to find nothing.
+/// Whether it is an error if a selection matches nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Empty {
+pub(in crate::cli) enum OnEmpty {
     Error,
-    /// No error, unless a key has no artifact.
+    /// Not an error, unless an entry of `--keys` has no artifact.
     Allowed,
-    /// No error at all: what was to be removed is gone already.
+    /// Never an error, because what was to be removed is already absent.
     Expected,
 }
 
-impl Empty {
+impl OnEmpty {
     pub(super) fn of_keeping(allow_empty: bool) -> Self {
         if allow_empty {
             Self::Allowed
@@ -96,7 +98,7 @@ impl Empty {
     }
 }
 
-/// What a command has found so far.
+/// Counts the refs that a command has processed, and tracks the keys that have not matched yet.
 pub(in crate::cli) struct Tally<'a> {
     selection: &'a Selection,
     pub(super) filter: RefFilter,
@@ -108,7 +110,7 @@ pub(in crate::cli) struct Tally<'a> {
 }
 
 impl Selection {
-    /// Fails if the command would affect all refs without saying so.
+    /// Fails if no condition is given, so that a command does not affect all refs by accident.
     pub(super) fn require_condition(&self) -> anyhow::Result<()> {
         let names = [&self.uri, &self.element, &self.project, &self.by, &self.pin];
         ensure!(
@@ -121,9 +123,10 @@ impl Selection {
         Ok(())
     }
 
-    /// Reads the keys and builds the filter. `judged` asks which rules keep each ref.
+    /// Reads the keys and builds the filter. With `judged`, the node also reports which rules
+    /// retain each ref.
     pub(in crate::cli) async fn begin(&self, judged: bool) -> anyhow::Result<Tally<'_>> {
-        // To a node an empty name is no condition.
+        // A node would treat an empty name as matching everything.
         let element = self.element.as_deref().map(normal_element);
         let names = [&self.uri, &element, &self.project, &self.by, &self.pin];
         ensure!(
@@ -162,7 +165,7 @@ impl Selection {
         })
     }
 
-    /// The pins of a row that `--pin` selects.
+    /// Returns the pins of a row that `--pin` selects.
     pub(super) fn pins_of(&self, row: &RefRow) -> Vec<NamedPin> {
         let mut pins = pins_of_row(row);
         if let Some(glob) = self.pin.clone().map(Glob::new) {
@@ -171,17 +174,16 @@ impl Selection {
         pins
     }
 
-    /// As [`admin_client::explain`], with advice for a command that only reads.
+    /// Converts the failure of a read into an error, which suggests `--stale` if that could help.
     pub(super) fn explain_read(&self, status: Status) -> anyhow::Error {
-        let needs_quorum = status.code() == Code::Unavailable && !self.stale;
-        let error = admin_client::explain(status);
-        match needs_quorum {
-            true => anyhow::anyhow!("{error}\nTo read the refs that this node has, add --stale"),
-            false => error,
+        if status.code() != Code::Unavailable || self.stale {
+            return status.into();
         }
+        let reason = explain_status(&status);
+        anyhow::anyhow!("{reason}\nTo read the refs that this node has, add --stale")
     }
 
-    /// The likely mistakes in a selection that matches nothing.
+    /// Returns hints about likely mistakes, for a selection that matched nothing.
     fn hints(&self) -> Vec<String> {
         let mut hints = Vec::from_iter(self.by.as_deref().and_then(identity::hint));
         if self
@@ -241,9 +243,9 @@ impl Tally<'_> {
         &mut self,
         rows: &mut Streaming<RefRow>,
     ) -> anyhow::Result<Option<RefRow>> {
-        while let Some(row) = rows.message().await.map_err(admin_client::explain)? {
+        while let Some(row) = rows.message().await? {
             self.check_row(&row)?;
-            // A node of the previous release ignores this condition.
+            // A node of the previous release ignores `--pin`, so it is checked here too.
             if self.selection.pin.is_none() || !self.selection.pins_of(&row).is_empty() {
                 self.count_row(&row);
                 return Ok(Some(row));
@@ -257,7 +259,7 @@ impl Tally<'_> {
         if !self.selection.failed {
             return Ok(());
         }
-        // This is the one listing that is also served on the client port.
+        // This preview is the only listing that the client port also serves.
         let request = RemovePinsRequest {
             filter: Some(RefFilter {
                 brief: true,
@@ -266,15 +268,8 @@ impl Tally<'_> {
             ..RemovePinsRequest::default()
         };
         let mut client = PinsClient::new(self.selection.node.connect().await?);
-        let outcomes = client
-            .preview_remove_pins(request)
-            .await
-            .map_err(admin_client::explain)?;
-        let first = outcomes
-            .into_inner()
-            .message()
-            .await
-            .map_err(admin_client::explain)?;
+        let outcomes = client.preview_remove_pins(request).await?;
+        let first = outcomes.into_inner().message().await?;
         first
             .and_then(|it| it.row)
             .map_or(Ok(()), |row| self.check_row(&row))
@@ -304,18 +299,18 @@ impl Tally<'_> {
         }
     }
 
-    /// Reports a counted ref for which the command did not do what it is for.
-    pub(in crate::cli) fn fail(&mut self, uri: &str, why: &str) {
+    /// Reports a counted ref for which the command has failed.
+    pub(in crate::cli) fn fail(&mut self, uri: &str, reason: &str) {
         self.failed += 1;
-        note(&format!("{} {why}", printable(uri)));
+        note(&format!("{} {reason}", printable(uri)));
     }
 
     pub(super) fn succeeded(&self) -> u64 {
         self.selected - self.failed
     }
 
-    /// Reports what was not found, and returns the exit status.
-    pub(in crate::cli) fn finish(self, empty: Empty) -> anyhow::Result<ExitCode> {
+    /// Reports what was not found. Fails if a ref has failed, or if `empty` does not allow the result.
+    pub(in crate::cli) fn finish(self, empty: OnEmpty) -> anyhow::Result<()> {
         // A plain listing of everything is expected to span instances.
         if self.selection.require_condition().is_ok() {
             self.instances
@@ -330,15 +325,13 @@ impl Tally<'_> {
             for hint in self.selection.hints() {
                 note(&format!("hint: {}", printable(&hint)));
             }
-            if empty == Empty::Error {
+            if empty == OnEmpty::Error {
                 bail!("no ref matches; if that is expected, add --allow-empty");
             }
         }
-        let lacks_keys = !self.unmatched_keys.is_empty() && empty != Empty::Expected;
-        Ok(match self.failed > 0 || lacks_keys {
-            true => ExitCode::FAILURE,
-            false => ExitCode::SUCCESS,
-        })
+        let has_unmatched_keys = !self.unmatched_keys.is_empty() && empty != OnEmpty::Expected;
+        ensure!(self.failed == 0 && !has_unmatched_keys, Exit::FAILURE);
+        Ok(())
     }
 }
 
@@ -367,8 +360,8 @@ mod tests {
         ] {
             assert!(selection(empty).begin(false).await.is_err(), "{empty:?}");
         }
-        for meant in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
-            assert!(selection(meant).begin(false).await.is_ok(), "{meant:?}");
+        for valid in ["*", "--element=sdk.bst:gcc.bst", "--instance="] {
+            assert!(selection(valid).begin(false).await.is_ok(), "{valid:?}");
         }
     }
 

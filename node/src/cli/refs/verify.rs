@@ -1,25 +1,22 @@
 //! `weir ref verify`: checks that refs can be pulled, and how safe they are.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use clap::Args;
-use serde_json::json;
-use tonic::Code;
+use serde_json::{Value, json};
 use weir_core::types::{printable::printable, units::display::bytes_text};
 use weir_proto::cluster::{RefRow, VerifiedRef, VerifyRefsRequest};
 use weir_state::refs::RefFlags;
 
-use super::{Empty, Reading, Selection, output};
+use super::{OnEmpty, ReadSelection, Selection, output};
 use crate::cli::{
-    admin_client, say,
+    errors::{RpcResult, Unsupported},
     terminal::{ProgressLine, note},
 };
 
-/// A check that is faster than this shows no progress.
-const QUIET: Duration = Duration::from_secs(1);
+/// Delay before progress is shown, so that a fast check shows none.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Check that clients would get refs now, with every blob, from the nodes or the archive
 ///
@@ -36,7 +33,7 @@ const QUIET: Duration = Duration::from_secs(1);
 #[command(verbatim_doc_comment)]
 pub(super) struct Verify {
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadSelection,
     /// Also read and hash every copy on the nodes' disks, and each blob in the bucket
     #[arg(long)]
     read: bool,
@@ -49,31 +46,24 @@ pub(super) struct Verify {
 }
 
 impl Verify {
-    pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
         let selection = Selection::from(self.reading);
         let mut tally = selection.begin(false).await?;
-        tally.filter.brief = !selection.json;
+        tally.filter.brief = !selection.output.json;
         let allows_failed = self.allow_failed || tally.filter.failed;
-        let mut admin = admin_client::connect(&selection.node).await?;
+        let mut admin = selection.node.admin().await?;
         let request = VerifyRefsRequest {
             filter: Some(tally.filter.clone()),
             read: self.read,
         };
-        let explain = |status: tonic::Status| match status.code() {
-            Code::Unimplemented => anyhow::anyhow!(
-                "either this node runs a weir that cannot verify refs, or {}",
-                admin_client::explain(status)
-            ),
-            _ => selection.explain_read(status),
+        let updates = admin.verify_refs(request).await.if_implemented();
+        let Some(updates) = updates.map_err(|status| selection.explain_read(status))? else {
+            bail!("{}", Unsupported::Verify);
         };
-        let mut updates = admin
-            .verify_refs(request)
-            .await
-            .map_err(explain)?
-            .into_inner();
+        let mut updates = updates.into_inner();
         let (mut progress, mut fewest) = (ProgressLine::default(), None::<(u32, u32)>);
         let started = Instant::now();
-        while let Some(update) = updates.message().await.map_err(admin_client::explain)? {
+        while let Some(update) = updates.message().await? {
             if let Some(mut verified) = update.verified {
                 let row = verified.row.take().unwrap_or_default();
                 let is_failure = RefFlags::from_bits_truncate(row.flags).contains(RefFlags::FAILED);
@@ -81,12 +71,12 @@ impl Verify {
                 progress.end();
                 tally.check_row(&row)?;
                 tally.count_row(&row);
-                say(match selection.json {
-                    true => document(&row, &verified, &verdict),
-                    false => line(&row, &verified, &verdict),
-                });
-                if let Some(why) = &verdict.problem {
-                    tally.fail(&row.uri, &printable(why));
+                let text = line(&row, &verified, &verdict);
+                selection
+                    .output
+                    .report(text, &document(&row, &verified, &verdict));
+                if let Some(reason) = &verdict.problem {
+                    tally.fail(&row.uri, &printable(reason));
                 } else {
                     note_caveats(&row, &verified);
                 }
@@ -94,7 +84,7 @@ impl Verify {
                     let (copies, zones) = fewest.unwrap_or((u32::MAX, u32::MAX));
                     fewest = Some((copies.min(verified.copies), zones.min(verified.zones)));
                 }
-            } else if started.elapsed() >= QUIET {
+            } else if started.elapsed() >= PROGRESS_DELAY {
                 let (refs, blobs) = (tally.selected, update.checked_blobs);
                 progress.show(&format!("checked {refs} refs and {blobs} blobs"));
             }
@@ -108,14 +98,14 @@ impl Verify {
             "{intact} of {all} refs are intact{}",
             copies.unwrap_or_default()
         ));
-        tally.finish(Empty::of_keeping(self.allow_empty))
+        tally.finish(OnEmpty::of_keeping(self.allow_empty))
     }
 }
 
 /// The outcome for one ref.
 struct Verdict {
     state: &'static str,
-    /// What keeps the ref from counting as intact.
+    /// The reason why the ref does not count as intact, if any.
     problem: Option<String>,
 }
 
@@ -171,7 +161,7 @@ impl Verdict {
     }
 }
 
-/// Prints what an operator should know about a ref that counts as intact.
+/// Prints caveats about a ref that counts as intact.
 fn note_caveats(row: &RefRow, verified: &VerifiedRef) {
     let uri = printable(&row.uri);
     if let count @ 1.. = verified.damaged_copies {
@@ -214,8 +204,8 @@ fn line(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
     )
 }
 
-fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
-    let document = json!({
+fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> Value {
+    json!({
         "ref": output::row_document(row),
         "state": verdict.state,
         "blobs": verified.blobs,
@@ -228,6 +218,5 @@ fn document(row: &RefRow, verified: &VerifiedRef, verdict: &Verdict) -> String {
         "unknown": verified.unknown,
         "damaged_copies": verified.damaged_copies,
         "problem": verdict.problem,
-    });
-    document.to_string()
+    })
 }

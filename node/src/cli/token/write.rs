@@ -1,11 +1,12 @@
-//! `weir client-token write`: puts a client's token into a file, and keeps it fresh during a command.
+//! `weir client-token write`: writes a client's token to a file, and renews it while a command
+//! runs.
 
 use std::{
     convert::Infallible, env, ffi::OsString, fs, os::unix::process::ExitStatusExt, path::Path,
-    process::ExitCode, time::Duration,
+    time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
@@ -16,20 +17,22 @@ use weir_auth::tls::authority::{self, PRIVATE};
 
 use super::github::{Github, GithubArgs};
 use crate::cli::{
-    CredentialArgs, block_on,
+    CredentialArgs,
+    runner::Exit,
     terminal::{note, warn_once},
 };
 
-/// Longest pause after a renewal has failed.
-const RETRY: Duration = Duration::from_secs(10);
+/// Maximum pause before a failed renewal is retried.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Writes the given token, or else one of GitHub. Then runs `command`, if any, and returns its exit code.
-pub(in crate::cli) fn run(
+/// Writes the given token, or else one from GitHub. Then runs `command`, if any, and exits with its
+/// exit code.
+pub(in crate::cli) async fn run(
     file: &Path,
     credentials: &CredentialArgs,
     github: &GithubArgs,
     command: &[OsString],
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     // WEIR_TOKEN_FILE may name this very file, for other commands of the job.
     let is_own = env::var_os("WEIR_TOKEN_FILE").is_some_and(|named| file == named);
     let has_variable = env::var("WEIR_TOKEN").is_ok_and(|token| !token.trim().is_empty());
@@ -47,15 +50,6 @@ pub(in crate::cli) fn run(
             source.display()
         ));
     }
-    block_on(write_and_run(file, token, github, command))?
-}
-
-async fn write_and_run(
-    file: &Path,
-    token: Option<String>,
-    github: &GithubArgs,
-    command: &[OsString],
-) -> anyhow::Result<ExitCode> {
     let renewal = match (token, github.audience()) {
         (Some(token), _) => write(file, &token).map(|()| None)?,
         (None, Some(audience)) => {
@@ -63,7 +57,7 @@ async fn write_and_run(
             let pause = renew(file, &github).await?;
             Some((github, pause))
         }
-        (None, None) => anyhow::bail!(
+        (None, None) => bail!(
             "there is no token to write: set WEIR_TOKEN, or in GitHub Actions WEIR_GITHUB_AUDIENCE"
         ),
     };
@@ -73,7 +67,7 @@ async fn write_and_run(
                 "this token expires within minutes; to renew it during a build, append: -- COMMAND",
             );
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     let renewing = async {
         match renewal {
@@ -82,12 +76,12 @@ async fn write_and_run(
         }
     };
     tokio::select! {
-        code = supervise(program, arguments) => code,
+        result = supervise(program, arguments) => result,
         never = renewing => match never {},
     }
 }
 
-/// Replaces the file in one step, so that a reader never sees a part of a token.
+/// Replaces the file atomically, so that a reader never sees a partial token.
 fn write(file: &Path, token: &str) -> anyhow::Result<()> {
     if let Some(directory) = file.parent() {
         let created = fs::create_dir_all(directory);
@@ -103,19 +97,20 @@ async fn renew(file: &Path, github: &Github) -> anyhow::Result<Duration> {
     Ok(token.renew_after)
 }
 
-/// A failure does not end the command: the token in the file is still good for a while.
+/// Renews the token forever. A failure does not end the command, because the token in the file
+/// stays valid for a while.
 async fn keep_fresh(file: &Path, github: &Github, mut pause: Duration) -> Infallible {
     loop {
         sleep(pause).await;
         pause = renew(file, github).await.unwrap_or_else(|error| {
             note(&format!("weir: warning: {error:#}; trying again"));
-            pause.min(RETRY)
+            pause.min(MAX_RETRY_PAUSE)
         });
     }
 }
 
-/// Runs a program, and passes on the signals with which a runner cancels a job.
-async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<ExitCode> {
+/// Runs a program, and forwards the signals with which a CI runner cancels a job.
+async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let child = Command::new(program).args(arguments).spawn();
@@ -127,12 +122,13 @@ async fn supervise(program: &OsString, arguments: &[OsString]) -> anyhow::Result
             _ = terminate.recv() => Signal::TERM,
         };
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            // It may have just exited.
+            // The program may have just exited.
             let _ = kill_process(pid, received);
         }
     };
-    // As a shell reports it.
+    // Death by a signal gives 128 plus the signal's number, as in a shell.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     let code = code.and_then(|code| u8::try_from(code).ok());
-    Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+    ensure!(code == Some(0), code.map_or(Exit::FAILURE, Exit));
+    Ok(())
 }
