@@ -347,7 +347,7 @@ impl Consensus for RaftConsensus {
         Roles {
             leader: leader.filter(is_usable),
             voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             term: metrics.current_term,
             last_applied: metrics.last_applied.map_or(0, |last| last.index),
         }

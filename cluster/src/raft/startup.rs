@@ -5,7 +5,11 @@
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
-use openraft::{async_runtime::WatchReceiver, errors::Fatal, storage::RaftLogStorage};
+use openraft::{
+    async_runtime::WatchReceiver,
+    errors::{Fatal, RaftError},
+    storage::RaftLogStorage,
+};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Runtime,
@@ -224,7 +228,10 @@ impl RaftConsensus {
             machine.clone(),
         )
         .await
-        .map_err(Box::new)?;
+        .map_err(|error| match error {
+            RaftError::APIError(error) => StartError::Config(error.to_string()),
+            RaftError::Fatal(error) => StartError::Raft(Box::new(error)),
+        })?;
         wait_for_log_metrics(&raft, ended.last_log_id).await;
         // Verify the snapshot, which may not have been read since it was written months ago.
         machine.snapshots().request_check();

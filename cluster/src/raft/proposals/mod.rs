@@ -15,7 +15,7 @@ pub(crate) mod relay;
 use std::{sync::Arc, time::Duration};
 
 use futures::TryStreamExt;
-use openraft::errors::ClientWriteError;
+use openraft::{errors::ClientWriteError, raft::WriteOption};
 use rand::Rng;
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -174,7 +174,10 @@ pub(crate) async fn propose_as_leader(
         proposal.command.set_time(time);
     }
     let mut responses = Vec::with_capacity(proposals.len());
-    let mut results = match raft.client_write_many(proposals).await {
+    let mut results = match raft
+        .client_write_many(proposals, WriteOption::default())
+        .await
+    {
         Ok(results) => results,
         Err(error) => return ForwardResponse::Failed(error.to_string()),
     };

@@ -57,6 +57,7 @@ pub(crate) struct StreamHeader {
 }
 
 /// A request for a vote or a pre-vote, in the form that all releases exchange.
+#[derive(Debug)]
 pub(crate) struct Candidacy {
     pub(crate) vote: Vote,
     pub(crate) last_log_id: Option<LogId>,
@@ -91,6 +92,7 @@ impl Candidacy {
 }
 
 /// A follower's response to entries or to a heartbeat, in the form that all releases exchange.
+#[derive(Debug)]
 pub(crate) enum AppendResponse {
     /// The follower has stored all entries of the request.
     Success,

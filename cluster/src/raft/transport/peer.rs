@@ -81,7 +81,10 @@ impl Peer {
             let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
             membership.voter_ids().all(|voter| voter != self.to)
-                && membership.learner_ids().nth(UNPACED_LEARNERS).is_some()
+                && membership
+                    .non_write_voter_ids()
+                    .nth(UNPACED_LEARNERS)
+                    .is_some()
         })
     }
 
