@@ -1,11 +1,14 @@
 //! Comparison of slots with other members: owners fetch the blobs they lack.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
+    iter,
     sync::Arc,
+    time::Duration,
 };
 
 use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
 use weir_core::{
     Error, NodeId, Slot,
     blob::{Held, SlotQuery, Summary, listing},
@@ -14,14 +17,40 @@ use weir_state::placement::view::View;
 
 use super::{
     fetch::Fetcher,
-    plan::{self, Comparison},
+    plan::{self, Comparison, Wanted},
     worker::{Round, Worker},
 };
 
 /// Members that are asked for lists at once.
 const MAX_CONCURRENT_LISTINGS: usize = 8;
 
+/// Maximum wait for blobs that other members already hold to arrive from their uploads. A blob
+/// that takes longer counts as missing. Notifications do not start a round during the wait.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between lookups of those blobs in the local store.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 type Lists = BTreeMap<NodeId, Vec<Held>>;
+
+/// The state of a batch of slots when it was listed.
+struct BatchLists {
+    /// Blobs in the local store.
+    own: Vec<Held>,
+    /// Summary of each slot on each member that responded.
+    theirs: HashMap<(NodeId, Slot), Summary>,
+    /// Number of blobs to fetch in each slot.
+    wanted: HashMap<Slot, usize>,
+    /// Slots with a blob that the local store declines.
+    declined: BTreeSet<Slot>,
+}
+
+impl BatchLists {
+    /// Returns `true` if every member of the comparison has listed its slot.
+    fn has_all_of(&self, comparison: &Comparison) -> bool {
+        let has_listed = |member: &NodeId| self.theirs.contains_key(&(*member, comparison.slot));
+        comparison.members.iter().all(has_listed)
+    }
+}
 
 impl Worker {
     /// Compares the slots owned here, batch by batch, and fetches what is
@@ -46,13 +75,65 @@ impl Worker {
         self.progress.fetching_stopped();
     }
 
-    /// Compares and fetches some slots. Fails if the own store does.
-    async fn compare_and_fetch_batch(
+    /// Removes the deferred slots that differ only by uploads in progress from the round's count.
+    ///
+    /// While clients write, every round finds such slots, so a node would never be settled. A
+    /// blob's age cannot show that it is on its way, because its upload to this node may have
+    /// failed. So this lists the slots, and waits for the missing blobs without fetching them. A
+    /// slot counts as compared only when all of them are here. Otherwise it stays deferred, and
+    /// the next round fetches them.
+    pub(super) async fn await_uploads(
         &mut self,
-        view: &Arc<View>,
-        batch: &[Comparison],
+        view: &View,
+        deferred: Vec<Comparison>,
         round: &mut Round,
-    ) -> Result<(), Error> {
+    ) {
+        for batch in plan::batches(deferred, Comparison::entries) {
+            // The next round lists these slots again, and reports an error that persists.
+            let Ok((lists, missing)) = self.list_batch(view, &batch).await else {
+                return;
+            };
+            let arrived = self.wait_for_blobs(view, &missing).await;
+            let mut is_complete = true;
+            for (comparison, is_compared) in self.record_batch(&batch, &lists, &arrived) {
+                is_complete &= is_compared;
+                if is_compared {
+                    self.differed.remove(&comparison.slot);
+                    self.progress.listed(comparison.lacking, iter::empty());
+                    round.deferred -= 1;
+                }
+            }
+            // The round can no longer be settled, and further waits would only delay the repair.
+            if !is_complete || self.is_superseded(view) {
+                return;
+            }
+        }
+    }
+
+    /// Waits up to [`UPLOAD_TIMEOUT`] for these blobs to be stored here. Returns those that are.
+    async fn wait_for_blobs(&self, view: &View, wanted: &[Wanted]) -> Vec<Held> {
+        let deadline = Instant::now() + UPLOAD_TIMEOUT;
+        let mut pending: Vec<Held> = wanted.iter().map(|wanted| wanted.blob).collect();
+        let mut arrived = Vec::new();
+        while !pending.is_empty() && Instant::now() < deadline && !self.is_superseded(view) {
+            sleep(UPLOAD_POLL_INTERVAL).await;
+            let digests: Vec<_> = pending.iter().map(|blob| blob.digest).collect();
+            let Ok(ages) = self.local.idle(&digests).await else {
+                break;
+            };
+            let mut ages = ages.into_iter();
+            arrived.extend(pending.extract_if(.., |_| ages.next().flatten().is_some()));
+        }
+        arrived
+    }
+
+    /// Lists a batch of slots here and on the other members, and finds the blobs that are missing
+    /// here. Fails if the local store does.
+    async fn list_batch(
+        &self,
+        view: &View,
+        batch: &[Comparison],
+    ) -> Result<(BatchLists, Vec<Wanted>), Error> {
         let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
         let own = self.local.list(&slots).await?;
         let (lists, theirs) = self.lists(view, batch, &own).await;
@@ -60,48 +141,83 @@ impl Worker {
             self.progress
                 .observe_sizes(list.iter().map(|blob| blob.digest.size));
         }
-        let local = Arc::clone(&self.local);
-        let mut found = plan::compare_lists(view, batch, &own, &lists, |blob| local.declines(blob));
-        // A pass may mark the source between the list and the copy, and then end.
-        let pass = self.consensus.state().borrow().retention.next_pass();
-        for wanted in found.wanted.iter_mut().filter(|it| it.blob.pass > 0) {
-            wanted.blob.pass = wanted.blob.pass.max(pass);
+        let declines = |blob: &Held| self.local.declines(blob);
+        let missing = plan::compare_lists(view, batch, &own, &lists, declines);
+        let mut wanted = HashMap::new();
+        for Wanted { blob, .. } in &missing.wanted {
+            *wanted.entry(blob.digest.slot()).or_default() += 1;
         }
-        let is_listed = |members: &[NodeId]| members.iter().all(|id| lists.contains_key(id));
-        let listed = batch.iter().filter(|slot| is_listed(&slot.members));
-        self.progress.listed(
-            listed.map(|comparison| comparison.lacking).sum(),
-            found.wanted.iter().map(|wanted| wanted.blob.digest.size),
-        );
-        let mut open: HashMap<Slot, usize> = HashMap::new();
-        for wanted in &found.wanted {
-            *open.entry(wanted.blob.digest.slot()).or_default() += 1;
-        }
-        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
-        let outcome = fetcher.run(found.wanted).await;
-        round.moved += outcome.adopted.len() as u64;
-        for blob in &outcome.adopted {
+        let lists = BatchLists {
+            own,
+            theirs,
+            wanted,
+            declined: missing.declined,
+        };
+        Ok((lists, missing.wanted))
+    }
+
+    /// Records the comparison of each slot that all its members listed, and whose missing blobs
+    /// are all among those `added` since. Returns every slot of the batch, with `true` for those.
+    fn record_batch<'a>(
+        &mut self,
+        batch: &'a [Comparison],
+        lists: &BatchLists,
+        added: &[Held],
+    ) -> Vec<(&'a Comparison, bool)> {
+        let mut open = lists.wanted.clone();
+        for blob in added {
             if let Some(left) = open.get_mut(&blob.digest.slot()) {
                 *left = left.saturating_sub(1);
             }
         }
-        let ours = summaries(own.iter().chain(&outcome.adopted));
-        for Comparison { slot, members, .. } in batch {
+        let ours = summaries(lists.own.iter().chain(added));
+        let mut outcomes = Vec::new();
+        for comparison in batch {
+            let Comparison { slot, members, .. } = comparison;
             let is_open = open.get(slot).is_some_and(|left| *left > 0);
-            if is_open || !is_listed(members) {
+            let is_compared = !is_open && lists.has_all_of(comparison);
+            outcomes.push((comparison, is_compared));
+            if is_compared {
+                let ours = ours.get(slot).copied().unwrap_or_default();
+                let declined = lists.declined.contains(slot);
+                for member in members {
+                    let theirs = lists.theirs[&(*member, *slot)];
+                    self.compared
+                        .record(*member, *slot, [theirs, ours], declined);
+                }
+            }
+        }
+        outcomes
+    }
+
+    /// Compares and fetches some slots. Fails if the own store does.
+    async fn compare_and_fetch_batch(
+        &mut self,
+        view: &Arc<View>,
+        batch: &[Comparison],
+        round: &mut Round,
+    ) -> Result<(), Error> {
+        let (lists, mut missing) = self.list_batch(view, batch).await?;
+        // A pass may mark the source between the list and the copy, and then end.
+        let pass = self.consensus.state().borrow().retention.next_pass();
+        for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
+            wanted.blob.pass = wanted.blob.pass.max(pass);
+        }
+        let listed = batch.iter().filter(|slot| lists.has_all_of(slot));
+        self.progress.listed(
+            listed.map(|comparison| comparison.lacking).sum(),
+            missing.iter().map(|wanted| wanted.blob.digest.size),
+        );
+        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
+        let outcome = fetcher.run(missing).await;
+        round.moved += outcome.adopted.len() as u64;
+        for (comparison, is_compared) in self.record_batch(batch, &lists, &outcome.adopted) {
+            if is_compared {
+                round.unsettled -= 1;
+            } else {
                 round.incomplete += 1;
                 // It is not put off when it is tried again.
-                self.differed.insert(*slot);
-                continue;
-            }
-            round.unsettled -= 1;
-            let ours = ours.get(slot).copied().unwrap_or_default();
-            let declined = found.declined.contains(slot);
-            for member in members {
-                if let Some(theirs) = theirs.get(&(*member, *slot)) {
-                    self.compared
-                        .record(*member, *slot, [*theirs, ours], declined);
-                }
+                self.differed.insert(comparison.slot);
             }
         }
         if let Some(error) = outcome.trouble {

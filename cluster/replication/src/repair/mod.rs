@@ -26,7 +26,10 @@
 //!   differs and not with what they hold;
 //! - what clients write arrives once: only what still differs in a second round
 //!   is fetched, unless somebody has said that it is lacking. An owner is told
-//!   what a read or write saw it lack, and starts a round; nobody else does.
+//!   what a read or write saw it lack, and starts a round; nobody else does;
+//! - a node is settled only if it holds or declines every blob of its slots that another member
+//!   held when the last round began. Uploads in progress do not prevent that: the round waits
+//!   for them.
 //!
 //! Not promised: when. A member that is down holds up the mark until it comes
 //! back or an operator removes it, as it may hold what nobody else has.

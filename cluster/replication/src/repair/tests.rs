@@ -12,3 +12,4 @@ mod model;
 mod soak;
 mod traffic;
 mod troubles;
+mod uploads;

@@ -196,7 +196,9 @@ impl Worker {
         let is_catching_up = self.is_catching_up(&view, wakeup);
         self.estimate_missing(&mut plan, &own, &others, is_catching_up);
         let with_deferred = backlog::lacking(&plan);
+        let mut deferred = Vec::new();
         if !wakeup.woken {
+            deferred.clone_from(&plan);
             let (compared, differed) = (&self.compared, &self.differed);
             self.differed = plan::defer(
                 &view,
@@ -206,7 +208,8 @@ impl Worker {
                 differed,
                 &wakeup.urgent,
             );
-            round.deferred = self.differed.len();
+            deferred.retain(|comparison| self.differed.contains(&comparison.slot));
+            round.deferred = deferred.len();
         }
         // Otherwise, a slot that has just begun to differ has copies on their way here.
         let lacking = match is_catching_up {
@@ -215,6 +218,10 @@ impl Worker {
         };
         self.report_backlog(&view, &own, lacking);
         self.compare_and_fetch(&view, plan, &mut round).await;
+        // Without a list from every member, the round cannot be settled in any case.
+        if round.trouble.is_none() && !round.superseded {
+            self.await_uploads(&view, deferred, &mut round).await;
+        }
         self.report_declined(&others);
         // Others go by what this node calls settled until older epochs have ended.
         if view.placements().len() > 1 {
