@@ -3,11 +3,11 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tonic::{Code, transport::Endpoint};
 use weir_proto::{
     asset::{PushBlobRequest, push_client::PushClient},
@@ -35,9 +35,6 @@ const SERVE_LIMIT: Duration = Duration::from_secs(90);
 
 /// Limit until every blob is on its owners and nowhere else.
 const SETTLE_LIMIT: Duration = Duration::from_secs(240);
-
-/// Time for which [`Fleet::wait_settled`] lets clients continue in any case.
-const PAUSE_AFTER: Duration = Duration::from_secs(60);
 
 impl Fleet {
     /// The cluster as a node sees it, asked from its own namespace.
@@ -209,31 +206,17 @@ impl Fleet {
 
     /// Waits until moreover every blob is on its owners and nowhere else, as
     /// each member says.
-    ///
-    /// A node reports `settled` only after a round of repair that met no upload in progress. On
-    /// an overloaded machine some upload always is, so clients are paused if the wait is long
-    /// and only that flag is missing. Repair itself has to finish while they write.
     pub fn wait_settled(&mut self) -> Result<()> {
         let may_fill = self.may_fill();
-        let (clients, events) = (self.clients.clone(), self.events.clone());
-        let (start, mut pause) = (Instant::now(), None);
         self.wait_seen("everything settled", |status, members| {
-            if let Some(why) = unready(status, members, may_fill).or_else(|| misplaced(status)) {
-                return Some(why);
-            }
-            let why = unsettled(status)?;
-            if pause.is_none() && start.elapsed() > PAUSE_AFTER {
-                events.enter("clients pause", json!(why));
-                pause = Some(clients.pause());
-            }
-            Some(why)
+            unready(status, members, may_fill).or_else(|| unsettled(status))
         })
     }
 
     fn wait_seen(
         &mut self,
         what: &str,
-        mut lacks: impl FnMut(&Value, &[&str]) -> Option<String>,
+        lacks: impl Fn(&Value, &[&str]) -> Option<String>,
     ) -> Result<()> {
         let members = self.members();
         let names = members.iter().map(|number| self.node(*number).name.clone());
@@ -321,33 +304,26 @@ fn unready(status: &Value, members: &[&str], may_fill: bool) -> Option<String> {
 }
 
 /// The first sign that blobs are not where they belong, if there is one.
-fn misplaced(status: &Value) -> Option<String> {
+fn unsettled(status: &Value) -> Option<String> {
     for key in ["under_replicated", "older_epochs"] {
         if status[key] != 0 {
             return Some(format!("{key} is {}", status[key]));
         }
     }
-    unfit_repair(status, |repair| {
-        repair["settled_epoch"] == status["epoch"]
-            && repair["lacking_blobs"] == 0
-            && repair["surplus_blobs"] == 0
-    })
-}
-
-/// The first node whose last round of repair found work, if there is one.
-fn unsettled(status: &Value) -> Option<String> {
-    unfit_repair(status, |repair| repair["settled"] == true)
-}
-
-fn unfit_repair(status: &Value, fits: impl Fn(&Value) -> bool) -> Option<String> {
     rows(status).iter().find_map(|row| {
         let repair = &row["repair"];
-        (!fits(repair)).then(|| format!("the repair of {} is {repair}", row["name"]))
+        let is_settled = repair["settled"] == true
+            && repair["settled_epoch"] == status["epoch"]
+            && repair["lacking_blobs"] == 0
+            && repair["surplus_blobs"] == 0;
+        (!is_settled).then(|| format!("the repair of {} is {repair}", row["name"]))
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -364,12 +340,8 @@ mod tests {
         let whole = json!({"leader": "n3", "epoch": 3, "under_replicated": 0,
             "older_epochs": 0, "nodes": nodes});
         let members = ["n1", "n2", "n3"];
-        let lacks = |status: &Value| unready(status, &members, false).or_else(|| misplaced(status));
-        assert_eq!((lacks(&whole), unsettled(&whole)), (None, None));
-        let mut comparing = whole.clone();
-        comparing["nodes"][1]["repair"]["settled"] = json!(false);
-        assert_eq!(lacks(&comparing), None);
-        assert!(unsettled(&comparing).is_some());
+        let lacks = |status: &Value| unready(status, &members, false).or_else(|| unsettled(status));
+        assert_eq!(lacks(&whole), None);
         assert_eq!(row(&whole, "n1")["state"], "active");
         assert!(row(&whole, "n4").is_null());
         assert!(unready(&whole, &["n1", "n2"], false).is_some());
@@ -381,6 +353,7 @@ mod tests {
             ("/nodes/0/volume", json!("full")),
             ("/nodes/0/role", json!("learner")),
             ("/nodes/1/repair", Value::Null),
+            ("/nodes/1/repair/settled", json!(false)),
             ("/nodes/1/repair/settled_epoch", json!(2)),
             ("/nodes/1/repair/lacking_blobs", json!(1)),
             ("/nodes/1/repair/surplus_blobs", json!(1)),

@@ -2,10 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -30,17 +27,6 @@ const KEPT: usize = 1_000;
 pub struct Nodes {
     urls: Arc<Mutex<Vec<Option<String>>>>,
     scope: Scope,
-    /// Number of [`Pause`] guards.
-    pauses: Arc<AtomicUsize>,
-}
-
-/// While this exists, the loads on a list of [`Nodes`] start no round.
-pub struct Pause(Arc<AtomicUsize>);
-
-impl Drop for Pause {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
 impl Nodes {
@@ -48,7 +34,7 @@ impl Nodes {
     pub fn new(urls: impl IntoIterator<Item = String>) -> Nodes {
         Nodes {
             urls: Arc::new(Mutex::new(urls.into_iter().map(Some).collect())),
-            ..Nodes::default()
+            scope: Scope::default(),
         }
     }
 
@@ -61,17 +47,6 @@ impl Nodes {
     #[must_use]
     pub fn scope(&self) -> &Scope {
         &self.scope
-    }
-
-    /// Pauses the loads on these nodes. Rounds in progress run to their end.
-    #[must_use]
-    pub fn pause(&self) -> Pause {
-        self.pauses.fetch_add(1, Ordering::SeqCst);
-        Pause(self.pauses.clone())
-    }
-
-    pub(super) fn is_paused(&self) -> bool {
-        self.pauses.load(Ordering::SeqCst) > 0
     }
 
     /// Adds a node; returns its number.

@@ -138,14 +138,13 @@ impl Load {
         let (stop, stopped) = watch::channel(false);
         let (clients, rate) = (options.clients.max(1), options.per_second.max(0.001));
         let period = Duration::from_secs_f64(f64::from(clients) / rate);
-        let nodes = options.nodes.clone();
         let context = Arc::new(LoadContext::new(options));
         let shared = context.clone();
         let thread = runtime::spawn(W::NAME, move || async move {
             let mut running = JoinSet::new();
             for process in 0..clients {
                 let client = workload.client(process, shared.clone());
-                running.spawn(run(client, period, nodes.clone(), stopped.clone()));
+                running.spawn(run(client, period, stopped.clone()));
             }
             while let Some(ended) = running.join_next().await {
                 if let Err(error) = ended {
@@ -238,12 +237,7 @@ impl LoadResult {
     }
 }
 
-async fn run(
-    mut client: impl Client,
-    period: Duration,
-    nodes: Nodes,
-    mut stopped: watch::Receiver<bool>,
-) {
+async fn run(mut client: impl Client, period: Duration, mut stopped: watch::Receiver<bool>) {
     let mut pace = interval(period);
     // A round that took long is not made up for: that would be a storm at the
     // moment in which a cluster comes back.
@@ -257,37 +251,6 @@ async fn run(
         if *stopped.borrow() {
             return;
         }
-        if !nodes.is_paused() {
-            client.round().await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use super::*;
-
-    struct Counting(Arc<AtomicUsize>);
-
-    impl Client for Counting {
-        async fn round(&mut self) {
-            self.0.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_client_starts_no_round_during_a_pause_and_continues_afterwards() {
-        let (nodes, rounds) = (Nodes::default(), Arc::new(AtomicUsize::new(0)));
-        let (_stop, stopped) = watch::channel(false);
-        let period = Duration::from_secs(1);
-        let pause = nodes.pause();
-        tokio::spawn(run(Counting(rounds.clone()), period, nodes, stopped));
-        tokio::time::sleep(10 * period).await;
-        assert_eq!(rounds.load(Ordering::SeqCst), 0);
-        drop(pause);
-        tokio::time::sleep(10 * period).await;
-        assert!(rounds.load(Ordering::SeqCst) >= 9);
+        client.round().await;
     }
 }
