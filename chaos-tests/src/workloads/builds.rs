@@ -93,7 +93,7 @@ impl BuildResults {
         for (variant, expected) in self.trees.iter().enumerate() {
             let url = &urls[variant % urls.len()];
             let name = format!("last-{variant}");
-            let remotes = Remotes::artifacts(url);
+            let remotes = Remotes::artifacts_listed_twice(url);
             let machine = Machine::new(&builders.trial, &builders.bst, &name, &remotes)?;
             project.change_to(variant as u64)?;
             machine.pull(project, "app.bst", Deps::None)?;
@@ -105,7 +105,8 @@ impl BuildResults {
 
 impl Builds {
     /// Starts building `project`, which nobody else may touch meanwhile. With `has_partitions`, a
-    /// build that begins on a node without a quorum is repeated, and such a pull is a miss.
+    /// build that begins on a node without a quorum is repeated, since it pushes nothing. A
+    /// pull must succeed there too.
     pub fn start(
         trial: &Trial,
         bst: &BuildStream,
@@ -213,13 +214,9 @@ impl Developers {
         let variant = self.shared.done().trees.len() - 1 - turn % 2 * (built / 2);
         self.project.change_to(variant as u64)?;
         let name = format!("reader-{turn}");
-        let remotes = Remotes::artifacts(&pass.url);
+        let remotes = Remotes::artifacts_listed_twice(&pass.url);
         let reader = Machine::new(&self.trial, &self.bst, &name, &remotes)?;
-        let is_pulled = match reader.try_pull(&self.project, "app.bst", Deps::None) {
-            Err(_) if self.has_partitions && reader.met_no_quorum()? => false,
-            pulled => pulled?,
-        };
-        if is_pulled {
+        if reader.try_pull(&self.project, "app.bst", Deps::None)? {
             let pulled = reader.checkout(&self.project, "app.bst")?;
             tree::same(&self.shared.done().trees[variant], &pulled)?;
         } else {
@@ -235,7 +232,8 @@ impl Developers {
             return Ok(false);
         };
         self.project.change_to(variant as u64)?;
-        self.builder.point_at(&Remotes::artifacts(&pass.url))?;
+        self.builder
+            .point_at(&Remotes::artifacts_listed_twice(&pass.url))?;
         let queues = until("a build with the cache", QUORUM_LIMIT, || {
             let queues = self.builder.build(&self.project, "app.bst")?;
             Ok((!self.has_partitions || !self.builder.met_no_quorum()?).then_some(queues))

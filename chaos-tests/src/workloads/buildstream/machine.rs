@@ -250,7 +250,7 @@ impl Machine {
         Ok(self.home.join(format!("{what}-{}", self.runs.get())))
     }
 
-    /// `true` if the last command has run without the cache, because a node without a quorum has
+    /// `true` if the last command could not push, because a node without a quorum has
     /// rejected BuildStream's push probe.
     pub fn met_no_quorum(&self) -> Result<bool> {
         Ok(self

@@ -18,6 +18,8 @@ pub enum Part {
     Index,
     /// CAS only.
     Storage,
+    /// Both, without `push: true`.
+    PullOnly,
 }
 
 /// A cache server in BuildStream's configuration.
@@ -60,8 +62,8 @@ impl Remote {
     }
 }
 
-/// The cache servers that a machine is configured with, all of them with
-/// `push: true`.
+/// The cache servers that a machine is configured with. All have `push: true`, except for
+/// [`Part::PullOnly`].
 #[derive(Clone, Debug, Default)]
 pub struct Remotes {
     /// For artifacts.
@@ -82,6 +84,17 @@ impl Remotes {
             artifacts: vec![Remote::all(url)],
             sources: Vec::new(),
         }
+    }
+
+    /// One server for artifacts, listed twice as in docs/buildstream.md. BuildStream drops the
+    /// first entry if the server cannot accept pushes, and the second keeps pulls working.
+    pub fn artifacts_listed_twice(url: &str) -> Remotes {
+        let mut remotes = Remotes::artifacts(url);
+        remotes.artifacts.push(Remote {
+            part: Part::PullOnly,
+            ..Remote::all(url)
+        });
+        remotes
     }
 
     /// One server for artifacts and sources.
@@ -106,7 +119,8 @@ impl Remotes {
                     text += "artifacts:\n";
                 }
                 for remote in &self.artifacts {
-                    text += &format!("- url: {}\n  push: true\n", remote.url);
+                    let push = remote.part != Part::PullOnly;
+                    text += &format!("- url: {}\n  push: {push}\n", remote.url);
                 }
                 text
             }
@@ -133,12 +147,13 @@ fn section(name: &str, remotes: &[Remote]) -> String {
     }
     for remote in remotes {
         let part = match remote.part {
-            Part::All => "all",
+            Part::All | Part::PullOnly => "all",
             Part::Index => "index",
             Part::Storage => "storage",
         };
+        let push = remote.part != Part::PullOnly;
         text += &format!(
-            "  - url: {}\n    type: {part}\n    push: true\n{CONNECTION}",
+            "  - url: {}\n    type: {part}\n    push: {push}\n{CONNECTION}",
             remote.url
         );
         if let Some(Auth { server_ca, own }) = &remote.auth {
