@@ -5,11 +5,14 @@ use std::{path::PathBuf, time::Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 
-use super::{say, smoke};
+use super::{conclude, say, smoke, workers::repeat_while_inconclusive};
 use crate::{
-    chaos::drill::{
-        self, Case, DRILLS, Outcome, SIZES, Table, Volumes,
-        routes::{self, Client, Event, Plan},
+    chaos::{
+        drill::{
+            self, Case, DRILLS, Outcome, SIZES, Table, Volumes,
+            routes::{self, Client, Event, Plan},
+        },
+        run::Verdict,
     },
     faults::rig,
     harness::routes::Route,
@@ -55,21 +58,32 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
     builds::available()?;
     smoke::prepare()?;
     let start = Instant::now();
-    let verdicts: Vec<bool> = if args.routes.is_some() {
+    let verdicts: Vec<Verdict> = if args.routes.is_some() {
         let run = |plan| routes::run(plan, |outcome| say(outcome));
         let outcomes: Vec<_> = plans.iter().flat_map(run).collect();
         say(format!("\n{}", routes::Table(&outcomes)));
-        outcomes.iter().map(routes::Outcome::has_passed).collect()
+        let verdict = |outcome: &routes::Outcome| {
+            // These cases have no time limits that contention widens.
+            if outcome.has_passed() {
+                Verdict::Passed
+            } else {
+                Verdict::Failed
+            }
+        };
+        outcomes.iter().map(verdict).collect()
     } else {
-        let outcomes = cases.into_iter().map(drill::run);
+        let outcomes = cases.into_iter().map(|case| {
+            repeat_while_inconclusive(drill::run(case), Outcome::verdict, || drill::run(case))
+        });
         let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| say(outcome)).collect();
         say(format!("\n{}", Table(&outcomes)));
-        outcomes.iter().map(Outcome::has_passed).collect()
+        outcomes.iter().map(Outcome::verdict).collect()
     };
-    let passed = verdicts.iter().filter(|has_passed| **has_passed).count();
+    let count = |verdict| verdicts.iter().filter(|it| **it == verdict).count() as u64;
+    let passed = count(Verdict::Passed);
     let (all, seconds) = (verdicts.len(), start.elapsed().as_secs());
     say(format!("{passed} of {all} cases passed in {seconds} s"));
-    Ok(passed == all)
+    conclude(count(Verdict::Failed), count(Verdict::Inconclusive))
 }
 
 /// The chosen values in the order of their declaration, or all if none was chosen.

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    FailoverArgs, fresh_seed, say, smoke, tell,
+    FailoverArgs, fresh_seed, have_all_passed, say, smoke, tell,
     workers::{Task, run_all},
 };
 use crate::chaos::{run::Summary, scenario};
@@ -42,5 +42,5 @@ pub(super) fn run(args: &FailoverArgs) -> Result<bool> {
         },
     );
     say(format!("\n{summary}"));
-    Ok(summary.runs > 0 && summary.failed_runs == 0)
+    have_all_passed(&summary)
 }

@@ -23,7 +23,7 @@ use weir_node::cli::CredentialArgs;
 
 use crate::{
     chaos::{
-        run::{self, Report, RunOptions},
+        run::{self, Report, RunOptions, Summary},
         scenario::{self, SCENARIOS, Scenario},
     },
     faults::{nemesis::Needs, rig},
@@ -40,6 +40,9 @@ const LISTED: usize = 5;
 /// cluster reports that it is healthy, reads back every acknowledged write, and
 /// checks every response. A failed run keeps its directory, and prints the command
 /// to repeat it.
+///
+/// Time limits widen up to four times while other programs take the processors. On a
+/// busier machine a run is inconclusive, and the exit code is 2.
 ///
 /// With root, /dev/net/tun and loop devices, each node has its own network and
 /// volume, and all faults are available. Otherwise nodes are plain processes that
@@ -332,7 +335,24 @@ fn run_one(args: &RunArgs) -> Result<bool> {
         report.save(file)?;
     }
     tell(&report);
-    Ok(report.has_passed())
+    let mut summary = Summary::default();
+    summary.add(&report);
+    have_all_passed(&summary)
+}
+
+/// Returns `true` if there were runs and all passed. See [`conclude`] for the error.
+fn have_all_passed(summary: &Summary) -> Result<bool> {
+    Ok(conclude(summary.failed_runs, summary.inconclusive_runs)? && summary.runs > 0)
+}
+
+/// Returns `true` if no run failed. If none failed but some were inconclusive, returns an error,
+/// which exits with the code for "could not run".
+fn conclude(failed: u64, inconclusive: u64) -> Result<bool> {
+    ensure!(
+        failed > 0 || inconclusive == 0,
+        "inconclusive: this machine was too busy to check the time limits of {inconclusive} of the runs"
+    );
+    Ok(failed == 0)
 }
 
 /// Prints the result of a run.
@@ -386,6 +406,13 @@ mod tests {
     #[test]
     fn the_command_line_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn an_inconclusive_run_is_no_pass_and_hides_no_failure() {
+        assert!(conclude(0, 0).unwrap());
+        assert!(conclude(0, 1).is_err());
+        assert!(!conclude(1, 1).unwrap());
     }
 
     #[test]

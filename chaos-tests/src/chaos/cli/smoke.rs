@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::Result;
 
 use super::{
-    SmokeArgs, can_be_had, fresh_seed, minutes, say, tell,
+    SmokeArgs, can_be_had, fresh_seed, have_all_passed, minutes, say, tell,
     workers::{Task, run_all},
 };
 use crate::{
@@ -96,7 +96,7 @@ pub(super) fn run(args: &SmokeArgs) -> Result<bool> {
         tell(report);
     }
     let seconds = start.elapsed().as_secs();
-    let passed = summary.runs - summary.failed_runs;
+    let passed = summary.runs - summary.failed_runs - summary.inconclusive_runs;
     say(format!("{passed} of {all} passed in {seconds} s"));
-    Ok(failed.is_empty() && summary.runs > 0)
+    have_all_passed(&summary)
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    SoakArgs, can_be_had, fresh_seed, minutes, say, smoke, tell,
+    SoakArgs, can_be_had, fresh_seed, have_all_passed, minutes, say, smoke, tell,
     workers::{Task, run_all},
 };
 use crate::{
@@ -64,5 +64,5 @@ pub(super) fn run(args: &SoakArgs) -> Result<bool> {
         },
     );
     say(format!("\n{summary}"));
-    Ok(summary.runs > 0 && summary.failed_runs == 0)
+    have_all_passed(&summary)
 }

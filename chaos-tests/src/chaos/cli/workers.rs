@@ -2,6 +2,7 @@
 
 use std::{
     env,
+    fmt::Display,
     fs::{self, File},
     process::{Command, Stdio},
     thread,
@@ -11,8 +12,12 @@ use std::{
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 
+use super::say;
 use crate::{
-    chaos::{run::Report, scenario::Scenario},
+    chaos::{
+        run::{Report, Verdict, contention::MAX_REPEATS},
+        scenario::Scenario,
+    },
     harness::{process::wait_or_kill, trial::tail},
 };
 
@@ -33,23 +38,55 @@ pub(super) struct Task {
 
 /// Takes tasks from `next` until there are none, `at_once` at a time, and
 /// hands each report to `told`.
+///
+/// Inconclusive runs are repeated at the end, one at a time, since the concurrent runs may have
+/// overloaded the machine themselves. If a run stays inconclusive, no further one is repeated.
 pub(super) fn run_all(
     at_once: usize,
     next: impl FnMut() -> Option<Task> + Send,
     told: impl FnMut(Report) + Send,
 ) {
     let (next, told) = (Mutex::new(next), Mutex::new(told));
+    let inconclusive = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..at_once.max(1) {
             scope.spawn(|| {
                 while let Some(task) = take(&next) {
                     let report = run(task, |_| ());
-                    let mut told = told.lock();
-                    told(report);
+                    if report.verdict() == Verdict::Inconclusive {
+                        inconclusive.lock().push((task, report));
+                    } else {
+                        told.lock()(report);
+                    }
                 }
             });
         }
     });
+    let mut told = told.into_inner();
+    let mut is_overloaded = false;
+    for (task, mut report) in inconclusive.into_inner() {
+        if !is_overloaded {
+            report = repeat_while_inconclusive(report, Report::verdict, || run(task, |_| ()));
+            is_overloaded = report.verdict() == Verdict::Inconclusive;
+        }
+        told(report);
+    }
+}
+
+/// Replaces an inconclusive outcome with that of another run, at most [`MAX_REPEATS`] times.
+pub(super) fn repeat_while_inconclusive<T: Display>(
+    mut outcome: T,
+    verdict: impl Fn(&T) -> Verdict,
+    mut run: impl FnMut() -> T,
+) -> T {
+    for _ in 0..MAX_REPEATS {
+        if verdict(&outcome) != Verdict::Inconclusive {
+            break;
+        }
+        say(format!("{outcome}\n  running it again"));
+        outcome = run();
+    }
+    outcome
 }
 
 fn take(next: &Mutex<impl FnMut() -> Option<Task>>) -> Option<Task> {
@@ -97,4 +134,22 @@ fn attempt(task: Task, prepare: impl FnOnce(&mut Command)) -> Result<Report> {
         fs::copy(&output, kept.join("output.log"))?;
     }
     Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Verdict::*, *};
+
+    #[test]
+    fn only_inconclusive_runs_are_repeated_and_only_twice() {
+        let last = |verdicts: &[Verdict]| {
+            let mut runs = verdicts.iter().copied();
+            let mut run = || runs.next().unwrap();
+            repeat_while_inconclusive(run(), |verdict| *verdict, run)
+        };
+        assert_eq!(last(&[Failed, Passed]), Failed);
+        assert_eq!(last(&[Inconclusive, Failed, Passed]), Failed);
+        assert_eq!(last(&[Inconclusive, Inconclusive, Passed]), Passed);
+        assert_eq!(last(&[Inconclusive; 3]), Inconclusive);
+    }
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Trial,
-    chaos::run::busy,
+    chaos::run::{busy, contention::Contention},
     checkers::invariants::{agreement, logs},
     faults::nemesis::{self, Fault},
     harness::{process::PANIC, wait::eventually},
@@ -40,6 +40,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 pub fn run(case: Case) -> Outcome {
     let shared = Arc::new(Mutex::new(Outcome::new(case)));
     let result = shared.clone();
+    let contention = Contention::watch();
     let attempt = Trial::attempt(case.drill.fault, LIMIT, move |trial| {
         trial.step(case);
         let mut outcome = Outcome::new(case);
@@ -49,13 +50,14 @@ pub fn run(case: Case) -> Outcome {
             outcome.note::<()>(Check::Recovery, Err(anyhow!("a log has a panic")));
         }
         *result.lock() = outcome.clone();
-        ensure!(outcome.has_passed(), "a check failed");
+        ensure!(outcome.problems.is_empty(), "a check failed");
         Ok(())
     });
     let mut outcome = shared.lock().clone();
+    outcome.overload = contention.overload();
     if let Err((error, kept)) = attempt {
         // A case that hung has recorded nothing.
-        if outcome.has_passed() {
+        if outcome.problems.is_empty() {
             outcome.note::<()>(Check::Recovery, Err(error));
         }
         outcome.kept = Some(kept);

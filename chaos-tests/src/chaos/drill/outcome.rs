@@ -5,6 +5,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 use anyhow::Result;
 
 use super::Case;
+use crate::chaos::run::{Verdict, contention::describe_overload};
 
 /// A check of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub struct Outcome {
     /// Number of nodes that were stopped as safe to stop.
     pub stops: usize,
     pub problems: Vec<(Check, String)>,
+    /// Factor by which other programs slowed the case down, if its time limits do not allow for it.
+    pub overload: Option<f64>,
     /// The directory of a case that failed.
     pub kept: Option<PathBuf>,
 }
@@ -50,6 +53,7 @@ impl Outcome {
             needed_healing: false,
             stops: 0,
             problems: Vec::new(),
+            overload: None,
             kept: None,
         }
     }
@@ -61,20 +65,26 @@ impl Outcome {
     }
 
     #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let checks = self.problems.iter().map(|(check, _)| check);
+        let is_timing = checks.map(|check| *check == Check::Service);
+        Verdict::of(self.overload.is_some(), is_timing)
+    }
+
+    #[must_use]
     pub fn has_passed(&self) -> bool {
-        self.problems.is_empty()
+        self.verdict() == Verdict::Passed
     }
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = match self.has_passed() {
-            true => "passed",
-            false => "FAILED",
-        };
-        write!(out, "{verdict} {}", self.case)?;
+        write!(out, "{} {}", self.verdict(), self.case)?;
         if let Some(outage) = self.outage {
             write!(out, ": resumed after {:.1} s", outage.as_secs_f64())?;
+        }
+        if let Some(slowdown) = self.overload {
+            write!(out, "\n  {}", describe_overload(slowdown))?;
         }
         for (check, problem) in &self.problems {
             write!(out, "\n  - {check:?}: {}", problem.replace('\n', "\n    "))?;

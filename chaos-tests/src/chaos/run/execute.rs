@@ -1,12 +1,13 @@
 //! Execution of a run on any cluster: work, faults, and judges.
 
-use std::{fs, ops::Range, path::Path, thread, time::Duration};
+use std::{ops::Range, path::Path, time::Duration};
 
 use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
 
 use super::{
     cluster_under_test::ClusterUnderTest,
+    contention::Contention,
     judge::{Terms, judge},
     read_back,
     record::{self, Record},
@@ -38,10 +39,6 @@ use crate::{
 /// The longest that a run waits until all is settled: it has to say who is not
 /// before it is taken for one that hangs.
 const SETTLED_MOST: Duration = Duration::from_secs(600);
-
-/// Load of the machine above which calls may run out of time though nothing happens: so
-/// many processes want each processor that nodes wait for one.
-const CROWDED: f64 = 4.0;
 
 /// Work before the faults and after them, in seconds of an idle machine.
 const WARM_UP: f64 = 1.5;
@@ -88,21 +85,8 @@ struct Judged {
     usage: Vec<(u64, Usage)>,
     /// `true` if the cluster has come back.
     is_whole: bool,
-    /// See [`busy`].
+    /// Factor by which time limits are widened, because other programs took the processors.
     slack: f64,
-}
-
-/// Number of processes that want each processor of this machine, at least 1. Limits of
-/// time are multiplied by it: where other work takes the processors, a gap says little
-/// about the cluster.
-pub fn busy() -> f64 {
-    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let wanting = load
-        .split_whitespace()
-        .next()
-        .and_then(|one| one.parse().ok());
-    let processors = thread::available_parallelism().map_or(1, usize::from);
-    (wanting.unwrap_or(0.0) / processors as f64).max(1.0)
 }
 
 /// Time within which everything has to be settled.
@@ -132,7 +116,7 @@ pub(super) fn execute(
     dir: &Path,
     report: &mut Report,
 ) -> Result<Executed> {
-    let begun = busy();
+    let contention = Contention::watch();
     let inside = cluster.enter()?;
     let running = RunningWorkloads::start(
         spec.work,
@@ -168,7 +152,7 @@ pub(super) fn execute(
         reading,
         built,
     } = running.finish()?;
-    let slack = begun.max(busy());
+    let slack = contention.limit_factor();
     cluster.note("limits of time are wider by", json!(slack));
     let limit = settled_within(spec.limits, slack);
     let is_settled = is_whole && settle(cluster, limit, report);
@@ -328,8 +312,11 @@ fn judge_all(
     report.levels = levels::by_quarter(&usage, &times);
     note(report, "levels", levels::check(&report.levels));
     let limits = spec.limits.times(slack);
-    let insists = spec.is_calm && slack <= CROWDED;
-    note(report, "availability", available(&calls, limits, insists));
+    note(
+        report,
+        "availability",
+        available(&calls, limits, spec.is_calm),
+    );
     if let Some(least) = limits.pace.filter(|_| is_whole) {
         let ends: Vec<_> = times.iter().map(|(_, end)| *end).collect();
         let kept = pace::check(&ends, &course, &faults, least);
@@ -382,7 +369,7 @@ pub(super) fn note(report: &mut Report, what: &str, outcome: Result<()>) {
 
 /// The error of a run that found something.
 pub(super) fn conclusion(report: &Report) -> Result<()> {
-    if report.has_passed() {
+    if report.problems.is_empty() {
         return Ok(());
     }
     Err(anyhow!("{}", report.problems.join("\n")))

@@ -18,6 +18,7 @@
 //! [`Summary`] has the totals of several runs.
 
 pub mod cluster_under_test;
+pub mod contention;
 mod execute;
 mod fault_visibility;
 mod judge;
@@ -33,10 +34,10 @@ mod timeline;
 mod workloads;
 
 pub use self::{
-    execute::busy,
+    contention::busy,
     on_fleet::{RunOptions, run},
     record::replay,
-    report::{COURSE, Report},
+    report::{COURSE, Report, Verdict},
     summary::Summary,
     target::{Target, TargetOptions},
 };

@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use super::{
     cluster_under_test::ClusterUnderTest,
-    execute::{RunSpec, busy, conclusion, execute, note, settled_within},
+    contention::{Contention, busy},
+    execute::{RunSpec, conclusion, execute, note, settled_within},
     fault_visibility,
     report::{COURSE, Report},
     step_checks::{self, Snapshot},
@@ -110,7 +111,7 @@ pub fn run(orders: RunOptions) -> Result<Report> {
         ..Report::default()
     }));
     let shared = report.clone();
-    let start = Instant::now();
+    let (start, contention) = (Instant::now(), Contention::watch());
     let limit = LIMIT + 2 * orders.lasting();
     let outcome = Trial::attempt(scenario.name, limit, move |trial| {
         if orders.keep {
@@ -126,9 +127,10 @@ pub fn run(orders: RunOptions) -> Result<Report> {
     });
     let mut report = lock(&report).clone();
     report.seconds = start.elapsed().as_secs_f64();
+    report.overload = contention.overload();
     if let Err((error, kept)) = outcome {
         // One that hung has said nothing itself.
-        if report.has_passed() {
+        if report.problems.is_empty() {
             note(&mut report, COURSE, Err(error));
         }
         fs::write(kept.join("problems.txt"), report.problems.join("\n\n"))?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, fs, path::Path, path::PathBuf};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::target::Rehearsal;
+use super::{contention::describe_overload, target::Rehearsal};
 use crate::checkers::invariants::levels::Level;
 
 /// Lines of one problem that are shown.
@@ -40,6 +40,9 @@ pub struct Report {
     pub levels: Vec<Level>,
     /// Violations; empty if the run passed.
     pub problems: Vec<String>,
+    /// Factor by which other programs slowed the run down, if its time limits do not allow for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overload: Option<f64>,
     /// The folder of a run that did not pass, or that was ordered to be kept.
     pub kept: Option<PathBuf>,
     /// Figures of a run on an existing cluster.
@@ -69,10 +72,56 @@ pub struct Figures {
 /// that a judge found.
 pub const COURSE: &str = "the run";
 
+/// Checkers whose limits are widened by contention, and which an overloaded machine alone can fail.
+const TIMING_CHECKERS: [&str; 4] = ["availability", "convergence", "elections", "pace"];
+
+/// The result of a run or a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Passed,
+    /// The machine was too busy to check time limits, and no other check has failed.
+    Inconclusive,
+    Failed,
+}
+
+impl Verdict {
+    /// Returns the verdict, given for each problem whether it is an exceeded time limit.
+    pub fn of(is_overloaded: bool, problems: impl IntoIterator<Item = bool>) -> Verdict {
+        let mut problems = problems.into_iter();
+        if problems.any(|is_timing| !(is_overloaded && is_timing)) {
+            Verdict::Failed
+        } else if is_overloaded {
+            Verdict::Inconclusive
+        } else {
+            Verdict::Passed
+        }
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Verdict::Passed => "passed",
+            Verdict::Inconclusive => "INCONCLUSIVE",
+            Verdict::Failed => "FAILED",
+        })
+    }
+}
+
 impl Report {
     #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let is_timing = |problem: &String| {
+            // A checker that ends the run early is named after `COURSE`.
+            let checker = problem.split(": ").find(|part| *part != COURSE);
+            checker.is_some_and(|checker| TIMING_CHECKERS.contains(&checker))
+        };
+        Verdict::of(self.overload.is_some(), self.problems.iter().map(is_timing))
+    }
+
+    #[must_use]
     pub fn has_passed(&self) -> bool {
-        self.problems.is_empty()
+        self.verdict() == Verdict::Passed
     }
 
     /// Command line that runs the same again.
@@ -132,11 +181,7 @@ impl fmt::Display for Report {
             figures,
             ..
         } = self;
-        let verdict = if self.has_passed() {
-            "passed"
-        } else {
-            "FAILED"
-        };
+        let verdict = self.verdict();
         let faults: u64 = self.faults.values().sum();
         write!(
             out,
@@ -159,9 +204,41 @@ impl fmt::Display for Report {
                 write!(out, ", {what} {times:?} ms")?;
             }
         }
+        if let Some(slowdown) = self.overload {
+            write!(out, "\n  {}", describe_overload(slowdown))?;
+        }
         for (quarter, level) in (1..).zip(&self.levels) {
             write!(out, "\n  quarter {quarter}: {level}")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overloaded_run_never_passes_and_excuses_only_time_limits() {
+        let verdict = |overload, problems: &[&str]| {
+            let problems = problems.iter().map(ToString::to_string).collect();
+            Report {
+                problems,
+                overload,
+                ..Report::default()
+            }
+            .verdict()
+        };
+        let late = [
+            "availability: no read for 30 s",
+            "the run: elections: 9 in one step",
+        ];
+        assert_eq!(verdict(None, &[]), Verdict::Passed);
+        assert_eq!(verdict(None, &late), Verdict::Failed);
+        assert_eq!(verdict(Some(5.0), &[]), Verdict::Inconclusive);
+        assert_eq!(verdict(Some(5.0), &late), Verdict::Inconclusive);
+        for violation in ["refs: 1 keys have a violation", "the run: n1 ended early"] {
+            assert_eq!(verdict(Some(5.0), &[late[0], violation]), Verdict::Failed);
+        }
     }
 }

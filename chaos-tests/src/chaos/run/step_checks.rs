@@ -95,7 +95,7 @@ pub(super) fn judge(
     if let Some(most) = limits.elections
         && elections > most
     {
-        bail!("{elections} elections, {most} are the limit");
+        bail!("elections: {elections} in one step, and the limit is {most}");
     }
     if is_loss {
         let again = after.fetched_again(before);

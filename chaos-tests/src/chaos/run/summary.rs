@@ -6,13 +6,14 @@ use std::{
     fmt,
 };
 
-use super::{Report, report::Figures};
+use super::{Report, Verdict, report::Figures};
 
 /// Totals over several runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub runs: u64,
     pub failed_runs: u64,
+    pub inconclusive_runs: u64,
     seconds: f64,
     /// Injected faults by name.
     faults: BTreeMap<String, u64>,
@@ -31,7 +32,8 @@ impl Summary {
     /// Adds a run.
     pub fn add(&mut self, report: &Report) {
         self.runs += 1;
-        self.failed_runs += u64::from(!report.has_passed());
+        self.failed_runs += u64::from(report.verdict() == Verdict::Failed);
+        self.inconclusive_runs += u64::from(report.verdict() == Verdict::Inconclusive);
         self.seconds += report.seconds;
         for (fault, count) in &report.faults {
             *self.faults.entry(fault.clone()).or_default() += count;
@@ -80,6 +82,9 @@ impl fmt::Display for Summary {
             "{runs} runs of {} scenarios in {hours:.2} hours, {failed_runs} of them failed",
             self.scenarios.len()
         )?;
+        if self.inconclusive_runs > 0 {
+            writeln!(out, "{} of them were inconclusive", self.inconclusive_runs)?;
+        }
         writeln!(out, "{faults} faults of {kinds} kinds")?;
         writeln!(
             out,
