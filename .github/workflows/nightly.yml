@@ -49,7 +49,18 @@ jobs:
           name: long
       - if: matrix.step == 'fuzz'
         run: rustup toolchain install nightly --profile minimal --no-self-update
-      - run: bash .ci/long "$STEP"
+      - if: matrix.step != 'peers'
+        run: bash .ci/long "$STEP"
+      # Where CI is set, a skipped test fails. This job does not install Buildbarn and bazel-remote,
+      # so it reports the tests that need them as warnings, and fails if any other is skipped.
+      - if: matrix.step == 'peers'
+        shell: bash
+        run: |
+          export WEIR_SKIPPED_TESTS=$RUNNER_TEMP/skipped
+          touch "$WEIR_SKIPPED_TESTS"
+          env -u CI bash .ci/long peers
+          sed 's/^/::warning title=Skipped::/' "$WEIR_SKIPPED_TESTS"
+          if grep -v WEIR_TEST_PEERS "$WEIR_SKIPPED_TESTS"; then exit 1; fi
       - if: failure() && matrix.step == 'fuzz'
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:

@@ -32,6 +32,8 @@ pub fn assert_smoke_passes(options: &[&str], runs: usize) {
     let rig = rig::available();
     if let Err(why) = &rig {
         skip(&format!("nodes are only killed and paused: {why}"));
+    } else if let Err(reason) = rig::faultdisk::available() {
+        skip(&format!("disks do not fail: {reason}"));
     }
     let printed = run_exclusive(&[&["smoke", "--minutes", "30"], options].concat());
     let count = |unit| total(&printed, unit);

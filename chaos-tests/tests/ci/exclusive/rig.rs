@@ -21,6 +21,7 @@ use weir_chaos_tests::{
     },
     harness::{
         process::{is_running, running_with},
+        skip::skip,
         tools::Missing,
         wait::until,
     },
@@ -465,6 +466,7 @@ fn a_faultdisk_keeps_what_was_synced_and_fails_as_ordered() {
 /// files.
 #[test]
 fn a_testbed_leaves_nothing_behind() {
+    report_missing_fault_disk();
     in_a_testbed("rig-nothing-left", |trial, outer| {
         let events = outer.events().clone();
         let mut testbed = Testbed::new(trial, 1, events)?;
@@ -496,6 +498,13 @@ fn a_testbed_leaves_nothing_behind() {
     });
 }
 
+/// Reports the test as skipped in part if it has to do without a disk that can fail.
+fn report_missing_fault_disk() {
+    if let Err(reason) = faultdisk::available() {
+        skip(&format!("no disk that can fail is cleaned up: {reason}"));
+    }
+}
+
 /// A run that is killed in the middle cannot clean up; its testbed does.
 #[test]
 fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
@@ -520,6 +529,7 @@ fn a_testbed_whose_process_is_killed_leaves_nothing_behind() {
         });
         return;
     }
+    report_missing_fault_disk();
     in_a_testbed("rig-killed", |trial, _| {
         let dir = trial.dir();
         let mut child = Command::new(std::env::current_exe()?)

@@ -2,12 +2,19 @@
 
 use weir_chaos_tests::{
     chaos::{drill::DRILLS, scenario::SMOKE},
-    harness::chaos_program::{assert_drills_pass, assert_smoke_passes},
+    harness::{
+        chaos_program::{assert_drills_pass, assert_smoke_passes},
+        fleet::clock,
+        skip::skip,
+    },
 };
 
 /// One more scenario runs with a fresh seed.
 #[test]
 fn guarantees_hold_in_all_smoke_scenarios() {
+    if let Err(reason) = clock::available() {
+        skip(&format!("clocks are left alone: {reason}"));
+    }
     let options = ["--at-once", "3", "--fetches-times", "40"];
     assert_smoke_passes(&options, SMOKE.len() + 1);
 }

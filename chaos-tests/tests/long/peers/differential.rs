@@ -20,6 +20,7 @@ use weir_chaos_tests::{
         fleet::{Fleet, Options},
         process::run,
         program, random,
+        skip::skip,
         support::{ask, one_node},
     },
     workloads::{
@@ -111,6 +112,7 @@ fn bazel_9() {
 
 #[test]
 fn buildstream() {
+    report_missing_servers();
     Trial::run("differential-buildstream", LIMIT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let _network = loopback_only()?;
@@ -122,7 +124,15 @@ fn buildstream() {
     });
 }
 
+/// Reports the test as skipped in part if only Weir and buildbox-casd can be compared.
+fn report_missing_servers() {
+    if let Err(missing) = servers::programs() {
+        skip(&missing.to_string());
+    }
+}
+
 fn bazel_rows(name: &'static str, version: Version) {
+    report_missing_servers();
     Trial::run(name, LIMIT, move |trial| {
         let installed = bazel::install(trial, version)?;
         let bst = BuildStream::install(trial, Release::Two)?;
@@ -255,9 +265,7 @@ impl<'a> Rig<'a> {
     fn servers_with(&self, cases: &[Case]) -> Vec<Server> {
         let mut servers = TABLE.map(|(server, _)| server).to_vec();
         servers.retain(|server| cases.iter().any(|case| server.has(*case)));
-        if servers::programs().is_none() {
-            self.trial
-                .step("without WEIR_TEST_PEERS, Buildbarn and bazel-remote are left out");
+        if servers::programs().is_err() {
             servers.retain(|server| [Weir, BuildboxCasd].contains(server));
         }
         servers

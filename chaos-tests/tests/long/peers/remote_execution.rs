@@ -26,7 +26,7 @@ use weir_chaos_tests::{
 
 use super::{
     bazel::{Bazel, COMMAND_LIMIT},
-    servers::{LARGE_MESSAGES, Peers, allow, listening, remote},
+    servers::{self, LARGE_MESSAGES, Peers, allow, listening, remote},
 };
 
 /// A bound for a hang, including the installation.
@@ -45,9 +45,9 @@ const BUILD: &str = r#"
 const ACTIONS: usize = 60;
 
 #[test]
-#[ignore = "needs Buildbarn's programs in WEIR_TEST_PEERS"]
 fn a_remote_build_survives_killed_nodes() {
     Trial::run("remote-execution", LIMIT, |trial| {
+        servers::programs()?;
         let installed = bazel::install(trial, Version::Nine)?;
         let _network = loopback_only()?;
         let mut fleet = Fleet::on_loopback(trial, Options::plain())?;
@@ -103,9 +103,9 @@ fn a_remote_build_survives_killed_nodes() {
 
 /// Buildbarn's compressing client fails if the server ends an upload early, as the protocol allows.
 #[test]
-#[ignore = "needs Buildbarn's programs in WEIR_TEST_PEERS"]
 fn buildbarn_uploads_a_present_blob_with_compression() {
     Trial::run("buildbarn-compression", LIMIT, |trial| {
+        servers::programs()?;
         let mut options = one_node(false);
         options.settings.push("api.drain_bytes=1GiB".into());
         let fleet = Fleet::on_loopback(trial, options)?;

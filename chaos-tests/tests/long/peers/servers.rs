@@ -11,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde_json::{Value, json};
 use weir_chaos_tests::{
     Trial,
-    harness::{ports, process::Process, wait::until},
+    harness::{ports, process::Process, tools::Missing, wait::until},
 };
 
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -34,16 +34,19 @@ pub(super) struct Peers<'a> {
     processes: Vec<Process>,
 }
 
-/// The directory with the programs, if one is given.
-pub(super) fn programs() -> Option<PathBuf> {
-    env::var_os("WEIR_TEST_PEERS").map(PathBuf::from)
+/// Returns the directory with the programs. The nightly workflow looks for the variable's name in
+/// the error.
+pub(super) fn programs() -> Result<PathBuf, Missing> {
+    let advice = "Buildbarn and bazel-remote are missing: set WEIR_TEST_PEERS to their directory";
+    let dir = env::var_os("WEIR_TEST_PEERS").map(PathBuf::from);
+    dir.ok_or_else(|| Missing(advice.into()))
 }
 
 impl<'a> Peers<'a> {
     pub(super) fn new(trial: &'a Trial, ca: Option<&'a Path>) -> Result<Self> {
         Ok(Self {
             trial,
-            programs: programs().context("WEIR_TEST_PEERS is not set")?,
+            programs: programs()?,
             ca,
             processes: Vec::new(),
         })
