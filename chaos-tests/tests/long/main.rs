@@ -2,7 +2,6 @@
 //! proxies or further build tools. `.ci/run` only lints them.
 
 mod addresses;
-mod binary;
 mod browser;
 mod chromium;
 mod clients;
