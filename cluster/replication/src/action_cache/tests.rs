@@ -230,6 +230,14 @@ async fn run(seed: u64) {
     assert!(answered > 10, "seed {seed}: {answered} answers say nothing");
 }
 
+/// The first seeds of `long::no_answer_goes_back_in_time`.
+#[tokio::test(start_paused = true)]
+async fn updates_stay_ordered_under_random_faults() {
+    for seed in 0..5 {
+        run(seed).await;
+    }
+}
+
 /// Each owner evicts at its own time.
 #[tokio::test(start_paused = true)]
 async fn an_update_replaces_a_record_that_one_owner_alone_has_left() {
