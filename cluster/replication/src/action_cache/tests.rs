@@ -87,7 +87,7 @@ async fn reads_ask_one_peer_and_share_a_renewal_on_the_other() {
     }
 }
 
-/// One owner may be away; without two of three nothing is said.
+/// One of three owners may be down. With two down, calls fail.
 #[tokio::test(start_paused = true)]
 async fn a_minority_of_owners_answers_nothing() {
     let network = Network::new(&["a", "b", "c"]);
@@ -185,7 +185,8 @@ fn faults(rng: &mut StdRng) -> Faults {
     }
 }
 
-/// Whatever fails: who begins after an acknowledged update gets its record or a newer one.
+/// Checks under random faults that a call which begins after an acknowledged update gets that
+/// update's record or a newer one.
 async fn run(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let network = Network::with(&["a", "b", "c", "a", "b"], 4, 3, 2);

@@ -1,8 +1,9 @@
-//! The backlog that repair reports: blobs that this node lacks, has declined, or holds for others.
+//! The backlog that repair reports: blobs that this node is missing, has declined, or holds for
+//! others.
 //!
-//! A round starts with an estimate from the blob counts of each slot, which the lists then
-//! correct. Counts alone mislead in a full store: a blob that it has evicted, and will not fetch
-//! again, looks like one that it lacks.
+//! A round starts with an estimate from the blob counts of each slot, which the lists then correct.
+//! Counts alone are misleading in a full store: a blob that it has evicted, and will not fetch
+//! again, looks like a missing one.
 
 use weir_core::{Digest, blob::Held};
 use weir_state::placement::view::View;
@@ -26,19 +27,19 @@ const OLDEST_BLOB: Held = Held {
     pass: 0,
 };
 
-/// Estimated number of lacking blobs in the slots of a plan.
+/// Returns the estimated number of missing blobs in the slots of a plan.
 pub(super) fn lacking(plan: &[Comparison]) -> u64 {
     plan.iter().map(|comparison| comparison.lacking).sum()
 }
 
 impl Worker {
-    /// `true` if this node has a reason to lack blobs: it has started or was woken, blobs move,
-    /// or the last round failed.
+    /// Returns `true` if this node is expected to be missing blobs: it has just started or was
+    /// woken, a handoff is in progress, or the last round failed.
     pub(super) fn is_catching_up(&self, view: &View, wakeup: &Wakeup) -> bool {
         wakeup.woken || view.placements().len() > 1 || !self.progress.report().trouble.is_empty()
     }
 
-    /// Takes what eviction explains out of the plan's estimates of lacking blobs.
+    /// Reduces the plan's estimates of missing blobs by the differences that eviction explains.
     pub(super) fn estimate_missing(
         &self,
         plan: &mut [Comparison],
@@ -56,7 +57,7 @@ impl Worker {
         }
     }
 
-    /// Publishes the numbers of lacking and of surplus blobs.
+    /// Publishes the numbers of missing and surplus blobs.
     pub(super) fn report_backlog(&self, view: &View, own: &SparseSummaries, lacking: u64) {
         let surplus = surplus::surplus_slots(view, own);
         let surplus = surplus.map(|(_, summary)| u64::from(summary.blobs)).sum();

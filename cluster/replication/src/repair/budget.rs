@@ -1,23 +1,24 @@
-//! Throttle of repair: rest after each piece of work, by a byte rate and by client
-//! load.
+//! Throttle of repair: computes the pause after each piece of work, from a byte rate and from the
+//! client load.
 //!
-//! Pure: time is a parameter. Two rules, the longer rest counts:
+//! These functions are pure: the time is a parameter. The longer pause of two rules applies:
 //!
-//! - no more bytes a second than the setting, over more than `BURST`;
-//! - while clients are served, each piece of work is followed by a rest of
-//!   [`TRANQUILITY`] times as long as it took: a slow disk or network is then
-//!   left to the clients for most of the time, whatever its speed.
+//! - Over any period longer than `BURST`, the rate does not exceed the configured one.
+//! - While clients are being served, each piece of work is followed by a pause of [`TRANQUILITY`]
+//!   times its duration. That leaves the disk and the network to the clients for most of the time,
+//!   whatever their speed.
 
 use std::time::Duration;
 
 use weir_core::throttle::{ByteRate, DutyCycle};
 
-/// Rest for each unit of work while clients are served.
+/// Length of the pause after a piece of work while clients are being served, as a multiple of the
+/// work's duration.
 pub const TRANQUILITY: u32 = 2;
 const WHILE_BUSY: DutyCycle = DutyCycle::new(TRANQUILITY as f64, Duration::from_secs(5));
-/// Time for which clients count as served after a request.
+/// Time after a client request during which the node counts as busy.
 pub const BUSY_FOR: Duration = Duration::from_secs(1);
-/// The rate holds over more than this; idle time is not saved up beyond it.
+/// Maximum idle time that is credited against the rate limit.
 const BURST: Duration = Duration::from_secs(1);
 
 /// Token bucket that may be overdrawn, and a detector of client load.
@@ -25,12 +26,13 @@ const BURST: Duration = Duration::from_secs(1);
 pub struct Budget {
     bytes: ByteRate,
     requests: u64,
-    /// End of the time for which clients count as served.
+    /// Time until which the node counts as busy with clients.
     busy_until: Duration,
 }
 
 impl Budget {
-    /// `true` while clients are served, given the number of requests by now.
+    /// Returns `true` while clients are being served. `requests` is the total number of their
+    /// requests so far.
     pub fn is_busy(&mut self, now: Duration, requests: u64) -> bool {
         if requests != self.requests {
             self.requests = requests;
@@ -39,7 +41,7 @@ impl Budget {
         now < self.busy_until
     }
 
-    /// Rest after so many bytes. A rate of 0 is no limit.
+    /// Returns the pause after work on `bytes` bytes that took `took`. A rate of 0 means no limit.
     pub fn pause(
         &mut self,
         now: Duration,

@@ -1,4 +1,4 @@
-//! Comparison of slots with other members: owners fetch the blobs they lack.
+//! Comparison of slots with other members, by which owners find and fetch their missing blobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -21,7 +21,7 @@ use super::{
     worker::{Round, Worker},
 };
 
-/// Members that are asked for lists at once.
+/// Maximum number of members that are queried for lists concurrently.
 const MAX_CONCURRENT_LISTINGS: usize = 8;
 
 /// Maximum wait for blobs that other members already hold to arrive from their uploads. A blob
@@ -53,8 +53,8 @@ impl BatchLists {
 }
 
 impl Worker {
-    /// Compares the slots owned here, batch by batch, and fetches what is
-    /// lacking. Ends early when the own store takes no more or the epoch passes.
+    /// Compares this node's slots in batches, and fetches the missing blobs. Stops early if the
+    /// local store fails or a new epoch begins.
     pub(super) async fn compare_and_fetch(
         &mut self,
         view: &Arc<View>,
@@ -156,8 +156,8 @@ impl Worker {
         Ok((lists, missing.wanted))
     }
 
-    /// Records the comparison of each slot that all its members listed, and whose missing blobs
-    /// are all among those `added` since. Returns every slot of the batch, with `true` for those.
+    /// Records a slot as compared if all its members have listed it, and all its missing blobs
+    /// were `added` since. Returns each slot of the batch, and whether it was recorded.
     fn record_batch<'a>(
         &mut self,
         batch: &'a [Comparison],
@@ -190,7 +190,7 @@ impl Worker {
         outcomes
     }
 
-    /// Compares and fetches some slots. Fails if the own store does.
+    /// Compares a batch of slots, and fetches its missing blobs. Fails if the local store does.
     async fn compare_and_fetch_batch(
         &mut self,
         view: &Arc<View>,
@@ -198,7 +198,8 @@ impl Worker {
         round: &mut Round,
     ) -> Result<(), Error> {
         let (lists, mut missing) = self.list_batch(view, batch).await?;
-        // A pass may mark the source between the list and the copy, and then end.
+        // A retention pass may mark the source's copy after it was listed, and end before it is
+        // fetched. So a marked blob gets the mark of the next pass.
         let pass = self.consensus.state().borrow().retention.next_pass();
         for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
             wanted.blob.pass = wanted.blob.pass.max(pass);
@@ -216,7 +217,7 @@ impl Worker {
                 round.unsettled -= 1;
             } else {
                 round.incomplete += 1;
-                // It is not put off when it is tried again.
+                // The next round retries this slot instead of deferring it.
                 self.differed.insert(comparison.slot);
             }
         }
@@ -233,9 +234,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Asks members for the blobs of the slots to compare that this node, which
-    /// holds `own`, may lack. Returns the lists, and the summary of each slot
-    /// there. Members that do not answer are left out.
+    /// Queries the members for those blobs in the batch's slots that may be missing from `own`, the
+    /// local blobs. Returns each member's list, and its summary of each slot. Members that do not
+    /// respond are left out.
     async fn lists(
         &self,
         view: &View,

@@ -1,15 +1,15 @@
 //! Fetches missing copies from the members that have them.
 //!
-//! Some workers take transfers from one queue: [`BATCH_WORKERS`] for messages of
-//! small blobs, [`STREAM_WORKERS`] for large ones. Bytes are verified here,
-//! whoever sent them, and compressed frames are stored as they are. Memory is bounded by workers times a message.
+//! Workers take transfers from one queue: [`BATCH_WORKERS`] for messages of small blobs, and
+//! [`STREAM_WORKERS`] for large blobs. All bytes are verified here, whichever node sent them, and
+//! compressed frames are stored unchanged. Memory use is at most one message per worker.
 //!
-//! - a source that fails is asked for nothing more in this run; what it was
-//!   asked for goes to the next source of each blob;
-//! - a blob that no source gives is left to the next round;
-//! - so is a large blob for which there is no room, and any that is as large;
-//! - other errors of the own store end the run: every further blob would meet them.
-//! - dropping the future drops all that is under way; what was adopted stays.
+//! - A source that fails gets no further request in this run. Each of its blobs is requested from
+//!   that blob's next source.
+//! - A blob that no source delivers is left to the next round.
+//! - So is a large blob that does not fit into the store, and every blob of at least its size.
+//! - Any other error of the local store ends the run, since every further blob would fail too.
+//! - Dropping the future cancels the transfers in progress. Blobs that are already stored stay.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,18 +32,19 @@ use super::{
 };
 use crate::peer::Peers;
 
-/// Messages of small blobs that are fetched at once.
+/// Maximum number of messages of small blobs that are fetched concurrently.
 const BATCH_WORKERS: usize = 4;
-/// Large blobs that are fetched at once.
+/// Maximum number of large blobs that are fetched concurrently.
 const STREAM_WORKERS: usize = 2;
 
 /// Result of a run.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
-    /// Error for which the own store takes no more.
+    /// The error of the local store that ended the run.
     pub(super) trouble: Option<Error>,
-    /// Size of the last large blob that has to be kept and did not fit, and the rejection.
+    /// Size of the last large blob with a lease or a retention mark that did not fit, and the
+    /// store's error.
     pub(super) no_space: Option<(u64, Error)>,
 }
 
@@ -162,7 +163,8 @@ impl<'a> Fetcher<'a> {
         bytes
     }
 
-    /// Fetches one large blob, with a rest after each buffer. `since` is the end of the last.
+    /// Fetches one large blob, with a pause after each buffer. `since` is the end of the last
+    /// pause.
     async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
         let too_large = self.outcome().no_space.as_ref().map(|(size, _)| *size);
         if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
@@ -220,8 +222,8 @@ impl<'a> Fetcher<'a> {
         queue.add(blobs);
     }
 
-    /// Records that the own store failed. A full store that rejects a blob without
-    /// a lease is no trouble: from then on it declines what is as old.
+    /// Records an error of the local store. If a full store rejects a blob without a lease or a
+    /// retention mark, that is not a failure: from then on the store declines blobs of that age.
     fn store_failed(&self, blob: Held, error: Error) {
         match error {
             Error::Exhausted(_) if blob.lease_seconds == 0 && blob.pass == 0 => {
@@ -245,8 +247,7 @@ impl<'a> Fetcher<'a> {
 
 type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
 
-/// Checks hashes on a thread for blocking work, away from those that serve
-/// requests.
+/// Verifies the hashes on a blocking thread, so that requests are not delayed.
 async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Vec<Frame>, Error>>) -> Checked {
     let hashing = blocking::run(move || {
         let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());

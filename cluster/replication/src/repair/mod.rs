@@ -1,38 +1,35 @@
-//! Repair: makes replicas equal owners. The only mover of copies.
+//! Repair: brings every blob to its owners, and removes it from other nodes. Nothing else moves
+//! copies.
 //!
 //! ```text
 //!            every other member               every owner of a slot not owned here
 //!  round ──► summaries ─┬─► lists ──► copies    offer ──► verdicts
 //!    ▲                  │     what I own           │        what I do not own
-//!    │                  ▼       and lack           ▼
-//!    └── wait ◄─── mark: nothing lacking      drop: all hold or decline
+//!    │                  ▼       and miss           ▼
+//!    └── wait ◄─── mark: nothing missing      drop: all hold or decline
 //! ```
 //!
-//! One loop on each node, which knows of none of these, covers joins, drains,
-//! removals, replacements, a node that returns, bit rot and fallback replicas: an owner
-//! fetches what it lacks, and a node that is no owner drops what every owner holds
-//! or has declined. Promised:
+//! One loop on each node handles joins, drains, removals, replacements, returning nodes, bit rot
+//! and fallback replicas, without telling these cases apart. An owner fetches the blobs that it is
+//! missing, and any other node drops the copies that every owner holds or has declined. Guarantees:
 //!
-//! - a copy is dropped only on the word of all current owners, given at the
-//!   epoch that this node is still at;
-//! - the handoff mark is set only when every other member has shown, at the
-//!   current epoch, what it holds, and nothing of it is lacking here. Each
-//!   node answers from the asker's epoch on, and acknowledges no write under an
-//!   older one from then on: nothing slips behind;
-//! - nothing is remembered that matters: a process that ends at any moment
-//!   begins again with a new round;
-//! - an idle cluster pays one small message for each pair and interval at most, also
-//!   while a member is down, and their traffic grows with what
-//!   differs and not with what they hold;
-//! - what clients write arrives once: only what still differs in a second round
-//!   is fetched, unless somebody has said that it is lacking. An owner is told
-//!   what a read or write saw it lack, and starts a round; nobody else does;
-//! - a node is settled only if it holds or declines every blob of its slots that another member
-//!   held when the last round began. Uploads in progress do not prevent that: the round waits
-//!   for them.
+//! - A copy is dropped only after all current owners have confirmed that they do not need it,
+//!   at the epoch that this node is still at.
+//! - The handoff mark is set only when every other member has listed its blobs at the current
+//!   epoch, and none of them is missing here. A node lists its blobs only once it has reached the
+//!   caller's epoch, and then acknowledges no write under an older one, so no write is overlooked.
+//! - No state has to survive a crash: a restarted process simply begins a new round.
+//! - An idle cluster sends at most one small message per pair of nodes and interval, even while a
+//!   member is down. Traffic grows with the differences between nodes, not with what they hold.
+//! - Uploads in progress are not fetched as well. A slot is repaired only if it still differs in a
+//!   second round, unless a read or write has reported a missing copy in it. Such a report starts
+//!   a round on that owner only.
+//! - A node is settled only if it holds or declines every blob of its slots that another member
+//!   held when the last round began. Uploads in progress do not prevent that, because the round
+//!   waits for them.
 //!
-//! Not promised: when. A member that is down holds up the mark until it comes
-//! back or an operator removes it, as it may hold what nobody else has.
+//! There is no guarantee of when repair finishes. A member that is down delays the handoff mark
+//! until it returns or an operator removes it, because it may hold the only copy of a blob.
 //!
 //! The decisions are pure functions: [`plan`] chooses the blobs to fetch, [`surplus`]
 //! the copies to drop, [`budget`] the speed.
@@ -68,22 +65,22 @@ use crate::{
     peer::{Foreground, Peers},
 };
 
-/// Interval between rounds while there is nothing to do: a round costs a small
-/// message for each member, and finds what no note has reported. A settled node
-/// with more than 30 others waits longer, in proportion.
+/// Interval between rounds while there is nothing to do. A round costs one small message per
+/// member, and finds the missing copies that no read or write has reported. A settled node with
+/// more than 30 peers waits proportionally longer.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
-/// Parts that repair is built from.
+/// Dependencies of the repair tasks.
 pub struct RepairParts {
     pub me: NodeId,
     pub local: Arc<dyn Inventory>,
     pub peers: Arc<dyn Peers>,
-    /// Takes the handoff marks.
+    /// Receives the proposals of this node's handoff marks.
     pub consensus: Arc<dyn Consensus>,
     pub view: watch::Receiver<Arc<View>>,
     /// Blobs that other nodes offer to this one.
     pub offers: mpsc::Receiver<Digest>,
-    /// Blobs that owners were seen to lack.
+    /// Copies that reads and writes found missing on their owners.
     pub lacking: mpsc::Receiver<MissingReplica>,
     /// Counts client requests, to which repair yields.
     pub foreground: Foreground,
@@ -91,7 +88,7 @@ pub struct RepairParts {
     pub interval: Duration,
 }
 
-/// Repair on one node. Stops when dropped; nothing has to be finished.
+/// The repair tasks of one node. Dropping this aborts them, which is safe at any moment.
 pub struct Repair {
     progress: Arc<Progress>,
     woken: Arc<Notify>,
@@ -99,7 +96,7 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Starts the repair tasks. To be called within a Tokio runtime.
+    /// Starts the repair tasks. Must be called within a Tokio runtime.
     #[must_use]
     pub fn start(parts: RepairParts) -> Self {
         let progress = Arc::<Progress>::default();
@@ -117,7 +114,7 @@ impl Repair {
         }
     }
 
-    /// Progress so far. Cheap.
+    /// Returns the current progress. The call is cheap.
     #[must_use]
     pub fn report(&self) -> RepairReport {
         self.progress.report()

@@ -13,12 +13,12 @@ use super::{
     worker::{RECHECK_INTERVAL, Round, Worker},
 };
 
-/// Blobs in one offer: 768 KiB.
+/// Maximum number of blobs in one offer, which then takes 768 KiB.
 const OFFER_BLOBS: usize = 16 << 10;
 
-/// State of a slot when some owner wanted its blobs, and the time to offer them
-/// again if it stays so: a full owner that wants a blob may decline it later, when
-/// it has grown old, and no summary shows that.
+/// The state of a slot when an owner last wanted its blobs, and the time at which to offer them
+/// again if the state does not change. A full owner that wants a blob may decline it once the blob
+/// is older, and no summary reflects that.
 pub(super) struct LastOffer {
     state: SlotState,
     wait: Duration,
@@ -26,7 +26,8 @@ pub(super) struct LastOffer {
 }
 
 impl LastOffer {
-    /// Doubles the wait since the last offer if nothing has changed since.
+    /// Records an offer. The delay until the next one doubles if the state is unchanged, and is
+    /// `shortest` otherwise.
     fn again(last: Option<Self>, state: SlotState, shortest: Duration) -> Self {
         let wait = match last {
             Some(last) if last.state == state => (2 * last.wait).min(RECHECK_INTERVAL),
@@ -71,7 +72,7 @@ impl Worker {
         }
     }
 
-    /// Offers the blobs of some slots. Fails if the own store does.
+    /// Offers the blobs of a batch of slots. Fails if the local store does.
     async fn offer_batch(
         &mut self,
         view: &Arc<View>,
@@ -104,15 +105,15 @@ impl Worker {
             }
         }
         let needless = copies.droppable(view);
-        // An owner's word holds for the epoch it was asked under.
+        // An owner's verdict is valid only for the epoch of the request.
         if self.is_superseded(view) {
             round.superseded = true;
             return Ok(());
         }
         let needless = aged(needless, since.elapsed());
         let dropped = self.local.drop_copies(&needless).await?;
-        // An epoch that began meanwhile may have made this node an owner of what
-        // just went: the next round begins at once.
+        // An epoch that began meanwhile may have made this node an owner of the copies that it just
+        // dropped. The next round then begins immediately.
         round.superseded = self.is_superseded(view);
         if dropped > 0 {
             round.moved += dropped;
@@ -120,10 +121,10 @@ impl Worker {
             self.progress.dropped(dropped, bytes);
             tracing::debug!(dropped, "surplus copies dropped");
         }
-        // What some owner still wants is offered again when a summary changes,
-        // or after a while; what was used meanwhile, at the next round, and so
-        // is all of this after a drop: the same copy may come again before that,
-        // and then everybody holds what they held now.
+        // Blobs that an owner still wants are offered again when a summary changes, or after a
+        // delay. If any copy was droppable, the next round offers the whole batch again. That copy
+        // may have been used meanwhile and so not dropped, or it may arrive again, and all
+        // summaries would then be the same as now.
         if answered && needless.is_empty() {
             for Offer { slot, state, .. } in batch {
                 let last = self.last_offers.remove(&slot);
@@ -136,8 +137,8 @@ impl Worker {
     }
 }
 
-/// Reduces the leases of listed copies by the time since: one that is longer in the
-/// store was renewed meanwhile.
+/// Reduces the leases of listed copies by the time since the listing. A copy whose lease in the
+/// store is longer than that was renewed meanwhile.
 fn aged(mut blobs: Vec<Held>, since_listed: Duration) -> Vec<Held> {
     let seconds = u32::try_from(since_listed.as_secs()).unwrap_or(u32::MAX);
     for blob in &mut blobs {

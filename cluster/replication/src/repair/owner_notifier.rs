@@ -25,28 +25,29 @@ use weir_state::placement::view::View;
 
 use crate::{gateway::MissingReplica, peer::Peers};
 
-/// Time for which notes are gathered into one message.
+/// Period over which reports of missing copies are collected into one message per owner.
 const GATHER: Duration = Duration::from_secs(1);
-/// Notes in one message; owners find the rest by themselves.
+/// Maximum number of reports that are collected in one period. The owners' own rounds find the
+/// remaining copies.
 const NOTES_LIMIT: usize = 1_024;
 /// Time for which an unresponsive owner is not notified.
 const BACKOFF: Duration = Duration::from_secs(30);
-/// Owners notified concurrently.
+/// Maximum number of owners that are notified concurrently.
 const CONCURRENT_OWNERS: usize = 16;
 
-/// Task that turns notes of missing blobs into notifications.
+/// Task that turns reports of missing copies into notifications of their owners.
 pub(super) struct OwnerNotifier {
     pub(super) me: NodeId,
     pub(super) local: Arc<dyn Inventory>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) notes: mpsc::Receiver<MissingReplica>,
-    /// Queue for slots in which this node itself lacks something.
+    /// Queue for the slots in which this node itself is missing a blob.
     pub(super) own: mpsc::Sender<Slot>,
 }
 
 impl OwnerNotifier {
-    /// Runs until no notes can come any more.
+    /// Runs until all senders of reports have been dropped.
     pub(super) async fn run(mut self) {
         let mut away: BTreeMap<NodeId, Instant> = BTreeMap::new();
         while let Some(first) = self.notes.recv().await {
@@ -66,7 +67,8 @@ impl OwnerNotifier {
                 }
                 next = match Instant::now() < until {
                     true => timeout_at(until, self.notes.recv()).await.ok().flatten(),
-                    // They may come faster than they are read.
+                    // Reports may arrive faster than they are read, so the timeout alone might
+                    // never end the loop.
                     false => None,
                 };
             }
@@ -84,8 +86,8 @@ impl OwnerNotifier {
         }
     }
 
-    /// Offers an owner those of the blobs that this node holds. Returns the owner if it does
-    /// not respond.
+    /// Offers the given blobs to their owner, as far as this node holds them. Returns the owner if
+    /// it does not respond.
     async fn notify(&self, owner: NodeId, digests: BTreeSet<Digest>) -> Option<NodeId> {
         let view = self.view.borrow().clone();
         view.member(owner)?;

@@ -12,15 +12,15 @@ use weir_core::{
 };
 use weir_state::placement::view::View;
 
-/// Summaries of what a member holds, from its last answer. Only slots that are not
-/// empty: with many nodes, each holds few.
+/// Summaries of a member's blobs, from its last response. Empty slots are omitted, because in a
+/// large cluster each node holds few slots.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SparseSummaries {
     pub version: Version,
     slots: Vec<(Slot, Summary)>,
 }
 
-/// Summaries of the members that answered.
+/// Summaries of the members that responded.
 pub type PeerSummaries = BTreeMap<NodeId, Arc<SparseSummaries>>;
 
 impl SparseSummaries {
@@ -39,36 +39,37 @@ impl SparseSummaries {
         place.map_or_else(|_| Summary::default(), |place| self.slots[place].1)
     }
 
-    /// Number of the store's opening, and the summary of a slot.
+    /// Returns the number that identifies this opening of the store, and the summary of a slot.
     #[must_use]
     pub fn state(&self, slot: Slot) -> (u64, Summary) {
         (self.version.opened, self.summary(slot))
     }
 
-    /// Slots that are not empty, ascending.
+    /// Returns the slots that are not empty, in ascending order.
     pub fn slots(&self) -> impl Iterator<Item = (Slot, Summary)> + '_ {
         self.slots.iter().copied()
     }
 }
 
-/// Slots that were compared with each member, and the summaries of both then. The
-/// same two summaries again give nothing new to fetch.
+/// The slots that were compared with each member, and both nodes' summaries at that time. While
+/// neither summary changes, another comparison would find nothing to fetch.
 #[derive(Default)]
 pub struct ComparisonCache {
     pairs: HashMap<(NodeId, Slot), Pair>,
-    /// Also those whose pairs are forgotten.
+    /// All slots that were ever compared with each member, including those removed from `pairs`.
     ever: BTreeMap<NodeId, SlotSet>,
 }
 
 struct Pair {
     theirs: Summary,
     ours: Summary,
-    /// `true` if something was left out because this node would evict it.
+    /// `true` if a blob was not fetched because this node would evict it.
     declined: bool,
 }
 
 impl Pair {
-    /// A lower bound of the declined blobs that the member still holds, by the present summaries.
+    /// Returns a lower bound of the number of declined blobs that the member still holds, given the
+    /// current summaries.
     fn declined_blobs(&self, theirs: Summary, ours: Summary) -> u32 {
         let excess = |theirs: Summary, ours: Summary| theirs.blobs.saturating_sub(ours.blobs);
         match self.declined {
@@ -79,7 +80,7 @@ impl Pair {
 }
 
 impl ComparisonCache {
-    /// `true` if the slot was compared when both held the same as now.
+    /// Returns `true` if the slot was compared when both nodes had the same summaries as now.
     pub(super) fn is_unchanged(
         &self,
         member: NodeId,
@@ -91,8 +92,7 @@ impl ComparisonCache {
         pair.is_some_and(|pair| pair.theirs == theirs && pair.ours == ours)
     }
 
-    /// `true` if the slot was ever compared with the member, whatever both held
-    /// then.
+    /// Returns `true` if the slot was ever compared with the member, whatever the summaries were.
     pub(super) fn has_compared(&self, member: NodeId, slot: Slot) -> bool {
         self.ever
             .get(&member)
@@ -116,8 +116,8 @@ impl ComparisonCache {
         self.ever.entry(member).or_default().insert(slot);
     }
 
-    /// Forgets the comparisons that later changes have made useless. While clients write, every
-    /// slot is compared sooner or later.
+    /// Forgets the comparisons that later changes have made useless. Otherwise the cache would grow
+    /// to cover every slot while clients write.
     pub(super) fn forget_changed(&mut self, own: &SparseSummaries, others: &PeerSummaries) {
         self.pairs.retain(|(member, slot), pair| {
             let theirs = others
@@ -129,8 +129,9 @@ impl ComparisonCache {
         self.pairs.shrink_to(2 * self.pairs.len());
     }
 
-    /// For each slot, a lower bound of the blobs that this node declined and that another member
-    /// still holds. A member that is not among `others` counts with what it held last.
+    /// Returns for each slot a lower bound of the number of blobs that this node declined and that
+    /// another member still holds. For a member that is not among `others`, its last known summary
+    /// is used.
     pub(super) fn declined(
         &self,
         own: &SparseSummaries,
@@ -146,7 +147,7 @@ impl ComparisonCache {
         declined
     }
 
-    /// Forgets members that left and slots that moved away.
+    /// Forgets members that have left and slots that this node no longer owns.
     pub fn retain_for(&mut self, view: &View) {
         let Some(current) = view.current() else {
             *self = Self::default();
@@ -166,8 +167,8 @@ impl ComparisonCache {
         }
     }
 
-    /// Forgets comparisons of these slots in which something was declined, so that
-    /// it is considered again.
+    /// Forgets the comparisons of these slots in which blobs were declined, so that those blobs are
+    /// considered again.
     pub fn forget_declined_of(&mut self, slots: &BTreeSet<Slot>) {
         if slots.is_empty() {
             return;
@@ -176,7 +177,8 @@ impl ComparisonCache {
             .retain(|(_, slot), pair| !(pair.declined && slots.contains(slot)));
     }
 
-    /// The same for all slots: leases do not show in summaries.
+    /// Forgets all comparisons in which blobs were declined. A blob may have been leased since,
+    /// which summaries do not reflect.
     pub fn forget_declined(&mut self) {
         self.pairs.retain(|_, pair| !pair.declined);
     }

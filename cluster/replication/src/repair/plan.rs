@@ -1,12 +1,12 @@
 //! Repair plan: the blobs to fetch next, and the condition for the handoff mark.
 //!
-//! Pure: the same view, summaries and lists give the same plan. Promised, and
-//! pinned by tests over a model of some nodes:
+//! These functions are pure: the same view, summaries and lists give the same plan. Tests over a
+//! model of several nodes check these guarantees:
 //!
-//! - a blob is fetched once by each owner that lacks it and by nobody else;
-//! - the slots with the fewest live owners come first, within them the blobs
-//!   with the fewest known copies;
-//! - what is worked on at once is bounded in slots, blobs and bytes.
+//! - A blob is fetched once by each owner that is missing it, and by no other node.
+//! - Slots with the fewest live owners come first, and within them the blobs with the fewest
+//!   known copies.
+//! - The work in progress is bounded in slots, blobs and bytes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -22,12 +22,12 @@ use super::{
     surplus,
 };
 
-/// Slots listed at once; a peer lists twice as many.
+/// Maximum number of slots in one batch. A peer accepts requests for twice as many.
 const BATCH_SLOTS: usize = 512;
-/// Entries of all lists that are compared at once: 6 MiB. A single slot is
-/// never cut, so that a slot with more is compared by itself.
+/// Maximum number of list entries in one batch, which take 6 MiB. A slot is never split, so a slot
+/// with more entries forms a batch of its own.
 const BATCH_ENTRIES: u64 = 128 << 10;
-/// Bytes and blobs in one message of copies.
+/// Maximum bytes, and maximum number of blobs, in one message of copies.
 pub const BATCH_BYTES: u64 = 4 << 20;
 pub const BATCH_BLOBS: usize = 4 << 10;
 
@@ -36,16 +36,16 @@ pub const BATCH_BLOBS: usize = 4 << 10;
 pub struct Comparison {
     pub slot: Slot,
     pub members: Vec<NodeId>,
-    /// Blobs that this node lacks, as far as the numbers tell.
+    /// Number of blobs that this node is missing, estimated from the blob counts.
     pub lacking: u64,
-    /// Owners that answer and hold anything of it.
+    /// Number of owners that respond and hold at least one blob of the slot.
     live_owners: usize,
-    /// Entries of the lists to compare.
+    /// Total number of entries in the lists to compare.
     entries: u64,
 }
 
-/// Slots to ask other members about: those that this node owns, and those of which
-/// it holds surplus blobs. With many nodes that are few of all.
+/// Returns the slots to query other members about: those that this node owns, and those in which it
+/// holds surplus blobs. In a large cluster these are a small share of all slots.
 #[must_use]
 pub fn slots_to_ask(view: &View, own: &SparseSummaries) -> SlotSet {
     let current = view.current();
@@ -56,8 +56,8 @@ pub fn slots_to_ask(view: &View, own: &SparseSummaries) -> SlotSet {
     Slot::all().filter(owns).chain(surplus).collect()
 }
 
-/// Slots of this node in which a member may hold what it lacks, the most endangered
-/// first.
+/// Returns this node's slots in which another member may hold a blob that is missing here. Slots
+/// with the fewest live owners come first.
 #[must_use]
 pub fn comparisons(
     view: &View,
@@ -111,13 +111,12 @@ pub fn comparisons(
     found
 }
 
-/// Defers slots that have only just begun to differ.
+/// Removes the slots that have only just begun to differ from the plan, and returns them.
 ///
-/// While clients write, some slots differ at any moment, by copies that are on
-/// their way: fetching those would send them twice. What still differs in the
-/// next round is truly lacking. Returns the deferred slots. Never deferred are slots
-/// that are `urgent`; nothing is in a round that may set this node's handoff mark;
-/// and while epochs change, no slot that was not compared before.
+/// While clients write, some slots always differ by uploads in progress, and fetching those blobs
+/// would transfer them twice. So a slot is repaired only if it still differs in the next round.
+/// Slots that are `urgent` are never deferred, and neither is any slot in a round that may set this
+/// node's handoff mark. While epochs change, only slots that were compared before are deferred.
 pub fn defer(
     view: &View,
     others: &PeerSummaries,
@@ -196,8 +195,8 @@ pub struct MissingBlobs {
     pub declined: BTreeSet<Slot>,
 }
 
-/// Finds the blobs that this node lacks in the lists of other members. Entries
-/// outside the requested slots are ignored.
+/// Finds the blobs in other members' lists that are missing on this node. Entries outside the
+/// requested slots are ignored.
 #[must_use]
 pub fn compare_lists(
     view: &View,
@@ -220,7 +219,8 @@ pub fn compare_lists(
                 blob: *blob,
                 sources: Vec::new(),
             });
-            // The copy lives on as the best kept of those known.
+            // The new copy gets the most recent use, the longest lease and the latest mark of all
+            // known copies.
             wanted.blob.idle_seconds = wanted.blob.idle_seconds.min(blob.idle_seconds);
             wanted.blob.lease_seconds = wanted.blob.lease_seconds.max(blob.lease_seconds);
             wanted.blob.pass = wanted.blob.pass.max(blob.pass);
@@ -235,7 +235,7 @@ pub fn compare_lists(
             found.declined.insert(wanted.blob.digest.slot());
             continue;
         }
-        // Slots take turns among equally near sources, so that all give.
+        // Rotate equally near sources by slot, to spread the load over all of them.
         let turn = wanted.blob.digest.slot().index() % wanted.sources.len();
         wanted.sources.rotate_left(turn);
         let here = view.zone(view.me());
@@ -256,19 +256,19 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// `true` if its one blob is too large for a message.
+    /// Returns `true` if the transfer is a single blob that is too large for a message.
     #[must_use]
     pub fn is_stream(&self) -> bool {
         matches!(&*self.blobs, [only] if only.blob.digest.size > SMALL_BLOB_BYTES)
     }
 }
 
-/// Groups blobs by their best source, in messages of bounded size and in the order
-/// in which each message begins. Blobs without a source are left out.
+/// Groups blobs by their best source into messages of bounded size, ordered by the first blob of
+/// each message. Blobs without a source are left out.
 #[must_use]
 pub fn transfers(wanted: Vec<Wanted>) -> Vec<Transfer> {
     let mut transfers: Vec<Transfer> = Vec::new();
-    // The transfer of each source that has room, and its bytes.
+    // For each source, the index and the bytes of the transfer that is being filled.
     let mut open: HashMap<NodeId, (usize, u64)> = HashMap::new();
     for wanted in wanted {
         let Some(from) = wanted.sources.first().copied() else {
@@ -298,26 +298,25 @@ pub fn transfers(wanted: Vec<Wanted>) -> Vec<Transfer> {
     transfers
 }
 
-/// The other members that may hold something: repair needs the summaries of each.
+/// Returns the other members that may hold blobs. Repair needs the summaries of each of them.
 pub fn members_to_ask(view: &View) -> impl Iterator<Item = NodeId> + '_ {
     let members = view.state().members.keys().copied();
     members.filter(|member| *member != view.me() && view.may_hold(*member))
 }
 
-/// `true` if every member that may hold something gave its summaries, so that
-/// nobody can hold what this node does not know of.
+/// Returns `true` if every member that may hold blobs has sent its summaries, so that no member can
+/// hold a blob that this node does not know of.
 #[must_use]
 pub fn all_answered(view: &View, others: &PeerSummaries) -> bool {
     members_to_ask(view).all(|member| others.contains_key(&member))
 }
 
-/// `true` if this node may set its handoff mark after a round that left so many of
-/// its slots unsettled.
+/// Returns `true` if this node may set its handoff mark after a round that left `unsettled` of its
+/// slots unsettled.
 ///
-/// A member that is down may be the only one that holds a blob written under an
-/// older epoch. The tempting rule, to ask the owners of live epochs alone, would
-/// pass over fallback replicas; so everyone is asked, and the operator removes who is
-/// gone for good.
+/// A member that is down may hold the only copy of a blob that was written under an older epoch.
+/// Querying only the owners of live epochs would overlook fallback replicas. So every member must
+/// respond, and the operator removes those that are permanently lost.
 #[must_use]
 pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -> bool {
     let owns = view
@@ -326,7 +325,7 @@ pub fn may_mark_handoff(view: &View, others: &PeerSummaries, unsettled: usize) -
     owns && unsettled == 0 && all_answered(view, others)
 }
 
-/// `true` if this node has not set its handoff mark for the current epoch.
+/// Returns `true` if this node has not set its handoff mark for the current epoch.
 #[must_use]
 pub fn lacks_handoff_mark(view: &View) -> bool {
     let plan = view.state().epochs.last();

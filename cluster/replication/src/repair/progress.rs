@@ -7,10 +7,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weir_core::report::RepairReport;
 
-/// Window of the transfer rate, which is the mean over this, or since fetching
-/// began.
+/// Period over which the transfer rate is averaged. It is shorter if fetching began more recently.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Resolution of that window, so that it has few entries.
+/// Resolution of that period, which bounds the number of samples.
 const STEP: Duration = Duration::from_millis(500);
 
 /// Progress, written by the worker and read for reports.
@@ -22,20 +21,20 @@ pub(super) struct Progress {
 
 #[derive(Default)]
 struct Inner {
-    /// Counts as lacking only the blobs that lists have shown, whose sizes are known.
+    /// The report, whose missing blobs are only those that lists have shown, with known sizes.
     report: RepairReport,
-    /// Estimate of the lacking blobs in slots that were not listed yet.
+    /// Estimated number of missing blobs in the slots that have not been listed yet.
     unlisted: u64,
-    /// Beginning of the last round that has ended.
+    /// Start time of the last completed round.
     last_round_began: Option<Instant>,
-    /// Beginning of the current fetches, and their limit in bytes a second (0 for
-    /// none); none between two rounds.
+    /// Start time of the current fetches, and their rate limit in bytes per second (0 for no
+    /// limit). `None` between rounds.
     fetching: Option<(Instant, u64)>,
-    /// Bytes fetched since then by time, oldest first, at most `WINDOW / STEP`
-    /// entries.
+    /// Bytes fetched since that start time, by time and oldest first. There are at most `WINDOW /
+    /// STEP` entries.
     recent: VecDeque<(Instant, u64)>,
-    /// Number and bytes of the blobs seen in lists, to estimate the size of those
-    /// that are known by number only.
+    /// Number and total bytes of the blobs seen in lists. Their mean is the estimated size of blobs
+    /// that have only been counted.
     observed: (u64, u64),
 }
 
@@ -59,14 +58,14 @@ impl Progress {
         change(&mut self.inner.lock().report);
     }
 
-    /// Records the end of a round that began then, and its result in the same step.
+    /// Records the start time of a completed round, and applies its result under the same lock.
     pub(super) fn round_ended(&self, began: Instant, change: impl FnOnce(&mut RepairReport)) {
         let mut inner = self.inner.lock();
         inner.last_round_began = Some(began);
         change(&mut inner.report);
     }
 
-    /// Records that fetches run from now on, or still, with this limit.
+    /// Records that fetching has begun or continues, with this rate limit in bytes per second.
     pub(super) fn fetching_started(&self, limit: u64) {
         let mut inner = self.inner.lock();
         if inner.fetching.is_none() {
@@ -81,7 +80,8 @@ impl Progress {
         self.inner.lock().fetching = None;
     }
 
-    /// Starts a round with the estimated number of lacking blobs, and that of surplus blobs.
+    /// Resets the backlog at the start of a round to the estimated number of missing blobs and the
+    /// number of surplus blobs.
     pub(super) fn set_backlog(&self, lacking: u64, surplus: u64) {
         let mut inner = self.inner.lock();
         inner.unlisted = lacking;
@@ -91,7 +91,8 @@ impl Progress {
         (report.surplus_blobs, report.surplus_bytes) = (surplus, surplus.saturating_mul(mean));
     }
 
-    /// Replaces a part of the estimate with the sizes of the blobs that lists show to be lacking.
+    /// Replaces `estimated` blobs of the estimate with the blobs that lists have shown to be
+    /// missing, given by their sizes.
     pub(super) fn listed(&self, estimated: u64, lacking: impl Iterator<Item = u64>) {
         let mut inner = self.inner.lock();
         inner.unlisted = inner.unlisted.saturating_sub(estimated);
@@ -135,16 +136,17 @@ impl Progress {
 }
 
 impl Inner {
-    /// Mean size of the blobs seen in lists; 0 before the first list.
+    /// Returns the mean size of the blobs seen in lists, or 0 before the first list.
     fn mean_size(&self) -> u64 {
         let (blobs, bytes) = self.observed;
         bytes / blobs.max(1)
     }
 
-    /// Transfer rate in bytes a second; 0 while nothing is fetched.
+    /// Returns the transfer rate in bytes per second, or 0 while nothing is being fetched.
     ///
-    /// The tempting mean over the last ten seconds, whatever was done in them, made
-    /// hours of seconds: one blob after a pause was a tenth of itself a second.
+    /// A plain mean over the last ten seconds would include idle time. The first blob after a pause
+    /// would then count as a tenth of its size per second, and an estimate of seconds would become
+    /// one of hours.
     fn rate(&self, now: Instant) -> u64 {
         let Some((since, limit)) = self.fetching else {
             return 0;

@@ -1,8 +1,8 @@
 //! Surplus copies: a non-owner may drop those that every owner holds or declines.
 //!
-//! Pure. Promised, and pinned by a test over all answers: a blob is dropped
-//! only on the word of every current owner, each counted once, and never by a
-//! node that owns it.
+//! These functions are pure. A test over all combinations of verdicts checks that a blob is dropped
+//! only after every current owner, each counted once, has released it, and never by a node that
+//! owns it.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub struct SurplusCopies {
 }
 
 impl SurplusCopies {
-    /// Collects those of the blobs that this node does not own.
+    /// Collects the blobs that this node does not own, and ignores the others.
     #[must_use]
     pub fn new(view: &View, mut blobs: Vec<Held>) -> Self {
         blobs.retain(|blob| !view.owns(view.me(), blob.digest));
@@ -41,7 +41,7 @@ impl SurplusCopies {
         &self.blobs
     }
 
-    /// Blobs to offer to each owner, as indices into [`Self::blobs`].
+    /// Returns the blobs to offer to each owner, as indices into [`Self::blobs`].
     #[must_use]
     pub fn offers(&self, view: &View) -> BTreeMap<NodeId, Vec<usize>> {
         let mut offers: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -70,7 +70,7 @@ impl SurplusCopies {
         }
     }
 
-    /// Copies that no owner needs.
+    /// Returns the copies that no owner needs.
     #[must_use]
     pub fn droppable(&self, view: &View) -> Vec<Held> {
         let needless = |(blob, released): &(&Held, &Owners)| {
@@ -82,9 +82,10 @@ impl SurplusCopies {
     }
 }
 
-/// Summaries of a slot on this node and its owners, each with the number of the
-/// store's opening. An owner whose volume is fenced wants what it has; when it is
-/// back it has the same, and is to be asked again.
+/// Summaries of a slot on this node and on its owners, each with the number that identifies the
+/// opening of the store. An owner whose volume is fenced responds that it wants even the blobs that
+/// it holds. When the volume is back, its summaries are unchanged, but the blobs must be offered
+/// again.
 pub type SlotState = Vec<(u64, Summary)>;
 
 /// A slot whose blobs are to be offered, and its state at that time.
@@ -95,11 +96,11 @@ pub struct Offer {
     pub state: SlotState,
 }
 
-/// Surplus slots to offer: those where every owner answers, except where
-/// `was_offered` says that they were offered not long ago, in the same state.
+/// Returns the surplus slots to offer: those whose owners have all responded, unless `was_offered`
+/// reports a recent offer in the same state.
 ///
-/// Offering to the owners that answer would let nothing be dropped, and tell them
-/// nothing: they compare with everybody by themselves.
+/// Offering only to the owners that respond would achieve nothing. No copy could be dropped, and
+/// those owners compare their slots with every member anyway.
 #[must_use]
 pub fn offers(
     view: &View,
@@ -131,7 +132,7 @@ pub fn offers(
     found
 }
 
-/// Slots that this node holds blobs of and does not own.
+/// Returns the slots that this node holds blobs of and does not own.
 pub fn surplus_slots<'a>(
     view: &'a View,
     own: &'a SparseSummaries,

@@ -1,4 +1,4 @@
-//! Applies the rests that [`super::budget`] computes.
+//! Applies the pauses that [`super::budget`] computes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,12 +39,13 @@ impl Throttle {
         }
     }
 
-    /// Bytes a second, 0 for no limit. Not of the view of a round: that may take days.
+    /// Returns the rate limit in bytes per second, or 0 for no limit. It comes from the latest view
+    /// instead of the round's, because a round may take days.
     pub(super) fn rate(&self) -> u64 {
         self.view.borrow().state().settings.repair_bytes_per_second
     }
 
-    /// Rests after work on so many bytes, to keep to the rate at most.
+    /// Pauses after work on `bytes` bytes, to stay within the rate limit and to yield to clients.
     pub(super) async fn rest(&self, bytes: u64, took: Duration) {
         let rate = self.rate();
         let pause = {
@@ -58,8 +59,8 @@ impl Throttle {
         }
     }
 
-    /// Slows a stream down: rests once each buffer has been consumed, which is when the next is
-    /// requested. `since` is the end of the last rest, and is kept up to date.
+    /// Throttles a stream by pausing after each buffer has been consumed, which is when the next
+    /// one is requested. `since` is the end of the last pause, and is updated after each.
     pub(super) fn pace<'a>(
         &'a self,
         source: FrameStream,

@@ -1,5 +1,5 @@
-//! Triggers of a repair round before its interval is over: new views, offers, notes
-//! and requests.
+//! Events that start a repair round before its interval has elapsed: new views, offers, reports of
+//! missing copies, and explicit requests.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,14 +10,15 @@ use tokio::{
 use weir_core::{Digest, Epoch, NodeId, Slot};
 use weir_state::placement::view::View;
 
-/// Time for which notes are gathered before a round.
+/// Delay between an offer or a report of a missing copy and the round, so that one round handles
+/// many of them.
 const GATHER: Duration = Duration::from_secs(1);
 
 /// Everything that can start a round.
 pub(super) struct Triggers {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) offers: mpsc::Receiver<Digest>,
-    /// Slots in which this node was seen to lack something.
+    /// Slots in which a read or write found a blob missing on this node.
     pub(super) lacking: mpsc::Receiver<Slot>,
     pub(super) woken: Arc<Notify>,
     /// Key of the view that the last round used.
@@ -27,19 +28,19 @@ pub(super) struct Triggers {
 /// Reasons for a round.
 #[derive(Default)]
 pub(super) struct Wakeup {
-    /// Slots in which this node is known to lack something.
+    /// Slots in which this node is known to be missing a blob.
     pub(super) urgent: BTreeSet<Slot>,
     /// `true` if a full round was requested.
     pub(super) woken: bool,
 }
 
-/// The parts of a view that matter to repair. Addresses and the marks of others are
-/// no reason for a round: after an epoch begins they come one after the other.
+/// The parts of a view that matter to repair. Changed addresses and other nodes' handoff marks do
+/// not start a round, because the marks arrive one by one after each new epoch.
 #[derive(PartialEq)]
 struct ViewKey {
     epoch: Epoch,
-    /// Number of live epochs: when older ones retire, what was kept for them can
-    /// go.
+    /// Number of live epochs. When older ones end, the copies that were retained for them can be
+    /// dropped.
     alive: usize,
     members: BTreeSet<NodeId>,
 }
@@ -60,15 +61,15 @@ impl Triggers {
         }
     }
 
-    /// The view for the next round.
+    /// Returns the view for the next round.
     pub(super) fn current_view(&mut self) -> Arc<View> {
         let view = self.view.borrow_and_update().clone();
         self.last_view = Some(view_key(&view));
         view
     }
 
-    /// Waits for a reason for the next round, at most so long. `None` when the
-    /// view's sender is gone: the node stops.
+    /// Waits until an event starts the next round, or the timeout elapses. Returns `None` if the
+    /// view's sender was dropped, which means that the node is stopping.
     pub(super) async fn wait(&mut self, patience: Duration) -> Option<Wakeup> {
         let mut until = Instant::now() + patience;
         let mut wakeup = Wakeup::default();

@@ -27,38 +27,37 @@ use super::{
 };
 use crate::peer::Peers;
 
-/// Queued notes of slots in which this node lacks something; later rounds find
-/// what does not fit.
+/// Capacity of the queue of slots in which this node was found to be missing a blob. Later rounds
+/// find the slots that do not fit.
 const OWN_NOTES: usize = 1_024;
-/// Members asked at once.
+/// Maximum number of members that are queried concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 16;
-/// Most members that an idle node asks in an interval. In a larger cluster idle rounds are
-/// further apart, so that a node's traffic does not grow with it.
+/// Maximum number of members that an idle node queries per interval. In a larger cluster, idle
+/// rounds are further apart, so that a node's traffic does not grow with the cluster.
 const IDLE_MEMBERS_PER_INTERVAL: u32 = 30;
-/// First wait after a round that did not end well; it doubles from there to the
-/// interval.
+/// Delay after the first failed round. It doubles with each further failure, up to the interval.
 const RETRY: Duration = Duration::from_secs(1);
-/// Interval between rounds while something moves.
+/// Interval between rounds while copies are being moved or slots are deferred.
 const ACTIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval after which declined blobs are considered again, and longest wait
-/// before surplus blobs that an owner wanted are offered again, even if no summary
-/// has changed: ages and leases do not show in them.
+/// Interval after which declined blobs are considered again. It is also the maximum delay before
+/// surplus blobs that an owner wanted are offered again. Both happen even if no summary has
+/// changed, because summaries do not reflect ages and leases.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Result of a round.
 #[derive(Default)]
 pub(super) struct Round {
-    /// Copies that came or went.
+    /// Number of copies that were fetched or dropped.
     pub(super) moved: u64,
     /// `true` if a new epoch began during the round.
     pub(super) superseded: bool,
-    /// Slots that are compared in the next round if they still differ.
+    /// Number of slots whose comparison is left to the next round.
     pub(super) deferred: usize,
-    /// Slots that could not be compared or copied in full.
+    /// Number of slots that could not be compared or copied in full.
     pub(super) incomplete: usize,
-    /// Slots owned here that could not be settled.
+    /// Number of this node's slots that may still be missing a blob.
     pub(super) unsettled: usize,
-    /// First reason why it did not end well.
+    /// Message of the round's first error.
     pub(super) trouble: Option<String>,
 }
 
@@ -78,15 +77,16 @@ pub(super) struct Worker {
     pub(super) interval: Duration,
     pub(super) throttle: Throttle,
     pub(super) progress: Arc<Progress>,
-    /// Last summaries of each member, whether or not it answers now.
+    /// The last summaries received from each member, including members that no longer respond.
     known: PeerSummaries,
-    /// The slots that these cover.
+    /// The slots that the cached summaries cover.
     asked: SlotSet,
     own: Option<Arc<SparseSummaries>>,
     pub(super) compared: ComparisonCache,
     /// Slots whose blobs were offered and are wanted by some owner.
     pub(super) last_offers: BTreeMap<Slot, LastOffer>,
-    /// Slots that were deferred, or could not be settled.
+    /// Slots that the last round deferred or could not complete. The next round does not defer
+    /// them.
     pub(super) differed: BTreeSet<Slot>,
     recheck_at: Instant,
 }
@@ -152,14 +152,14 @@ impl Worker {
         }
     }
 
-    /// Wait before the next round.
+    /// Returns the delay before the next round.
     ///
-    /// A round that moved something is no failure, whatever else came of it. The
-    /// tempting way, to wait longer after each source that was too busy to answer,
-    /// would leave a node without its copies for a while after all is quiet.
+    /// A round that moved copies does not count as a failure, even if it had errors. Backing off
+    /// after each source that was too busy to respond would leave a node without its copies for a
+    /// while after the load has ended.
     ///
-    /// The wait is spread, or nodes that began together would do their rounds
-    /// together for ever.
+    /// The delay has jitter, because nodes that started together would otherwise always run their
+    /// rounds at the same time.
     fn next_wait(&self, round: &Round, failures: u32) -> Duration {
         let spread = entropy::rng().random_range(0.8..1.2);
         let wait = match failures {
@@ -172,7 +172,7 @@ impl Worker {
         wait.min(self.interval).mul_f64(spread)
     }
 
-    /// Interval after a round that found everything settled.
+    /// Returns the interval after a round that found everything settled.
     fn idle_interval(&self) -> Duration {
         let members = self.known.len() as u32;
         self.interval * members.max(IDLE_MEMBERS_PER_INTERVAL) / IDLE_MEMBERS_PER_INTERVAL
@@ -190,7 +190,7 @@ impl Worker {
         let others = self.query_members(&view, &mut round).await;
         let own = self.own_summaries();
         self.compared.forget_changed(&own, &others);
-        // There may be room for what was declined.
+        // The store may have free space by now for blobs that it declined.
         self.compared.forget_declined_of(&wakeup.urgent);
         let mut plan = plan::comparisons(&view, &own, &others, &self.compared);
         let is_catching_up = self.is_catching_up(&view, wakeup);
@@ -211,7 +211,8 @@ impl Worker {
             deferred.retain(|comparison| self.differed.contains(&comparison.slot));
             round.deferred = deferred.len();
         }
-        // Otherwise, a slot that has just begun to differ has copies on their way here.
+        // Unless this node is catching up, a slot that has just begun to differ probably has
+        // uploads in progress, so it does not count towards the backlog.
         let lacking = match is_catching_up {
             true => with_deferred,
             false => backlog::lacking(&plan),
@@ -223,7 +224,8 @@ impl Worker {
             self.await_uploads(&view, deferred, &mut round).await;
         }
         self.report_declined(&others);
-        // Others go by what this node calls settled until older epochs have ended.
+        // Until older epochs have ended, other nodes rely on the epoch that this node reports as
+        // settled.
         if view.placements().len() > 1 {
             round.unsettled += round.deferred;
         }
@@ -235,12 +237,12 @@ impl Worker {
         round
     }
 
-    /// `true` if this node has moved on to another epoch than this view's.
+    /// Returns `true` if this node has reached a later epoch than that of `view`.
     pub(super) fn is_superseded(&self, view: &View) -> bool {
         self.triggers.view.borrow().epoch() != view.epoch()
     }
 
-    /// Forgets members that left, and now and then what was declined.
+    /// Forgets members that have left and, once per recheck interval, which blobs were declined.
     fn expire_caches(&mut self, view: &View) {
         self.compared.retain_for(view);
         self.known
@@ -251,8 +253,8 @@ impl Worker {
         }
     }
 
-    /// Asks every other member for the summaries of the slots that concern this
-    /// node.
+    /// Queries every other member for the summaries of the slots that this node owns or holds blobs
+    /// of. Members that do not respond are left out.
     async fn query_members(&mut self, view: &View, round: &mut Round) -> PeerSummaries {
         let asked = plan::slots_to_ask(view, &self.own_summaries());
         if asked != self.asked {
@@ -306,7 +308,7 @@ impl Worker {
         }
     }
 
-    /// Sets the handoff mark if nothing speaks against it.
+    /// Proposes this node's handoff mark if every member has responded and no blob is missing.
     async fn mark_handoff(&mut self, view: &View, others: &PeerSummaries, round: &mut Round) {
         if !plan::may_mark_handoff(view, others, round.unsettled) {
             return;
@@ -330,7 +332,7 @@ impl Worker {
             Ok(response) => {
                 tracing::info!(%epoch, ?response, "handoff done: this node holds all blobs it owns")
             }
-            // Asked again in the next round.
+            // The next round proposes it again.
             Err(error) => round.trouble(|| mark_failed(&error)),
         }
     }

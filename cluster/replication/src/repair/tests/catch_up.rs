@@ -15,11 +15,11 @@ use crate::testing::Faults;
 const BLOBS: u64 = 2_400;
 const BLOB_BYTES: usize = 32 << 10;
 
-/// Three owners, of which the third lacks everything. Any message of blobs, and any
-/// list, takes some seconds.
+/// Returns three owners, of which the third is missing every blob. Each list and each message of
+/// blobs takes a few seconds.
 async fn behind() -> (Cluster, Digest) {
     let cluster = Cluster::new(&["a", "b", "c"], 3, 3, 2);
-    // The first look of a node fetches all that it finds.
+    // A node's first round defers nothing, so it has to end before the blobs are written.
     cluster.settle().await;
     let mut last = Digest::EMPTY;
     for seed in 0..BLOBS {
@@ -43,12 +43,13 @@ async fn behind() -> (Cluster, Digest) {
 mod slow {
     use super::*;
 
-    /// Seen with `weir dev` after 1,500 uploads, 300 at once: one blob, which a read
-    /// had asked for, had come in ten seconds, and so hundreds were to take two hours.
+    /// Regression test from `weir dev` with 1,500 uploads, 300 at a time. Only one blob, which a
+    /// read had requested, had been fetched in ten seconds, so hundreds were estimated to take two
+    /// hours.
     #[tokio::test(start_paused = true)]
     async fn what_was_missed_comes_in_seconds_and_nothing_else_is_foretold() {
         let (cluster, wanted) = behind().await;
-        // Its owner is told before it looks.
+        // This read notifies the owner before its next round.
         let _ = cluster.gateway(3).get_batch(&[wanted]).await;
         let begun = Instant::now();
         let mut foretold = Vec::new();

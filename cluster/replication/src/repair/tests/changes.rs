@@ -48,7 +48,7 @@ mod slow {
         assert_eq!(cluster.store(3).digests(), []);
         cluster.remove(3, false).await;
         cluster.settle().await;
-        // Called back, a node gets its share again.
+        // When its drain is cancelled, a node gets its share again.
         cluster.drain(4).await;
         cluster.write(1, 20).await;
         cluster
@@ -84,7 +84,7 @@ mod slow {
         cluster.kill(3);
         cluster.store(3).clear();
         cluster.replace(3, 4).await;
-        // The dead node is an owner in name: what nobody has is not found all the same.
+        // The dead node is still an owner, but a blob that no node holds is reported as not found.
         cluster.write(2, 20).await;
         cluster.check_readable().await;
         let nobody = Digest::of(&sample(u64::MAX, 100));
@@ -122,9 +122,9 @@ mod slow {
         cluster.settle().await;
     }
 
-    /// The same copy may come to a fallback replica again right after it was dropped there;
-    /// everybody then holds what they held when it was offered. Found by the
-    /// scenarios: it stayed for an hour.
+    /// The same copy may reach a fallback replica again right after it was dropped there. All
+    /// summaries are then the same as at the time of the offer. A chaos scenario found that such a
+    /// copy stayed for an hour.
     #[tokio::test(start_paused = true)]
     async fn a_copy_that_comes_again_is_given_up_again() {
         let (cluster, content, _, stranger) = Cluster::with_one_blob().await;

@@ -45,7 +45,7 @@ pub(super) fn id(number: u64) -> NodeId {
 /// Agreed state that each node sees.
 pub(super) struct Screen {
     views: BTreeMap<NodeId, watch::Sender<Arc<View>>>,
-    /// Nodes that do not hear of changes.
+    /// Nodes that receive no state changes.
     deaf: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -149,13 +149,13 @@ impl Cluster {
         (cluster, content, owners, strangers[0])
     }
 
-    /// Starts a node's process, anew if it runs.
+    /// Starts a node's process, or restarts it if it is running.
     pub(super) fn start(&mut self, number: u64) {
         let peers = Arc::new(self.peers.clone());
         self.start_with(number, peers);
     }
 
-    /// The same over other peers.
+    /// Starts a node's process with the given connection to its peers.
     pub(super) fn start_with(&mut self, number: u64, peers: Arc<dyn Peers>) {
         let me = id(number);
         self.repairs.remove(&me);
@@ -194,7 +194,7 @@ impl Cluster {
         self.start(number);
     }
 
-    /// Has a node hear of no change, or of all again.
+    /// Withholds state changes from a node, or delivers them again.
     pub(super) fn set_deaf(&self, number: u64, deaf: bool) {
         let mut all = self.screen.deaf.lock().unwrap();
         match deaf {
@@ -263,7 +263,7 @@ impl Cluster {
         self.propose(Command::Remove { id, force }).await;
     }
 
-    /// A dead node's place is given to an empty one, which owns nothing yet.
+    /// Replaces a dead node with an empty one, which owns nothing yet.
     pub(super) async fn replace(&self, old: u64, new: u64) {
         let (old, id) = (id(old), id(new));
         let member = self.members()[&old].clone();
@@ -325,7 +325,7 @@ impl Cluster {
         members.keys().filter(runs).copied().collect()
     }
 
-    /// Lists what is not yet as it should be in the end.
+    /// Describes each difference between the cluster and its settled state.
     pub(super) fn unfinished(&self) -> Vec<String> {
         let (state, view) = (self.state(), self.view());
         let mut found = Vec::new();

@@ -136,7 +136,7 @@ impl Peers for CutPeers {
     }
 }
 
-/// Ends the process after so many calls; `false` if all was done before.
+/// Ends the process after this number of calls. Returns `false` if repair finished earlier.
 async fn crash_after(calls: u64, mover: u64) -> bool {
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], 4, 3, 2);
     cluster.write(1, 45).await;

@@ -1,4 +1,4 @@
-//! Repair of an owner that has room for some blobs only.
+//! Repair of an owner that has free space for only some blobs.
 
 use weir_core::{
     blob::{BlobStore, Lease, put_bytes},

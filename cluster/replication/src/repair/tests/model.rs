@@ -159,7 +159,7 @@ impl Model {
     }
 }
 
-/// Digests of few slots, so that slots have some.
+/// Digests in only a few slots, so that each slot has several.
 fn digest(rng: &mut StdRng) -> Digest {
     let mut hash: [u8; 32] = rng.random();
     hash[0] = rng.random_range(0..8) * 32;
@@ -260,8 +260,9 @@ mod long {
         }
     }
 
-    /// An owner whose volume was fenced said that it wants what it has. Back on the
-    /// same content it is asked again, and else only when content has changed.
+    /// An owner whose volume was fenced responded that it wants blobs that it holds. When it
+    /// reopens with the same content, they are offered again. Otherwise they are offered again only
+    /// when the content changes.
     #[test]
     fn an_owner_that_starts_again_is_offered_the_same_again() {
         let state = epoch_of(&state_of(&["a", "b", "c", "d"], 3, 2), &[1, 2, 3]);

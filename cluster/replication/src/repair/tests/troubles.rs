@@ -11,9 +11,8 @@ use weir_state::Command;
 use super::cluster::{Cluster, INTERVAL, id};
 use crate::testing::{Faults, Verb};
 
-/// A cluster with one blob that two of its three owners have lost. A stranger
-/// has a copy that one of the two declines for its age, and the other has no
-/// room for.
+/// A cluster with one blob that two of its three owners have lost. A non-owner has a copy, which
+/// one of the two declines for its age, and for which the other has no free space.
 struct Undecided {
     cluster: Cluster,
     declining: u64,
@@ -137,8 +136,8 @@ mod slow {
         assert_eq!(cluster.store(4).digests(), []);
     }
 
-    /// Found by the scenarios: what had been declined was not fetched when it was
-    /// wanted again, and its copies elsewhere stayed for an hour.
+    /// A chaos scenario found that a declined blob was not fetched when it was wanted again, so its
+    /// surplus copies stayed for an hour.
     #[tokio::test(start_paused = true)]
     async fn what_was_declined_is_fetched_when_there_is_room_and_it_is_offered() {
         let undecided = Undecided::new().await;
@@ -182,7 +181,7 @@ mod slow {
         }
     }
 
-    /// `weir join` was given, and the process never came.
+    /// `weir join` was run, but the node was never started.
     #[tokio::test(start_paused = true)]
     async fn a_member_that_was_never_started_holds_nobody_up() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a", "b"], 3, 3, 2);
@@ -193,8 +192,8 @@ mod slow {
         cluster.settle().await;
     }
 
-    /// It owns nothing any more, so nobody waits for its own mark: that the others
-    /// ask everyone is all that keeps what only it may hold.
+    /// A draining member owns nothing, so no epoch waits for its own mark. Blobs that only it holds
+    /// are safe only because the owners query every member.
     #[tokio::test(start_paused = true)]
     async fn a_draining_member_that_is_down_holds_the_mark_up() {
         let mut cluster = Cluster::new(&["a", "b", "c", "a"], 4, 3, 2);
@@ -308,7 +307,7 @@ mod slow {
         assert!(cluster.stores[&owner].remove(digest));
         cluster.repair(owner.0).wake();
         cluster.settle().await;
-        // A read that meets the gap tells its owner, long before the next look.
+        // A read that finds the copy missing notifies its owner, long before the next round.
         assert!(cluster.stores[&owner].remove(digest));
         let reader = (1..=4).find(|number| id(*number) == owner).unwrap();
         let _ = cluster.gateway(reader).get_batch(&[digest]).await;
@@ -350,8 +349,8 @@ mod slow {
         let second = Duration::from_secs(1);
         cluster.drain(4).await;
         let epoch = cluster.view().epoch();
-        // The owners fetch what node 4 holds. From then on they answer late, and do
-        // not hear that it is called back meanwhile.
+        // The owners fetch what node 4 holds. From then on they respond late, and do not learn that
+        // its drain is cancelled meanwhile.
         for number in 1..=3 {
             cluster.set_deaf(number, true);
             let delay = second;
