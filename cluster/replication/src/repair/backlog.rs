@@ -28,7 +28,7 @@ const OLDEST_BLOB: Held = Held {
 };
 
 /// Returns the estimated number of missing blobs in the slots of a plan.
-pub(super) fn lacking(plan: &[Comparison]) -> u64 {
+pub(super) fn missing_blobs(plan: &[Comparison]) -> u64 {
     plan.iter().map(|comparison| comparison.lacking).sum()
 }
 
@@ -50,18 +50,19 @@ impl Worker {
         let waits_for_lists = !is_catching_up && self.local.declines(&OLDEST_BLOB);
         let declined = self.compared.declined(own, others);
         for Comparison { slot, lacking, .. } in plan {
-            *lacking = match waits_for_lists {
-                true => 0,
-                false => lacking.saturating_sub(declined.get(slot).copied().unwrap_or(0)),
+            *lacking = if waits_for_lists {
+                0
+            } else {
+                lacking.saturating_sub(declined.get(slot).copied().unwrap_or(0))
             };
         }
     }
 
     /// Publishes the numbers of missing and surplus blobs.
-    pub(super) fn report_backlog(&self, view: &View, own: &SparseSummaries, lacking: u64) {
+    pub(super) fn report_backlog(&self, view: &View, own: &SparseSummaries, missing: u64) {
         let surplus = surplus::surplus_slots(view, own);
         let surplus = surplus.map(|(_, summary)| u64::from(summary.blobs)).sum();
-        self.progress.set_backlog(lacking, surplus);
+        self.progress.set_backlog(missing, surplus);
     }
 
     /// Publishes the number of declined blobs.

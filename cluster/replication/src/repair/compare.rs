@@ -221,7 +221,7 @@ impl Worker {
                 self.differed.insert(comparison.slot);
             }
         }
-        if let Some(error) = outcome.trouble {
+        if let Some(error) = outcome.store_error {
             return Err(error);
         }
         if let Some((_, error)) = outcome.no_space {
@@ -244,29 +244,29 @@ impl Worker {
         own: &[Held],
     ) -> (Lists, HashMap<(NodeId, Slot), Summary>) {
         let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
-        let asked = listing::queries(&slots, own);
-        let mut questions: BTreeMap<NodeId, Vec<SlotQuery>> = BTreeMap::new();
-        for (Comparison { members, .. }, asked) in batch.iter().zip(&asked) {
+        let queries = listing::queries(&slots, own);
+        let mut by_member: BTreeMap<NodeId, Vec<SlotQuery>> = BTreeMap::new();
+        for (Comparison { members, .. }, query) in batch.iter().zip(&queries) {
             for member in members {
-                questions.entry(*member).or_default().push(asked.clone());
+                by_member.entry(*member).or_default().push(query.clone());
             }
         }
         let (peers, epoch) = (&*self.peers, view.epoch());
-        let calls: Vec<_> = questions
+        let calls: Vec<_> = by_member
             .into_iter()
-            .map(|(member, asked)| async move {
-                let listed = peers.list(member, epoch, &asked).await;
+            .map(|(member, queries)| async move {
+                let listed = peers.list(member, epoch, &queries).await;
                 let listed = listed.inspect_err(|error| {
                     tracing::debug!(%member, %error, "no list");
                 });
-                Some((member, asked, listed.ok()?))
+                Some((member, queries, listed.ok()?))
             })
             .collect();
         let mut responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_LISTINGS);
         let (mut lists, mut summaries) = (Lists::new(), HashMap::new());
         while let Some(response) = responses.next().await {
-            if let Some((member, asked, listing)) = response {
-                let slots = asked.iter().map(|asked| (member, asked.slot));
+            if let Some((member, queries, listing)) = response {
+                let slots = queries.iter().map(|query| (member, query.slot));
                 summaries.extend(slots.zip(listing.summaries));
                 lists.insert(member, listing.blobs);
             }

@@ -42,7 +42,7 @@ const STREAM_WORKERS: usize = 2;
 pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
     /// The error of the local store that ended the run.
-    pub(super) trouble: Option<Error>,
+    pub(super) store_error: Option<Error>,
     /// Size of the last large blob with a lease or a retention mark that did not fit, and the
     /// store's error.
     pub(super) no_space: Option<(u64, Error)>,
@@ -116,12 +116,12 @@ impl<'a> Fetcher<'a> {
                 }
                 _ => self.batch(transfer).await,
             };
-            self.throttle.rest(bytes, since.elapsed()).await;
+            self.throttle.pause(bytes, since.elapsed()).await;
         }
     }
 
     fn next(&self, streams: bool) -> Option<Transfer> {
-        if self.outcome().trouble.is_some() {
+        if self.outcome().store_error.is_some() {
             return None;
         }
         loop {
@@ -141,21 +141,21 @@ impl<'a> Fetcher<'a> {
     async fn batch(&self, transfer: Transfer) -> u64 {
         let Transfer { from, blobs } = transfer;
         let digests: Vec<_> = blobs.iter().map(|wanted| wanted.blob.digest).collect();
-        let answers = match self.peers.read_frames_batch(from, &digests).await {
-            Ok(answers) => answers,
+        let responses = match self.peers.read_frames_batch(from, &digests).await {
+            Ok(responses) => responses,
             Err(error) => {
                 self.source_failed(from, &error, blobs);
                 return 0;
             }
         };
-        let (good, bad) = verify(blobs, answers).await;
+        let (good, bad) = verify(blobs, responses).await;
         for (wanted, error) in bad {
             self.blob_failed(from, &error, wanted);
         }
         let taken: Vec<Held> = good.iter().map(|(_, blob)| *blob).collect();
         let bytes = taken.iter().map(|blob| blob.digest.size).sum();
-        for (blob, answer) in taken.into_iter().zip(self.local.adopt_batch(good).await) {
-            match answer {
+        for (blob, result) in taken.into_iter().zip(self.local.adopt_batch(good).await) {
+            match result {
                 Ok(()) => self.adopted(blob),
                 Err(error) => self.store_failed(blob, error),
             }
@@ -232,7 +232,7 @@ impl<'a> Fetcher<'a> {
             Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
                 self.outcome().no_space = Some((blob.digest.size, error));
             }
-            error => drop(self.outcome().trouble.get_or_insert(error)),
+            error => drop(self.outcome().store_error.get_or_insert(error)),
         }
     }
 
@@ -248,10 +248,10 @@ impl<'a> Fetcher<'a> {
 type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
 
 /// Verifies the hashes on a blocking thread, so that requests are not delayed.
-async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Vec<Frame>, Error>>) -> Checked {
+async fn verify(blobs: Vec<Wanted>, responses: Vec<Result<Vec<Frame>, Error>>) -> Checked {
     let hashing = blocking::run(move || {
         let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());
-        let read = blobs.iter().zip(answers);
+        let read = blobs.iter().zip(responses);
         let read = read.map(|(wanted, frames)| Ok((wanted.blob.digest, frames?)));
         let checked = Verified::check_all_frames(&Vec::from_iter(read));
         for (wanted, checked) in blobs.into_iter().zip(checked) {

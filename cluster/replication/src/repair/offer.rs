@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Maximum number of blobs in one offer, which then takes 768 KiB.
-const OFFER_BLOBS: usize = 16 << 10;
+const MAX_OFFER_BLOBS: usize = 16 << 10;
 
 /// The state of a slot when an owner last wanted its blobs, and the time at which to offer them
 /// again if the state does not change. A full owner that wants a blob may decline it once the blob
@@ -85,20 +85,20 @@ impl Worker {
         self.progress
             .observe_sizes(listed.iter().map(|blob| blob.digest.size));
         let mut copies = SurplusCopies::new(view, listed);
-        let mut answered = true;
-        for (owner, places) in copies.offers(view) {
-            for places in places.chunks(OFFER_BLOBS) {
-                let blobs: Vec<Held> = places.iter().map(|place| copies.blobs()[*place]).collect();
+        let mut have_all_responded = true;
+        for (owner, indices) in copies.offers(view) {
+            for indices in indices.chunks(MAX_OFFER_BLOBS) {
+                let blobs: Vec<Held> = indices.iter().map(|index| copies.blobs()[*index]).collect();
                 let offered = self.peers.offer(owner, view.epoch(), &blobs);
                 match offered.await {
-                    Ok(verdicts) => copies.record(view, owner, places, &verdicts),
+                    Ok(verdicts) => copies.record(view, owner, indices, &verdicts),
                     Err(error) => {
                         tracing::debug!(%owner, %error, "no verdict");
                         let name = view.member(owner).map_or("", |member| &member.name);
                         round.trouble(|| {
                             format!("node {name} does not respond to offers of surplus blobs")
                         });
-                        answered = false;
+                        have_all_responded = false;
                         break;
                     }
                 }
@@ -125,14 +125,14 @@ impl Worker {
         // delay. If any copy was droppable, the next round offers the whole batch again. That copy
         // may have been used meanwhile and so not dropped, or it may arrive again, and all
         // summaries would then be the same as now.
-        if answered && needless.is_empty() {
+        if have_all_responded && needless.is_empty() {
             for Offer { slot, state, .. } in batch {
                 let last = self.last_offers.remove(&slot);
                 self.last_offers
                     .insert(slot, LastOffer::again(last, state, self.interval));
             }
         }
-        self.throttle.rest(0, since.elapsed()).await;
+        self.throttle.pause(0, since.elapsed()).await;
         Ok(())
     }
 }

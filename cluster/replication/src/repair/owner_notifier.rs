@@ -26,14 +26,14 @@ use weir_state::placement::view::View;
 use crate::{gateway::MissingReplica, peer::Peers};
 
 /// Period over which reports of missing copies are collected into one message per owner.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of reports that are collected in one period. The owners' own rounds find the
 /// remaining copies.
-const NOTES_LIMIT: usize = 1_024;
+const MAX_BATCH_REPORTS: usize = 1_024;
 /// Time for which an unresponsive owner is not notified.
 const BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of owners that are notified concurrently.
-const CONCURRENT_OWNERS: usize = 16;
+const MAX_CONCURRENT_OWNERS: usize = 16;
 
 /// Task that turns reports of missing copies into notifications of their owners.
 pub(super) struct OwnerNotifier {
@@ -41,7 +41,7 @@ pub(super) struct OwnerNotifier {
     pub(super) local: Arc<dyn Inventory>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) view: watch::Receiver<Arc<View>>,
-    pub(super) notes: mpsc::Receiver<MissingReplica>,
+    pub(super) reports: mpsc::Receiver<MissingReplica>,
     /// Queue for the slots in which this node itself is missing a blob.
     pub(super) own: mpsc::Sender<Slot>,
 }
@@ -49,40 +49,40 @@ pub(super) struct OwnerNotifier {
 impl OwnerNotifier {
     /// Runs until all senders of reports have been dropped.
     pub(super) async fn run(mut self) {
-        let mut away: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        while let Some(first) = self.notes.recv().await {
-            let mut lacking: BTreeMap<NodeId, BTreeSet<Digest>> = BTreeMap::new();
+        let mut backoffs: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        while let Some(first) = self.reports.recv().await {
+            let mut missing: BTreeMap<NodeId, BTreeSet<Digest>> = BTreeMap::new();
             let now = Instant::now();
-            away.retain(|_, until| *until > now);
-            let until = now + GATHER;
+            backoffs.retain(|_, until| *until > now);
+            let until = now + BATCH_PERIOD;
             let mut next = Some(first);
             let mut count = 0;
             while let Some(MissingReplica { owner, digest }) = next {
                 if owner == self.me {
                     // A full queue has woken the loop, which compares all slots.
                     let _ = self.own.try_send(digest.slot());
-                } else if count < NOTES_LIMIT && !away.contains_key(&owner) {
+                } else if count < MAX_BATCH_REPORTS && !backoffs.contains_key(&owner) {
                     count += 1;
-                    lacking.entry(owner).or_default().insert(digest);
+                    missing.entry(owner).or_default().insert(digest);
                 }
                 next = match Instant::now() < until {
-                    true => timeout_at(until, self.notes.recv()).await.ok().flatten(),
+                    true => timeout_at(until, self.reports.recv()).await.ok().flatten(),
                     // Reports may arrive faster than they are read, so the timeout alone might
                     // never end the loop.
                     false => None,
                 };
             }
-            let notifications: Vec<_> = lacking
+            let notifications: Vec<_> = missing
                 .into_iter()
                 .map(|(owner, digests)| self.notify(owner, digests))
                 .collect();
-            let silent: Vec<_> = stream::iter(notifications)
-                .buffer_unordered(CONCURRENT_OWNERS)
-                .filter_map(|silent| async move { silent })
+            let unresponsive: Vec<_> = stream::iter(notifications)
+                .buffer_unordered(MAX_CONCURRENT_OWNERS)
+                .filter_map(|unresponsive| async move { unresponsive })
                 .collect()
                 .await;
             let until = Instant::now() + BACKOFF;
-            away.extend(silent.into_iter().map(|owner| (owner, until)));
+            backoffs.extend(unresponsive.into_iter().map(|owner| (owner, until)));
         }
     }
 
@@ -102,8 +102,8 @@ impl OwnerNotifier {
                 pass: 0,
             })
             .collect();
-        let mut here = self.local.hold(&blobs).await.into_iter();
-        blobs.retain(|_| here.next().unwrap_or(false));
+        let mut is_held = self.local.hold(&blobs).await.into_iter();
+        blobs.retain(|_| is_held.next().unwrap_or(false));
         if blobs.is_empty() {
             return None;
         }

@@ -35,8 +35,8 @@ impl SparseSummaries {
 
     #[must_use]
     pub fn summary(&self, slot: Slot) -> Summary {
-        let place = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot);
-        place.map_or_else(|_| Summary::default(), |place| self.slots[place].1)
+        let index = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot);
+        index.map_or_else(|_| Summary::default(), |index| self.slots[index].1)
     }
 
     /// Returns the number that identifies this opening of the store, and the summary of a slot.
@@ -57,7 +57,7 @@ impl SparseSummaries {
 pub struct ComparisonCache {
     pairs: HashMap<(NodeId, Slot), Pair>,
     /// All slots that were ever compared with each member, including those removed from `pairs`.
-    ever: BTreeMap<NodeId, SlotSet>,
+    ever_compared: BTreeMap<NodeId, SlotSet>,
 }
 
 struct Pair {
@@ -94,7 +94,7 @@ impl ComparisonCache {
 
     /// Returns `true` if the slot was ever compared with the member, whatever the summaries were.
     pub(super) fn has_compared(&self, member: NodeId, slot: Slot) -> bool {
-        self.ever
+        self.ever_compared
             .get(&member)
             .is_some_and(|slots| slots.contains(slot))
     }
@@ -113,7 +113,7 @@ impl ComparisonCache {
             declined,
         };
         self.pairs.insert((member, slot), pair);
-        self.ever.entry(member).or_default().insert(slot);
+        self.ever_compared.entry(member).or_default().insert(slot);
     }
 
     /// Forgets the comparisons that later changes have made useless. Otherwise the cache would grow
@@ -141,8 +141,8 @@ impl ComparisonCache {
         for ((member, slot), pair) in self.pairs.iter().filter(|(_, pair)| pair.declined) {
             let theirs = others.get(member).map(|held| held.summary(*slot));
             let blobs = pair.declined_blobs(theirs.unwrap_or(pair.theirs), own.summary(*slot));
-            let most: &mut u64 = declined.entry(*slot).or_default();
-            *most = (*most).max(blobs.into());
+            let highest: &mut u64 = declined.entry(*slot).or_default();
+            *highest = (*highest).max(blobs.into());
         }
         declined
     }
@@ -156,8 +156,9 @@ impl ComparisonCache {
         let is_owned = |slot: &Slot| current.owners(*slot).any(|owner| owner == view.me());
         self.pairs
             .retain(|(member, slot), _| view.member(*member).is_some() && is_owned(slot));
-        self.ever.retain(|member, _| view.member(*member).is_some());
-        for slots in self.ever.values_mut() {
+        self.ever_compared
+            .retain(|member, _| view.member(*member).is_some());
+        for slots in self.ever_compared.values_mut() {
             let mut owned = SlotSet::new();
             slots
                 .iter()

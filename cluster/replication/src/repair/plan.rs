@@ -23,10 +23,10 @@ use super::{
 };
 
 /// Maximum number of slots in one batch. A peer accepts requests for twice as many.
-const BATCH_SLOTS: usize = 512;
+const MAX_BATCH_SLOTS: usize = 512;
 /// Maximum number of list entries in one batch, which take 6 MiB. A slot is never split, so a slot
 /// with more entries forms a batch of its own.
-const BATCH_ENTRIES: u64 = 128 << 10;
+const MAX_BATCH_ENTRIES: u64 = 128 << 10;
 /// Maximum bytes, and maximum number of blobs, in one message of copies.
 pub const BATCH_BYTES: u64 = 4 << 20;
 pub const BATCH_BLOBS: usize = 4 << 10;
@@ -125,26 +125,26 @@ pub fn defer(
     differed: &BTreeSet<Slot>,
     urgent: &BTreeSet<Slot>,
 ) -> BTreeSet<Slot> {
-    let mut later = BTreeSet::new();
+    let mut deferred = BTreeSet::new();
     if lacks_handoff_mark(view) && all_answered(view, others) {
-        return later;
+        return deferred;
     }
-    let changes = lacks_handoff_mark(view) || view.placements().len() > 1;
+    let is_epoch_changing = lacks_handoff_mark(view) || view.placements().len() > 1;
     let was_compared = |slot: Slot, members: &[NodeId]| {
         members
             .iter()
             .all(|member| compared.has_compared(*member, slot))
     };
     plan.retain(|Comparison { slot, members, .. }| {
-        let ripe = differed.contains(slot)
+        let is_due = differed.contains(slot)
             || urgent.contains(slot)
-            || changes && !was_compared(*slot, members);
-        if !ripe {
-            later.insert(*slot);
+            || is_epoch_changing && !was_compared(*slot, members);
+        if !is_due {
+            deferred.insert(*slot);
         }
-        ripe
+        is_due
     });
-    later
+    deferred
 }
 
 /// Splits a plan into batches of bounded size.
@@ -155,7 +155,7 @@ pub fn batches<T>(plan: Vec<T>, entries: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
     let mut sum = 0;
     for item in plan {
         let size = entries(&item);
-        let full = batch.len() >= BATCH_SLOTS || sum + size > BATCH_ENTRIES;
+        let full = batch.len() >= MAX_BATCH_SLOTS || sum + size > MAX_BATCH_ENTRIES;
         if full && !batch.is_empty() {
             batches.push(std::mem::take(&mut batch));
             sum = 0;
@@ -200,14 +200,14 @@ pub struct MissingBlobs {
 #[must_use]
 pub fn compare_lists(
     view: &View,
-    asked: &[Comparison],
+    batch: &[Comparison],
     own: &[Held],
     lists: &BTreeMap<NodeId, Vec<Held>>,
     declines: impl Fn(&Held) -> bool,
 ) -> MissingBlobs {
-    let slots: HashSet<Slot> = asked.iter().map(|comparison| comparison.slot).collect();
+    let slots: HashSet<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
     let held: HashSet<Digest> = own.iter().map(|blob| blob.digest).collect();
-    let mut known: BTreeMap<Digest, Wanted> = BTreeMap::new();
+    let mut missing: BTreeMap<Digest, Wanted> = BTreeMap::new();
     for (member, list) in lists {
         for blob in list {
             let digest = blob.digest;
@@ -215,7 +215,7 @@ pub fn compare_lists(
             if !ours || held.contains(&digest) || digest.is_empty_blob() {
                 continue;
             }
-            let wanted = known.entry(digest).or_insert_with(|| Wanted {
+            let wanted = missing.entry(digest).or_insert_with(|| Wanted {
                 blob: *blob,
                 sources: Vec::new(),
             });
@@ -230,16 +230,18 @@ pub fn compare_lists(
         }
     }
     let mut found = MissingBlobs::default();
-    for mut wanted in known.into_values() {
+    for mut wanted in missing.into_values() {
         if declines(&wanted.blob) {
             found.declined.insert(wanted.blob.digest.slot());
             continue;
         }
         // Rotate equally near sources by slot, to spread the load over all of them.
-        let turn = wanted.blob.digest.slot().index() % wanted.sources.len();
-        wanted.sources.rotate_left(turn);
-        let here = view.zone(view.me());
-        wanted.sources.sort_by_key(|node| view.zone(*node) != here);
+        let rotation = wanted.blob.digest.slot().index() % wanted.sources.len();
+        wanted.sources.rotate_left(rotation);
+        let own_zone = view.zone(view.me());
+        wanted
+            .sources
+            .sort_by_key(|node| view.zone(*node) != own_zone);
         found.wanted.push(wanted);
     }
     found
@@ -281,13 +283,13 @@ pub fn transfers(wanted: Vec<Wanted>) -> Vec<Transfer> {
             transfers.push(Transfer { from, blobs });
             continue;
         }
-        let (place, bytes) = open.entry(from).or_insert((next, 0));
+        let (index, bytes) = open.entry(from).or_insert((next, 0));
         let full = |transfer: &Transfer| transfer.blobs.len() >= BATCH_BLOBS;
-        if *bytes + size > BATCH_BYTES || transfers.get(*place).is_some_and(full) {
-            (*place, *bytes) = (next, 0);
+        if *bytes + size > BATCH_BYTES || transfers.get(*index).is_some_and(full) {
+            (*index, *bytes) = (next, 0);
         }
         *bytes += size;
-        match transfers.get_mut(*place) {
+        match transfers.get_mut(*index) {
             Some(transfer) => transfer.blobs.push(wanted),
             None => transfers.push(Transfer {
                 from,

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use weir_core::report::RepairReport;
 
 /// Period over which the transfer rate is averaged. It is shorter if fetching began more recently.
-const WINDOW: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Resolution of that period, which bounds the number of samples.
-const STEP: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Progress, written by the worker and read for reports.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl Progress {
     pub(super) fn report(&self) -> RepairReport {
         let mut inner = self.inner.lock();
         let now = Instant::now();
-        inner.forget(now);
+        inner.drop_old_samples(now);
         let age = inner.last_round_began.map_or(Duration::ZERO, |at| now - at);
         let unlisted_bytes = inner.unlisted.saturating_mul(inner.mean_size());
         RepairReport {
@@ -82,9 +82,9 @@ impl Progress {
 
     /// Resets the backlog at the start of a round to the estimated number of missing blobs and the
     /// number of surplus blobs.
-    pub(super) fn set_backlog(&self, lacking: u64, surplus: u64) {
+    pub(super) fn set_backlog(&self, missing: u64, surplus: u64) {
         let mut inner = self.inner.lock();
-        inner.unlisted = lacking;
+        inner.unlisted = missing;
         let mean = inner.mean_size();
         let report = &mut inner.report;
         (report.lacking_blobs, report.lacking_bytes) = (0, 0);
@@ -93,11 +93,11 @@ impl Progress {
 
     /// Replaces `estimated` blobs of the estimate with the blobs that lists have shown to be
     /// missing, given by their sizes.
-    pub(super) fn listed(&self, estimated: u64, lacking: impl Iterator<Item = u64>) {
+    pub(super) fn listed(&self, estimated: u64, missing: impl Iterator<Item = u64>) {
         let mut inner = self.inner.lock();
         inner.unlisted = inner.unlisted.saturating_sub(estimated);
         let report = &mut inner.report;
-        for size in lacking {
+        for size in missing {
             report.lacking_blobs += 1;
             report.lacking_bytes = report.lacking_bytes.saturating_add(size);
         }
@@ -115,9 +115,9 @@ impl Progress {
     pub(super) fn fetched(&self, blobs: u64, bytes: u64) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
-        inner.forget(now);
+        inner.drop_old_samples(now);
         match inner.recent.back_mut() {
-            Some((at, sum)) if now - *at < STEP => *sum += bytes,
+            Some((at, sum)) if now - *at < SAMPLE_INTERVAL => *sum += bytes,
             _ => inner.recent.push_back((now, bytes)),
         }
         let report = &mut inner.report;
@@ -152,7 +152,7 @@ impl Inner {
             return 0;
         };
         let bytes: u64 = self.recent.iter().map(|(_, bytes)| bytes).sum();
-        let time = (now - since).clamp(STEP, WINDOW);
+        let time = (now - since).clamp(SAMPLE_INTERVAL, RATE_WINDOW);
         let rate = (bytes as f64 / time.as_secs_f64()) as u64;
         match limit {
             0 => rate,
@@ -160,11 +160,11 @@ impl Inner {
         }
     }
 
-    fn forget(&mut self, now: Instant) {
+    fn drop_old_samples(&mut self, now: Instant) {
         while self
             .recent
             .front()
-            .is_some_and(|(at, _)| now - *at > WINDOW)
+            .is_some_and(|(at, _)| now - *at > RATE_WINDOW)
         {
             self.recent.pop_front();
         }

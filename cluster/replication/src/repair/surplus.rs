@@ -45,9 +45,9 @@ impl SurplusCopies {
     #[must_use]
     pub fn offers(&self, view: &View) -> BTreeMap<NodeId, Vec<usize>> {
         let mut offers: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (place, blob) in self.blobs.iter().enumerate() {
+        for (index, blob) in self.blobs.iter().enumerate() {
             for owner in view.owners(blob.digest) {
-                offers.entry(owner).or_default().push(place);
+                offers.entry(owner).or_default().push(index);
             }
         }
         offers
@@ -58,14 +58,14 @@ impl SurplusCopies {
         &mut self,
         view: &View,
         owner: NodeId,
-        places: &[usize],
+        indices: &[usize],
         verdicts: &[OfferVerdict],
     ) {
-        for (place, verdict) in places.iter().zip(verdicts) {
-            let mut owners = view.owners(self.blobs[*place].digest);
+        for (index, verdict) in indices.iter().zip(verdicts) {
+            let mut owners = view.owners(self.blobs[*index].digest);
             let bit = owners.position(|node| node == owner);
             if let (Some(bit), OfferVerdict::Holds | OfferVerdict::Declines) = (bit, verdict) {
-                self.released[*place] |= 1 << bit;
+                self.released[*index] |= 1 << bit;
             }
         }
     }
@@ -73,12 +73,12 @@ impl SurplusCopies {
     /// Returns the copies that no owner needs.
     #[must_use]
     pub fn droppable(&self, view: &View) -> Vec<Held> {
-        let needless = |(blob, released): &(&Held, &Owners)| {
+        let is_released = |(blob, released): &(&Held, &Owners)| {
             let owners = view.owners(blob.digest).len() as u32;
             owners > 0 && released.count_ones() == owners
         };
         let pairs = self.blobs.iter().zip(&self.released);
-        pairs.filter(needless).map(|(blob, _)| *blob).collect()
+        pairs.filter(is_released).map(|(blob, _)| *blob).collect()
     }
 }
 

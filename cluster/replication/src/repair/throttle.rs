@@ -22,7 +22,7 @@ use crate::peer::Foreground;
 
 /// Throttle that all fetches and offers of this node share.
 pub(super) struct Throttle {
-    begun: Instant,
+    started: Instant,
     foreground: Foreground,
     view: watch::Receiver<Arc<View>>,
     // A blocking mutex: held for some arithmetic, never across an await.
@@ -32,7 +32,7 @@ pub(super) struct Throttle {
 impl Throttle {
     pub(super) fn new(foreground: Foreground, view: watch::Receiver<Arc<View>>) -> Self {
         Self {
-            begun: Instant::now(),
+            started: Instant::now(),
             foreground,
             view,
             budget: Mutex::default(),
@@ -46,11 +46,11 @@ impl Throttle {
     }
 
     /// Pauses after work on `bytes` bytes, to stay within the rate limit and to yield to clients.
-    pub(super) async fn rest(&self, bytes: u64, took: Duration) {
+    pub(super) async fn pause(&self, bytes: u64, took: Duration) {
         let rate = self.rate();
         let pause = {
             let mut budget = self.budget.lock();
-            let now = self.begun.elapsed();
+            let now = self.started.elapsed();
             let busy = budget.is_busy(now, self.foreground.requests());
             budget.pause(now, rate, bytes, took, busy)
         };
@@ -69,7 +69,7 @@ impl Throttle {
         let start = (source, since, None);
         let paced = stream::unfold(start, move |(mut source, since, consumed)| async move {
             if let Some(bytes) = consumed {
-                self.rest(bytes, since.elapsed()).await;
+                self.pause(bytes, since.elapsed()).await;
                 *since = Instant::now();
             }
             let buffer = source.next().await?;

@@ -12,14 +12,14 @@ use weir_state::placement::view::View;
 
 /// Delay between an offer or a report of a missing copy and the round, so that one round handles
 /// many of them.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Everything that can start a round.
 pub(super) struct Triggers {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) offers: mpsc::Receiver<Digest>,
     /// Slots in which a read or write found a blob missing on this node.
-    pub(super) lacking: mpsc::Receiver<Slot>,
+    pub(super) missing_slots: mpsc::Receiver<Slot>,
     pub(super) woken: Arc<Notify>,
     /// Key of the view that the last round used.
     last_view: Option<ViewKey>,
@@ -41,7 +41,7 @@ struct ViewKey {
     epoch: Epoch,
     /// Number of live epochs. When older ones end, the copies that were retained for them can be
     /// dropped.
-    alive: usize,
+    live_epochs: usize,
     members: BTreeSet<NodeId>,
 }
 
@@ -49,13 +49,13 @@ impl Triggers {
     pub(super) fn new(
         view: watch::Receiver<Arc<View>>,
         offers: mpsc::Receiver<Digest>,
-        lacking: mpsc::Receiver<Slot>,
+        missing_slots: mpsc::Receiver<Slot>,
         woken: Arc<Notify>,
     ) -> Self {
         Self {
             view,
             offers,
-            lacking,
+            missing_slots,
             woken,
             last_view: None,
         }
@@ -70,12 +70,12 @@ impl Triggers {
 
     /// Waits until an event starts the next round, or the timeout elapses. Returns `None` if the
     /// view's sender was dropped, which means that the node is stopping.
-    pub(super) async fn wait(&mut self, patience: Duration) -> Option<Wakeup> {
-        let mut until = Instant::now() + patience;
+    pub(super) async fn wait(&mut self, timeout: Duration) -> Option<Wakeup> {
+        let mut until = Instant::now() + timeout;
         let mut wakeup = Wakeup::default();
-        let (mut offers_open, mut lacking_open) = (true, true);
+        let (mut offers_open, mut missing_slots_open) = (true, true);
         loop {
-            let soon = Instant::now() + GATHER;
+            let soon = Instant::now() + BATCH_DELAY;
             tokio::select! {
                 () = sleep_until(until) => return Some(wakeup),
                 () = self.woken.notified() => {
@@ -96,12 +96,12 @@ impl Triggers {
                     }
                     None => offers_open = false,
                 },
-                slot = self.lacking.recv(), if lacking_open => match slot {
+                slot = self.missing_slots.recv(), if missing_slots_open => match slot {
                     Some(slot) => {
                         until = until.min(soon);
                         wakeup.urgent.insert(slot);
                     }
-                    None => lacking_open = false,
+                    None => missing_slots_open = false,
                 },
             }
         }
@@ -111,7 +111,7 @@ impl Triggers {
 fn view_key(view: &View) -> ViewKey {
     ViewKey {
         epoch: view.epoch(),
-        alive: view.placements().len(),
+        live_epochs: view.placements().len(),
         members: view.state().members.keys().copied().collect(),
     }
 }

@@ -29,14 +29,14 @@ use crate::peer::Peers;
 
 /// Capacity of the queue of slots in which this node was found to be missing a blob. Later rounds
 /// find the slots that do not fit.
-const OWN_NOTES: usize = 1_024;
+const MISSING_SLOTS_CAPACITY: usize = 1_024;
 /// Maximum number of members that are queried concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 16;
 /// Maximum number of members that an idle node queries per interval. In a larger cluster, idle
 /// rounds are further apart, so that a node's traffic does not grow with the cluster.
 const IDLE_MEMBERS_PER_INTERVAL: u32 = 30;
 /// Delay after the first failed round. It doubles with each further failure, up to the interval.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between rounds while copies are being moved or slots are deferred.
 const ACTIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval after which declined blobs are considered again. It is also the maximum delay before
@@ -62,8 +62,8 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub(super) fn trouble(&mut self, why: impl FnOnce() -> String) {
-        self.trouble.get_or_insert_with(why);
+    pub(super) fn trouble(&mut self, message: impl FnOnce() -> String) {
+        self.trouble.get_or_insert_with(message);
     }
 }
 
@@ -78,9 +78,9 @@ pub(super) struct Worker {
     pub(super) throttle: Throttle,
     pub(super) progress: Arc<Progress>,
     /// The last summaries received from each member, including members that no longer respond.
-    known: PeerSummaries,
+    cached_summaries: PeerSummaries,
     /// The slots that the cached summaries cover.
-    asked: SlotSet,
+    queried_slots: SlotSet,
     own: Option<Arc<SparseSummaries>>,
     pub(super) compared: ComparisonCache,
     /// Slots whose blobs were offered and are wanted by some owner.
@@ -98,13 +98,13 @@ impl Worker {
         progress: Arc<Progress>,
         woken: Arc<Notify>,
     ) -> (Self, OwnerNotifier) {
-        let (own, lacking) = mpsc::channel(OWN_NOTES);
+        let (own, missing_slots) = mpsc::channel(MISSING_SLOTS_CAPACITY);
         let notifier = OwnerNotifier {
             me: parts.me,
             local: Arc::clone(&parts.local),
             peers: Arc::clone(&parts.peers),
             view: parts.view.clone(),
-            notes: parts.lacking,
+            reports: parts.lacking,
             own,
         };
         let worker = Self {
@@ -112,12 +112,12 @@ impl Worker {
             local: parts.local,
             peers: parts.peers,
             consensus: parts.consensus,
-            triggers: Triggers::new(parts.view.clone(), parts.offers, lacking, woken),
+            triggers: Triggers::new(parts.view.clone(), parts.offers, missing_slots, woken),
             interval: parts.interval,
             throttle: Throttle::new(parts.foreground, parts.view),
             progress,
-            known: PeerSummaries::new(),
-            asked: SlotSet::new(),
+            cached_summaries: PeerSummaries::new(),
+            queried_slots: SlotSet::new(),
             own: None,
             compared: ComparisonCache::default(),
             last_offers: BTreeMap::new(),
@@ -146,9 +146,11 @@ impl Worker {
                 Some(_) => failures + 1,
                 None => 0,
             };
-            let heard = self.triggers.wait(self.next_wait(&round, failures)).await;
-            let Some(heard) = heard else { return };
-            wakeup = heard;
+            let next_wakeup = self.triggers.wait(self.next_wait(&round, failures)).await;
+            let Some(next_wakeup) = next_wakeup else {
+                return;
+            };
+            wakeup = next_wakeup;
         }
     }
 
@@ -161,20 +163,20 @@ impl Worker {
     /// The delay has jitter, because nodes that started together would otherwise always run their
     /// rounds at the same time.
     fn next_wait(&self, round: &Round, failures: u32) -> Duration {
-        let spread = entropy::rng().random_range(0.8..1.2);
+        let jitter = entropy::rng().random_range(0.8..1.2);
         let wait = match failures {
-            _ if round.moved > 0 && round.incomplete > 0 => RETRY,
+            _ if round.moved > 0 && round.incomplete > 0 => RETRY_DELAY,
             _ if round.moved > 0 || round.deferred > 0 => ACTIVE_INTERVAL,
-            0 if self.progress.report().settled => return self.idle_interval().mul_f64(spread),
+            0 if self.progress.report().settled => return self.idle_interval().mul_f64(jitter),
             0 => self.interval,
-            _ => RETRY * 2_u32.saturating_pow(failures - 1).min(1 << 16),
+            _ => RETRY_DELAY * 2_u32.saturating_pow(failures - 1).min(1 << 16),
         };
-        wait.min(self.interval).mul_f64(spread)
+        wait.min(self.interval).mul_f64(jitter)
     }
 
     /// Returns the interval after a round that found everything settled.
     fn idle_interval(&self) -> Duration {
-        let members = self.known.len() as u32;
+        let members = self.cached_summaries.len() as u32;
         self.interval * members.max(IDLE_MEMBERS_PER_INTERVAL) / IDLE_MEMBERS_PER_INTERVAL
     }
 
@@ -195,7 +197,7 @@ impl Worker {
         let mut plan = plan::comparisons(&view, &own, &others, &self.compared);
         let is_catching_up = self.is_catching_up(&view, wakeup);
         self.estimate_missing(&mut plan, &own, &others, is_catching_up);
-        let with_deferred = backlog::lacking(&plan);
+        let with_deferred = backlog::missing_blobs(&plan);
         let mut deferred = Vec::new();
         if !wakeup.woken {
             deferred.clone_from(&plan);
@@ -213,11 +215,12 @@ impl Worker {
         }
         // Unless this node is catching up, a slot that has just begun to differ probably has
         // uploads in progress, so it does not count towards the backlog.
-        let lacking = match is_catching_up {
-            true => with_deferred,
-            false => backlog::lacking(&plan),
+        let missing = if is_catching_up {
+            with_deferred
+        } else {
+            backlog::missing_blobs(&plan)
         };
-        self.report_backlog(&view, &own, lacking);
+        self.report_backlog(&view, &own, missing);
         self.compare_and_fetch(&view, plan, &mut round).await;
         // Without a list from every member, the round cannot be settled in any case.
         if round.trouble.is_none() && !round.superseded {
@@ -245,7 +248,7 @@ impl Worker {
     /// Forgets members that have left and, once per recheck interval, which blobs were declined.
     fn expire_caches(&mut self, view: &View) {
         self.compared.retain_for(view);
-        self.known
+        self.cached_summaries
             .retain(|member, _| view.member(*member).is_some());
         if Instant::now() >= self.recheck_at {
             self.recheck_at = Instant::now() + RECHECK_INTERVAL;
@@ -256,33 +259,33 @@ impl Worker {
     /// Queries every other member for the summaries of the slots that this node owns or holds blobs
     /// of. Members that do not respond are left out.
     async fn query_members(&mut self, view: &View, round: &mut Round) -> PeerSummaries {
-        let asked = plan::slots_to_ask(view, &self.own_summaries());
-        if asked != self.asked {
-            self.known.clear();
-            self.asked = asked;
+        let queried_slots = plan::slots_to_ask(view, &self.own_summaries());
+        if queried_slots != self.queried_slots {
+            self.cached_summaries.clear();
+            self.queried_slots = queried_slots;
         }
-        let (peers, epoch, slots) = (&*self.peers, view.epoch(), &self.asked);
-        let questions: Vec<_> = plan::members_to_ask(view)
+        let (peers, epoch, slots) = (&*self.peers, view.epoch(), &self.queried_slots);
+        let queries: Vec<_> = plan::members_to_ask(view)
             .map(|member| {
-                let known = self.known.get(&member).map(|held| held.version);
-                let call = peers.summaries(member, epoch, slots, known);
+                let version = self.cached_summaries.get(&member).map(|held| held.version);
+                let call = peers.summaries(member, epoch, slots, version);
                 async move { (member, call.await) }
             })
             .collect();
-        let responses: Vec<_> = stream::iter(questions)
+        let responses: Vec<_> = stream::iter(queries)
             .buffer_unordered(MAX_CONCURRENT_QUERIES)
             .collect()
             .await;
         let mut others = PeerSummaries::new();
-        for (member, answer) in responses {
-            match answer {
+        for (member, response) in responses {
+            match response {
                 Ok(Some(summaries)) => {
                     let held = Arc::new(SparseSummaries::of(&summaries));
-                    self.known.insert(member, Arc::clone(&held));
+                    self.cached_summaries.insert(member, Arc::clone(&held));
                     others.insert(member, held);
                 }
                 Ok(None) => {
-                    if let Some(held) = self.known.get(&member) {
+                    if let Some(held) = self.cached_summaries.get(&member) {
                         others.insert(member, Arc::clone(held));
                     }
                 }
@@ -339,10 +342,10 @@ impl Worker {
 
     /// Publishes the result of a round.
     fn report_round(&self, began: Instant, view: &View, others: &PeerSummaries, round: &Round) {
-        let all = plan::all_answered(view, others);
+        let have_all_responded = plan::all_answered(view, others);
         let trouble = round.trouble.clone().unwrap_or_default();
         self.progress.round_ended(began, |report| {
-            report.settled = all
+            report.settled = have_all_responded
                 && round.moved == 0
                 && round.deferred == 0
                 && round.unsettled == 0

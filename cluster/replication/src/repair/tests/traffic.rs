@@ -14,27 +14,27 @@ const SLOTS: usize = 16;
 
 /// Messages of repair since the last count.
 #[derive(Clone, Copy, Debug)]
-struct Said {
+struct Traffic {
     summaries: u64,
     lists: u64,
     offers: u64,
     bytes: u64,
 }
 
-impl Said {
+impl Traffic {
     fn messages(self) -> u64 {
         self.summaries + self.lists + self.offers
     }
 }
 
-fn said(cluster: &Cluster) -> Said {
+fn traffic(cluster: &Cluster) -> Traffic {
     let calls = |verb| {
         let nodes = 1..=cluster.stores.len() as u64;
         nodes
             .map(|number| cluster.peers.calls(id(number), verb))
             .sum()
     };
-    Said {
+    Traffic {
         summaries: calls(Verb::Summaries),
         lists: calls(Verb::List),
         offers: calls(Verb::Offer),
@@ -42,10 +42,10 @@ fn said(cluster: &Cluster) -> Said {
     }
 }
 
-async fn said_in(cluster: &Cluster, time: Duration) -> Said {
+async fn traffic_during(cluster: &Cluster, time: Duration) -> Traffic {
     cluster.peers.reset_calls();
     tokio::time::sleep(time).await;
-    said(cluster)
+    traffic(cluster)
 }
 
 /// Every blob that a store claims to hold beside those that were written.
@@ -65,7 +65,7 @@ fn contents() -> impl Iterator<Item = Bytes> {
 }
 
 /// Traffic during half a minute of uploads, while a member is down.
-async fn said_under_uploads(held: u32) -> Said {
+async fn traffic_under_uploads(held: u32) -> Traffic {
     let mut cluster = Cluster::new(ZONES, 5, 3, 2);
     let view = cluster.view();
     for number in 1..=5 {
@@ -88,7 +88,7 @@ async fn said_under_uploads(held: u32) -> Said {
         put_bytes(cluster.gateway(1), content).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    said(&cluster)
+    traffic(&cluster)
 }
 
 mod long {
@@ -100,11 +100,11 @@ mod long {
         cluster.write(1, 200).await;
         cluster.settle().await;
         tokio::time::sleep(INTERVAL * 4).await;
-        let healthy = said_in(&cluster, INTERVAL * 20).await;
+        let healthy = traffic_during(&cluster, INTERVAL * 20).await;
         cluster.kill(2);
         cluster.write(1, 50).await;
         tokio::time::sleep(INTERVAL * 20).await;
-        let degraded = said_in(&cluster, INTERVAL * 20).await;
+        let degraded = traffic_during(&cluster, INTERVAL * 20).await;
         assert!(
             degraded.messages() <= 2 * healthy.messages() && degraded.bytes <= 2 * healthy.bytes,
             "{healthy:?}, and {degraded:?} with a dead member"
@@ -116,7 +116,7 @@ mod long {
         let messages_of_one = async |nodes: usize| {
             let cluster = Cluster::new(&ZONES.repeat(nodes / ZONES.len()), nodes, 3, 2);
             cluster.settle().await;
-            said_in(&cluster, INTERVAL * 10).await.messages() / nodes as u64
+            traffic_during(&cluster, INTERVAL * 10).await.messages() / nodes as u64
         };
         let (few, many) = (messages_of_one(30).await, messages_of_one(60).await);
         assert!(many.abs_diff(few) < few / 4, "{few} and {many} messages");
@@ -124,8 +124,8 @@ mod long {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_said_under_uploads_does_not_grow_with_what_is_held() {
-        let few = said_under_uploads(200 * SLOTS as u32).await;
-        let many = said_under_uploads(2_000 * SLOTS as u32).await;
+        let few = traffic_under_uploads(200 * SLOTS as u32).await;
+        let many = traffic_under_uploads(2_000 * SLOTS as u32).await;
         assert!(many.messages() <= 2 * few.messages(), "{few:?}, {many:?}");
         assert!(many.bytes <= 2 * few.bytes, "{few:?}, {many:?}");
     }
