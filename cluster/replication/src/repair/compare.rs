@@ -257,7 +257,7 @@ impl Worker {
             .map(|(member, queries)| async move {
                 let listed = peers.list(member, epoch, &queries).await;
                 let listed = listed.inspect_err(|error| {
-                    tracing::debug!(%member, %error, "no list");
+                    tracing::debug!(%member, %error, "cannot list the blobs of a member");
                 });
                 Some((member, queries, listed.ok()?))
             })

@@ -207,7 +207,7 @@ impl<'a> Fetcher<'a> {
 
     fn blob_failed(&self, from: NodeId, error: &Error, mut wanted: Wanted) {
         let digest = wanted.blob.digest;
-        tracing::debug!(%from, %digest, %error, "no copy from this node");
+        tracing::debug!(%from, %digest, %error, "cannot fetch a copy from this node");
         if let Error::Unreachable { .. } = error {
             return self.source_failed(from, error, vec![wanted]);
         }
@@ -216,7 +216,7 @@ impl<'a> Fetcher<'a> {
     }
 
     fn source_failed(&self, from: NodeId, error: &Error, blobs: Vec<Wanted>) {
-        tracing::debug!(%from, blobs = blobs.len(), %error, "copies are fetched elsewhere");
+        tracing::debug!(%from, blobs = blobs.len(), %error, "a source failed; fetching its copies from other nodes");
         let mut queue = self.queue();
         queue.failed.insert(from);
         queue.add(blobs);

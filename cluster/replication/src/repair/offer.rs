@@ -93,7 +93,7 @@ impl Worker {
                 match offered.await {
                     Ok(verdicts) => copies.record(view, owner, indices, &verdicts),
                     Err(error) => {
-                        tracing::debug!(%owner, %error, "no verdict");
+                        tracing::debug!(%owner, %error, "cannot offer surplus copies to an owner");
                         let name = view.member(owner).map_or("", |member| &member.name);
                         round.trouble(|| {
                             format!("node {name} does not respond to offers of surplus blobs")

@@ -290,7 +290,7 @@ impl Worker {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%member, %error, "no summaries");
+                    tracing::debug!(%member, %error, "cannot get the slot summaries of a member");
                     let name = view.member(member).map_or("", |member| &member.name);
                     round.trouble(|| format!("node {name} does not list its blobs"));
                 }
