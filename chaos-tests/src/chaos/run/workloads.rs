@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
-use super::execute::busy;
+use super::contention::busy;
 use crate::{
     chaos::scenario::Work,
     checkers::history::{Clock, Operation},
