@@ -1,11 +1,14 @@
-//! Comparison of slots with other members: owners fetch the blobs they lack.
+//! Comparison of slots with other members, by which owners find and fetch their missing blobs.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
+    iter,
     sync::Arc,
+    time::Duration,
 };
 
 use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
 use weir_core::{
     Error, NodeId, Slot,
     blob::{Held, SlotQuery, Summary, listing},
@@ -14,18 +17,44 @@ use weir_state::placement::view::View;
 
 use super::{
     fetch::Fetcher,
-    plan::{self, Comparison},
+    plan::{self, Comparison, Wanted},
     worker::{Round, Worker},
 };
 
-/// Members that are asked for lists at once.
+/// Maximum number of members that are queried for lists concurrently.
 const MAX_CONCURRENT_LISTINGS: usize = 8;
+
+/// Maximum wait for blobs that other members already hold to arrive from their uploads. A blob
+/// that takes longer counts as missing. Notifications do not start a round during the wait.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between lookups of those blobs in the local store.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Lists = BTreeMap<NodeId, Vec<Held>>;
 
+/// The state of a batch of slots when it was listed.
+struct BatchLists {
+    /// Blobs in the local store.
+    own: Vec<Held>,
+    /// Summary of each slot on each member that responded.
+    theirs: HashMap<(NodeId, Slot), Summary>,
+    /// Number of blobs to fetch in each slot.
+    wanted: HashMap<Slot, usize>,
+    /// Slots with a blob that the local store declines.
+    declined: BTreeSet<Slot>,
+}
+
+impl BatchLists {
+    /// Returns `true` if every member of the comparison has listed its slot.
+    fn has_all_of(&self, comparison: &Comparison) -> bool {
+        let has_listed = |member: &NodeId| self.theirs.contains_key(&(*member, comparison.slot));
+        comparison.members.iter().all(has_listed)
+    }
+}
+
 impl Worker {
-    /// Compares the slots owned here, batch by batch, and fetches what is
-    /// lacking. Ends early when the own store takes no more or the epoch passes.
+    /// Compares this node's slots in batches, and fetches the missing blobs. Stops early if the
+    /// local store fails or a new epoch begins.
     pub(super) async fn compare_and_fetch(
         &mut self,
         view: &Arc<View>,
@@ -46,13 +75,65 @@ impl Worker {
         self.progress.fetching_stopped();
     }
 
-    /// Compares and fetches some slots. Fails if the own store does.
-    async fn compare_and_fetch_batch(
+    /// Removes the deferred slots that differ only by uploads in progress from the round's count.
+    ///
+    /// While clients write, every round finds such slots, so a node would never be settled. A
+    /// blob's age cannot show that it is on its way, because its upload to this node may have
+    /// failed. So this lists the slots, and waits for the missing blobs without fetching them. A
+    /// slot counts as compared only when all of them are here. Otherwise it stays deferred, and
+    /// the next round fetches them.
+    pub(super) async fn await_uploads(
         &mut self,
-        view: &Arc<View>,
-        batch: &[Comparison],
+        view: &View,
+        deferred: Vec<Comparison>,
         round: &mut Round,
-    ) -> Result<(), Error> {
+    ) {
+        for batch in plan::batches(deferred, Comparison::entries) {
+            // The next round lists these slots again, and reports an error that persists.
+            let Ok((lists, missing)) = self.list_batch(view, &batch).await else {
+                return;
+            };
+            let arrived = self.wait_for_blobs(view, &missing).await;
+            let mut is_complete = true;
+            for (comparison, is_compared) in self.record_batch(&batch, &lists, &arrived) {
+                is_complete &= is_compared;
+                if is_compared {
+                    self.differed.remove(&comparison.slot);
+                    self.progress.listed(comparison.lacking, iter::empty());
+                    round.deferred -= 1;
+                }
+            }
+            // The round can no longer be settled, and further waits would only delay the repair.
+            if !is_complete || self.is_superseded(view) {
+                return;
+            }
+        }
+    }
+
+    /// Waits up to [`UPLOAD_TIMEOUT`] for these blobs to be stored here. Returns those that are.
+    async fn wait_for_blobs(&self, view: &View, wanted: &[Wanted]) -> Vec<Held> {
+        let deadline = Instant::now() + UPLOAD_TIMEOUT;
+        let mut pending: Vec<Held> = wanted.iter().map(|wanted| wanted.blob).collect();
+        let mut arrived = Vec::new();
+        while !pending.is_empty() && Instant::now() < deadline && !self.is_superseded(view) {
+            sleep(UPLOAD_POLL_INTERVAL).await;
+            let digests: Vec<_> = pending.iter().map(|blob| blob.digest).collect();
+            let Ok(ages) = self.local.idle(&digests).await else {
+                break;
+            };
+            let mut ages = ages.into_iter();
+            arrived.extend(pending.extract_if(.., |_| ages.next().flatten().is_some()));
+        }
+        arrived
+    }
+
+    /// Lists a batch of slots here and on the other members, and finds the blobs that are missing
+    /// here. Fails if the local store does.
+    async fn list_batch(
+        &self,
+        view: &View,
+        batch: &[Comparison],
+    ) -> Result<(BatchLists, Vec<Wanted>), Error> {
         let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
         let own = self.local.list(&slots).await?;
         let (lists, theirs) = self.lists(view, batch, &own).await;
@@ -60,51 +141,87 @@ impl Worker {
             self.progress
                 .observe_sizes(list.iter().map(|blob| blob.digest.size));
         }
-        let local = Arc::clone(&self.local);
-        let mut found = plan::compare_lists(view, batch, &own, &lists, |blob| local.declines(blob));
-        // A pass may mark the source between the list and the copy, and then end.
-        let pass = self.consensus.state().borrow().retention.next_pass();
-        for wanted in found.wanted.iter_mut().filter(|it| it.blob.pass > 0) {
-            wanted.blob.pass = wanted.blob.pass.max(pass);
+        let declines = |blob: &Held| self.local.declines(blob);
+        let missing = plan::compare_lists(view, batch, &own, &lists, declines);
+        let mut wanted = HashMap::new();
+        for Wanted { blob, .. } in &missing.wanted {
+            *wanted.entry(blob.digest.slot()).or_default() += 1;
         }
-        let is_listed = |members: &[NodeId]| members.iter().all(|id| lists.contains_key(id));
-        let listed = batch.iter().filter(|slot| is_listed(&slot.members));
-        self.progress.listed(
-            listed.map(|comparison| comparison.lacking).sum(),
-            found.wanted.iter().map(|wanted| wanted.blob.digest.size),
-        );
-        let mut open: HashMap<Slot, usize> = HashMap::new();
-        for wanted in &found.wanted {
-            *open.entry(wanted.blob.digest.slot()).or_default() += 1;
-        }
-        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
-        let outcome = fetcher.run(found.wanted).await;
-        round.moved += outcome.adopted.len() as u64;
-        for blob in &outcome.adopted {
+        let lists = BatchLists {
+            own,
+            theirs,
+            wanted,
+            declined: missing.declined,
+        };
+        Ok((lists, missing.wanted))
+    }
+
+    /// Records a slot as compared if all its members have listed it, and all its missing blobs
+    /// were `added` since. Returns each slot of the batch, and whether it was recorded.
+    fn record_batch<'a>(
+        &mut self,
+        batch: &'a [Comparison],
+        lists: &BatchLists,
+        added: &[Held],
+    ) -> Vec<(&'a Comparison, bool)> {
+        let mut open = lists.wanted.clone();
+        for blob in added {
             if let Some(left) = open.get_mut(&blob.digest.slot()) {
                 *left = left.saturating_sub(1);
             }
         }
-        let ours = summaries(own.iter().chain(&outcome.adopted));
-        for Comparison { slot, members, .. } in batch {
+        let ours = summaries(lists.own.iter().chain(added));
+        let mut outcomes = Vec::new();
+        for comparison in batch {
+            let Comparison { slot, members, .. } = comparison;
             let is_open = open.get(slot).is_some_and(|left| *left > 0);
-            if is_open || !is_listed(members) {
-                round.incomplete += 1;
-                // It is not put off when it is tried again.
-                self.differed.insert(*slot);
-                continue;
-            }
-            round.unsettled -= 1;
-            let ours = ours.get(slot).copied().unwrap_or_default();
-            let declined = found.declined.contains(slot);
-            for member in members {
-                if let Some(theirs) = theirs.get(&(*member, *slot)) {
+            let is_compared = !is_open && lists.has_all_of(comparison);
+            outcomes.push((comparison, is_compared));
+            if is_compared {
+                let ours = ours.get(slot).copied().unwrap_or_default();
+                let declined = lists.declined.contains(slot);
+                for member in members {
+                    let theirs = lists.theirs[&(*member, *slot)];
                     self.compared
-                        .record(*member, *slot, [*theirs, ours], declined);
+                        .record(*member, *slot, [theirs, ours], declined);
                 }
             }
         }
-        if let Some(error) = outcome.trouble {
+        outcomes
+    }
+
+    /// Compares a batch of slots, and fetches its missing blobs. Fails if the local store does.
+    async fn compare_and_fetch_batch(
+        &mut self,
+        view: &Arc<View>,
+        batch: &[Comparison],
+        round: &mut Round,
+    ) -> Result<(), Error> {
+        let (lists, mut missing) = self.list_batch(view, batch).await?;
+        // A retention pass may mark the source's copy after it was listed, and end before it is
+        // fetched. So a marked blob gets the mark of the next pass.
+        let pass = self.consensus.state().borrow().retention.next_pass();
+        for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
+            wanted.blob.pass = wanted.blob.pass.max(pass);
+        }
+        let listed = batch.iter().filter(|slot| lists.has_all_of(slot));
+        self.progress.listed(
+            listed.map(|comparison| comparison.lacking).sum(),
+            missing.iter().map(|wanted| wanted.blob.digest.size),
+        );
+        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
+        let outcome = fetcher.run(missing).await;
+        round.moved += outcome.adopted.len() as u64;
+        for (comparison, is_compared) in self.record_batch(batch, &lists, &outcome.adopted) {
+            if is_compared {
+                round.unsettled -= 1;
+            } else {
+                round.incomplete += 1;
+                // The next round retries this slot instead of deferring it.
+                self.differed.insert(comparison.slot);
+            }
+        }
+        if let Some(error) = outcome.store_error {
             return Err(error);
         }
         if let Some((_, error)) = outcome.no_space {
@@ -117,9 +234,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Asks members for the blobs of the slots to compare that this node, which
-    /// holds `own`, may lack. Returns the lists, and the summary of each slot
-    /// there. Members that do not answer are left out.
+    /// Queries the members for those blobs in the batch's slots that may be missing from `own`, the
+    /// local blobs. Returns each member's list, and its summary of each slot. Members that do not
+    /// respond are left out.
     async fn lists(
         &self,
         view: &View,
@@ -127,29 +244,29 @@ impl Worker {
         own: &[Held],
     ) -> (Lists, HashMap<(NodeId, Slot), Summary>) {
         let slots: Vec<Slot> = batch.iter().map(|comparison| comparison.slot).collect();
-        let asked = listing::queries(&slots, own);
-        let mut questions: BTreeMap<NodeId, Vec<SlotQuery>> = BTreeMap::new();
-        for (Comparison { members, .. }, asked) in batch.iter().zip(&asked) {
+        let queries = listing::queries(&slots, own);
+        let mut by_member: BTreeMap<NodeId, Vec<SlotQuery>> = BTreeMap::new();
+        for (Comparison { members, .. }, query) in batch.iter().zip(&queries) {
             for member in members {
-                questions.entry(*member).or_default().push(asked.clone());
+                by_member.entry(*member).or_default().push(query.clone());
             }
         }
         let (peers, epoch) = (&*self.peers, view.epoch());
-        let calls: Vec<_> = questions
+        let calls: Vec<_> = by_member
             .into_iter()
-            .map(|(member, asked)| async move {
-                let listed = peers.list(member, epoch, &asked).await;
+            .map(|(member, queries)| async move {
+                let listed = peers.list(member, epoch, &queries).await;
                 let listed = listed.inspect_err(|error| {
-                    tracing::debug!(%member, %error, "no list");
+                    tracing::debug!(%member, %error, "cannot list the blobs of a member");
                 });
-                Some((member, asked, listed.ok()?))
+                Some((member, queries, listed.ok()?))
             })
             .collect();
         let mut responses = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_LISTINGS);
         let (mut lists, mut summaries) = (Lists::new(), HashMap::new());
         while let Some(response) = responses.next().await {
-            if let Some((member, asked, listing)) = response {
-                let slots = asked.iter().map(|asked| (member, asked.slot));
+            if let Some((member, queries, listing)) = response {
+                let slots = queries.iter().map(|query| (member, query.slot));
                 summaries.extend(slots.zip(listing.summaries));
                 lists.insert(member, listing.blobs);
             }

@@ -1,15 +1,15 @@
 //! Fetches missing copies from the members that have them.
 //!
-//! Some workers take transfers from one queue: [`BATCH_WORKERS`] for messages of
-//! small blobs, [`STREAM_WORKERS`] for large ones. Bytes are verified here,
-//! whoever sent them, and compressed frames are stored as they are. Memory is bounded by workers times a message.
+//! Workers take transfers from one queue: [`BATCH_WORKERS`] for messages of small blobs, and
+//! [`STREAM_WORKERS`] for large blobs. All bytes are verified here, whichever node sent them, and
+//! compressed frames are stored unchanged. Memory use is at most one message per worker.
 //!
-//! - a source that fails is asked for nothing more in this run; what it was
-//!   asked for goes to the next source of each blob;
-//! - a blob that no source gives is left to the next round;
-//! - so is a large blob for which there is no room, and any that is as large;
-//! - other errors of the own store end the run: every further blob would meet them.
-//! - dropping the future drops all that is under way; what was adopted stays.
+//! - A source that fails gets no further request in this run. Each of its blobs is requested from
+//!   that blob's next source.
+//! - A blob that no source delivers is left to the next round.
+//! - So is a large blob that does not fit into the store, and every blob of at least its size.
+//! - Any other error of the local store ends the run, since every further blob would fail too.
+//! - Dropping the future cancels the transfers in progress. Blobs that are already stored stay.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,18 +32,19 @@ use super::{
 };
 use crate::peer::Peers;
 
-/// Messages of small blobs that are fetched at once.
+/// Maximum number of messages of small blobs that are fetched concurrently.
 const BATCH_WORKERS: usize = 4;
-/// Large blobs that are fetched at once.
+/// Maximum number of large blobs that are fetched concurrently.
 const STREAM_WORKERS: usize = 2;
 
 /// Result of a run.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
-    /// Error for which the own store takes no more.
-    pub(super) trouble: Option<Error>,
-    /// Size of the last large blob that has to be kept and did not fit, and the rejection.
+    /// The error of the local store that ended the run.
+    pub(super) store_error: Option<Error>,
+    /// Size of the last large blob with a lease or a retention mark that did not fit, and the
+    /// store's error.
     pub(super) no_space: Option<(u64, Error)>,
 }
 
@@ -115,12 +116,12 @@ impl<'a> Fetcher<'a> {
                 }
                 _ => self.batch(transfer).await,
             };
-            self.throttle.rest(bytes, since.elapsed()).await;
+            self.throttle.pause(bytes, since.elapsed()).await;
         }
     }
 
     fn next(&self, streams: bool) -> Option<Transfer> {
-        if self.outcome().trouble.is_some() {
+        if self.outcome().store_error.is_some() {
             return None;
         }
         loop {
@@ -140,21 +141,21 @@ impl<'a> Fetcher<'a> {
     async fn batch(&self, transfer: Transfer) -> u64 {
         let Transfer { from, blobs } = transfer;
         let digests: Vec<_> = blobs.iter().map(|wanted| wanted.blob.digest).collect();
-        let answers = match self.peers.read_frames_batch(from, &digests).await {
-            Ok(answers) => answers,
+        let responses = match self.peers.read_frames_batch(from, &digests).await {
+            Ok(responses) => responses,
             Err(error) => {
                 self.source_failed(from, &error, blobs);
                 return 0;
             }
         };
-        let (good, bad) = verify(blobs, answers).await;
+        let (good, bad) = verify(blobs, responses).await;
         for (wanted, error) in bad {
             self.blob_failed(from, &error, wanted);
         }
         let taken: Vec<Held> = good.iter().map(|(_, blob)| *blob).collect();
         let bytes = taken.iter().map(|blob| blob.digest.size).sum();
-        for (blob, answer) in taken.into_iter().zip(self.local.adopt_batch(good).await) {
-            match answer {
+        for (blob, result) in taken.into_iter().zip(self.local.adopt_batch(good).await) {
+            match result {
                 Ok(()) => self.adopted(blob),
                 Err(error) => self.store_failed(blob, error),
             }
@@ -162,7 +163,8 @@ impl<'a> Fetcher<'a> {
         bytes
     }
 
-    /// Fetches one large blob, with a rest after each buffer. `since` is the end of the last.
+    /// Fetches one large blob, with a pause after each buffer. `since` is the end of the last
+    /// pause.
     async fn stream(&self, from: NodeId, wanted: Wanted, since: &mut Instant) {
         let too_large = self.outcome().no_space.as_ref().map(|(size, _)| *size);
         if too_large.is_some_and(|size| wanted.blob.digest.size >= size) {
@@ -205,7 +207,7 @@ impl<'a> Fetcher<'a> {
 
     fn blob_failed(&self, from: NodeId, error: &Error, mut wanted: Wanted) {
         let digest = wanted.blob.digest;
-        tracing::debug!(%from, %digest, %error, "no copy from this node");
+        tracing::debug!(%from, %digest, %error, "cannot fetch a copy from this node");
         if let Error::Unreachable { .. } = error {
             return self.source_failed(from, error, vec![wanted]);
         }
@@ -214,14 +216,14 @@ impl<'a> Fetcher<'a> {
     }
 
     fn source_failed(&self, from: NodeId, error: &Error, blobs: Vec<Wanted>) {
-        tracing::debug!(%from, blobs = blobs.len(), %error, "copies are fetched elsewhere");
+        tracing::debug!(%from, blobs = blobs.len(), %error, "a source failed; fetching its copies from other nodes");
         let mut queue = self.queue();
         queue.failed.insert(from);
         queue.add(blobs);
     }
 
-    /// Records that the own store failed. A full store that rejects a blob without
-    /// a lease is no trouble: from then on it declines what is as old.
+    /// Records an error of the local store. If a full store rejects a blob without a lease or a
+    /// retention mark, that is not a failure: from then on the store declines blobs of that age.
     fn store_failed(&self, blob: Held, error: Error) {
         match error {
             Error::Exhausted(_) if blob.lease_seconds == 0 && blob.pass == 0 => {
@@ -230,7 +232,7 @@ impl<'a> Fetcher<'a> {
             Error::Exhausted(_) if blob.digest.size > SMALL_BLOB_BYTES => {
                 self.outcome().no_space = Some((blob.digest.size, error));
             }
-            error => drop(self.outcome().trouble.get_or_insert(error)),
+            error => drop(self.outcome().store_error.get_or_insert(error)),
         }
     }
 
@@ -245,12 +247,11 @@ impl<'a> Fetcher<'a> {
 
 type Checked = (Vec<(Verified, Held)>, Vec<(Wanted, Error)>);
 
-/// Checks hashes on a thread for blocking work, away from those that serve
-/// requests.
-async fn verify(blobs: Vec<Wanted>, answers: Vec<Result<Vec<Frame>, Error>>) -> Checked {
+/// Verifies the hashes on a blocking thread, so that requests are not delayed.
+async fn verify(blobs: Vec<Wanted>, responses: Vec<Result<Vec<Frame>, Error>>) -> Checked {
     let hashing = blocking::run(move || {
         let (mut good, mut bad) = (Vec::with_capacity(blobs.len()), Vec::new());
-        let read = blobs.iter().zip(answers);
+        let read = blobs.iter().zip(responses);
         let read = read.map(|(wanted, frames)| Ok((wanted.blob.digest, frames?)));
         let checked = Verified::check_all_frames(&Vec::from_iter(read));
         for (wanted, checked) in blobs.into_iter().zip(checked) {

@@ -13,12 +13,12 @@ use super::{
     worker::{RECHECK_INTERVAL, Round, Worker},
 };
 
-/// Blobs in one offer: 768 KiB.
-const OFFER_BLOBS: usize = 16 << 10;
+/// Maximum number of blobs in one offer, which then takes 768 KiB.
+const MAX_OFFER_BLOBS: usize = 16 << 10;
 
-/// State of a slot when some owner wanted its blobs, and the time to offer them
-/// again if it stays so: a full owner that wants a blob may decline it later, when
-/// it has grown old, and no summary shows that.
+/// The state of a slot when an owner last wanted its blobs, and the time at which to offer them
+/// again if the state does not change. A full owner that wants a blob may decline it once the blob
+/// is older, and no summary reflects that.
 pub(super) struct LastOffer {
     state: SlotState,
     wait: Duration,
@@ -26,7 +26,8 @@ pub(super) struct LastOffer {
 }
 
 impl LastOffer {
-    /// Doubles the wait since the last offer if nothing has changed since.
+    /// Records an offer. The delay until the next one doubles if the state is unchanged, and is
+    /// `shortest` otherwise.
     fn again(last: Option<Self>, state: SlotState, shortest: Duration) -> Self {
         let wait = match last {
             Some(last) if last.state == state => (2 * last.wait).min(RECHECK_INTERVAL),
@@ -71,7 +72,7 @@ impl Worker {
         }
     }
 
-    /// Offers the blobs of some slots. Fails if the own store does.
+    /// Offers the blobs of a batch of slots. Fails if the local store does.
     async fn offer_batch(
         &mut self,
         view: &Arc<View>,
@@ -84,35 +85,35 @@ impl Worker {
         self.progress
             .observe_sizes(listed.iter().map(|blob| blob.digest.size));
         let mut copies = SurplusCopies::new(view, listed);
-        let mut answered = true;
-        for (owner, places) in copies.offers(view) {
-            for places in places.chunks(OFFER_BLOBS) {
-                let blobs: Vec<Held> = places.iter().map(|place| copies.blobs()[*place]).collect();
+        let mut have_all_responded = true;
+        for (owner, indices) in copies.offers(view) {
+            for indices in indices.chunks(MAX_OFFER_BLOBS) {
+                let blobs: Vec<Held> = indices.iter().map(|index| copies.blobs()[*index]).collect();
                 let offered = self.peers.offer(owner, view.epoch(), &blobs);
                 match offered.await {
-                    Ok(verdicts) => copies.record(view, owner, places, &verdicts),
+                    Ok(verdicts) => copies.record(view, owner, indices, &verdicts),
                     Err(error) => {
-                        tracing::debug!(%owner, %error, "no verdict");
+                        tracing::debug!(%owner, %error, "cannot offer surplus copies to an owner");
                         let name = view.member(owner).map_or("", |member| &member.name);
                         round.trouble(|| {
                             format!("node {name} does not respond to offers of surplus blobs")
                         });
-                        answered = false;
+                        have_all_responded = false;
                         break;
                     }
                 }
             }
         }
         let needless = copies.droppable(view);
-        // An owner's word holds for the epoch it was asked under.
+        // An owner's verdict is valid only for the epoch of the request.
         if self.is_superseded(view) {
             round.superseded = true;
             return Ok(());
         }
         let needless = aged(needless, since.elapsed());
         let dropped = self.local.drop_copies(&needless).await?;
-        // An epoch that began meanwhile may have made this node an owner of what
-        // just went: the next round begins at once.
+        // An epoch that began meanwhile may have made this node an owner of the copies that it just
+        // dropped. The next round then begins immediately.
         round.superseded = self.is_superseded(view);
         if dropped > 0 {
             round.moved += dropped;
@@ -120,24 +121,24 @@ impl Worker {
             self.progress.dropped(dropped, bytes);
             tracing::debug!(dropped, "surplus copies dropped");
         }
-        // What some owner still wants is offered again when a summary changes,
-        // or after a while; what was used meanwhile, at the next round, and so
-        // is all of this after a drop: the same copy may come again before that,
-        // and then everybody holds what they held now.
-        if answered && needless.is_empty() {
+        // Blobs that an owner still wants are offered again when a summary changes, or after a
+        // delay. If any copy was droppable, the next round offers the whole batch again. That copy
+        // may have been used meanwhile and so not dropped, or it may arrive again, and all
+        // summaries would then be the same as now.
+        if have_all_responded && needless.is_empty() {
             for Offer { slot, state, .. } in batch {
                 let last = self.last_offers.remove(&slot);
                 self.last_offers
                     .insert(slot, LastOffer::again(last, state, self.interval));
             }
         }
-        self.throttle.rest(0, since.elapsed()).await;
+        self.throttle.pause(0, since.elapsed()).await;
         Ok(())
     }
 }
 
-/// Reduces the leases of listed copies by the time since: one that is longer in the
-/// store was renewed meanwhile.
+/// Reduces the leases of listed copies by the time since the listing. A copy whose lease in the
+/// store is longer than that was renewed meanwhile.
 fn aged(mut blobs: Vec<Held>, since_listed: Duration) -> Vec<Held> {
     let seconds = u32::try_from(since_listed.as_secs()).unwrap_or(u32::MAX);
     for blob in &mut blobs {

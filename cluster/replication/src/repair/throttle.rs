@@ -1,4 +1,4 @@
-//! Applies the rests that [`super::budget`] computes.
+//! Applies the pauses that [`super::budget`] computes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::peer::Foreground;
 
 /// Throttle that all fetches and offers of this node share.
 pub(super) struct Throttle {
-    begun: Instant,
+    started: Instant,
     foreground: Foreground,
     view: watch::Receiver<Arc<View>>,
     // A blocking mutex: held for some arithmetic, never across an await.
@@ -32,24 +32,25 @@ pub(super) struct Throttle {
 impl Throttle {
     pub(super) fn new(foreground: Foreground, view: watch::Receiver<Arc<View>>) -> Self {
         Self {
-            begun: Instant::now(),
+            started: Instant::now(),
             foreground,
             view,
             budget: Mutex::default(),
         }
     }
 
-    /// Bytes a second, 0 for no limit. Not of the view of a round: that may take days.
+    /// Returns the rate limit in bytes per second, or 0 for no limit. It comes from the latest view
+    /// instead of the round's, because a round may take days.
     pub(super) fn rate(&self) -> u64 {
         self.view.borrow().state().settings.repair_bytes_per_second
     }
 
-    /// Rests after work on so many bytes, to keep to the rate at most.
-    pub(super) async fn rest(&self, bytes: u64, took: Duration) {
+    /// Pauses after work on `bytes` bytes, to stay within the rate limit and to yield to clients.
+    pub(super) async fn pause(&self, bytes: u64, took: Duration) {
         let rate = self.rate();
         let pause = {
             let mut budget = self.budget.lock();
-            let now = self.begun.elapsed();
+            let now = self.started.elapsed();
             let busy = budget.is_busy(now, self.foreground.requests());
             budget.pause(now, rate, bytes, took, busy)
         };
@@ -58,8 +59,8 @@ impl Throttle {
         }
     }
 
-    /// Slows a stream down: rests once each buffer has been consumed, which is when the next is
-    /// requested. `since` is the end of the last rest, and is kept up to date.
+    /// Throttles a stream by pausing after each buffer has been consumed, which is when the next
+    /// one is requested. `since` is the end of the last pause, and is updated after each.
     pub(super) fn pace<'a>(
         &'a self,
         source: FrameStream,
@@ -68,7 +69,7 @@ impl Throttle {
         let start = (source, since, None);
         let paced = stream::unfold(start, move |(mut source, since, consumed)| async move {
             if let Some(bytes) = consumed {
-                self.rest(bytes, since.elapsed()).await;
+                self.pause(bytes, since.elapsed()).await;
                 *since = Instant::now();
             }
             let buffer = source.next().await?;

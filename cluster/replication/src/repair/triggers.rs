@@ -1,5 +1,5 @@
-//! Triggers of a repair round before its interval is over: new views, offers, notes
-//! and requests.
+//! Events that start a repair round before its interval has elapsed: new views, offers, reports of
+//! missing copies, and explicit requests.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,15 +10,16 @@ use tokio::{
 use weir_core::{Digest, Epoch, NodeId, Slot};
 use weir_state::placement::view::View;
 
-/// Time for which notes are gathered before a round.
-const GATHER: Duration = Duration::from_secs(1);
+/// Delay between an offer or a report of a missing copy and the round, so that one round handles
+/// many of them.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Everything that can start a round.
 pub(super) struct Triggers {
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) offers: mpsc::Receiver<Digest>,
-    /// Slots in which this node was seen to lack something.
-    pub(super) lacking: mpsc::Receiver<Slot>,
+    /// Slots in which a read or write found a blob missing on this node.
+    pub(super) missing_slots: mpsc::Receiver<Slot>,
     pub(super) woken: Arc<Notify>,
     /// Key of the view that the last round used.
     last_view: Option<ViewKey>,
@@ -27,20 +28,20 @@ pub(super) struct Triggers {
 /// Reasons for a round.
 #[derive(Default)]
 pub(super) struct Wakeup {
-    /// Slots in which this node is known to lack something.
+    /// Slots in which this node is known to be missing a blob.
     pub(super) urgent: BTreeSet<Slot>,
     /// `true` if a full round was requested.
     pub(super) woken: bool,
 }
 
-/// The parts of a view that matter to repair. Addresses and the marks of others are
-/// no reason for a round: after an epoch begins they come one after the other.
+/// The parts of a view that matter to repair. Changed addresses and other nodes' handoff marks do
+/// not start a round, because the marks arrive one by one after each new epoch.
 #[derive(PartialEq)]
 struct ViewKey {
     epoch: Epoch,
-    /// Number of live epochs: when older ones retire, what was kept for them can
-    /// go.
-    alive: usize,
+    /// Number of live epochs. When older ones end, the copies that were retained for them can be
+    /// dropped.
+    live_epochs: usize,
     members: BTreeSet<NodeId>,
 }
 
@@ -48,33 +49,33 @@ impl Triggers {
     pub(super) fn new(
         view: watch::Receiver<Arc<View>>,
         offers: mpsc::Receiver<Digest>,
-        lacking: mpsc::Receiver<Slot>,
+        missing_slots: mpsc::Receiver<Slot>,
         woken: Arc<Notify>,
     ) -> Self {
         Self {
             view,
             offers,
-            lacking,
+            missing_slots,
             woken,
             last_view: None,
         }
     }
 
-    /// The view for the next round.
+    /// Returns the view for the next round.
     pub(super) fn current_view(&mut self) -> Arc<View> {
         let view = self.view.borrow_and_update().clone();
         self.last_view = Some(view_key(&view));
         view
     }
 
-    /// Waits for a reason for the next round, at most so long. `None` when the
-    /// view's sender is gone: the node stops.
-    pub(super) async fn wait(&mut self, patience: Duration) -> Option<Wakeup> {
-        let mut until = Instant::now() + patience;
+    /// Waits until an event starts the next round, or the timeout elapses. Returns `None` if the
+    /// view's sender was dropped, which means that the node is stopping.
+    pub(super) async fn wait(&mut self, timeout: Duration) -> Option<Wakeup> {
+        let mut until = Instant::now() + timeout;
         let mut wakeup = Wakeup::default();
-        let (mut offers_open, mut lacking_open) = (true, true);
+        let (mut offers_open, mut missing_slots_open) = (true, true);
         loop {
-            let soon = Instant::now() + GATHER;
+            let soon = Instant::now() + BATCH_DELAY;
             tokio::select! {
                 () = sleep_until(until) => return Some(wakeup),
                 () = self.woken.notified() => {
@@ -95,12 +96,12 @@ impl Triggers {
                     }
                     None => offers_open = false,
                 },
-                slot = self.lacking.recv(), if lacking_open => match slot {
+                slot = self.missing_slots.recv(), if missing_slots_open => match slot {
                     Some(slot) => {
                         until = until.min(soon);
                         wakeup.urgent.insert(slot);
                     }
-                    None => lacking_open = false,
+                    None => missing_slots_open = false,
                 },
             }
         }
@@ -110,7 +111,7 @@ impl Triggers {
 fn view_key(view: &View) -> ViewKey {
     ViewKey {
         epoch: view.epoch(),
-        alive: view.placements().len(),
+        live_epochs: view.placements().len(),
         members: view.state().members.keys().copied().collect(),
     }
 }
