@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weir_core::{Digest, blob::SMALL_BLOB_BYTES};
 use weir_reapi::inspect::{Content, Error, Source, Target};
+use weir_service::read_through::peek_archived;
 
 use super::Instance;
 
@@ -74,7 +75,7 @@ impl Source for Instance {
         }
         match self.parts().blobs.peek(blob).await {
             Err(weir_core::Error::NotFound(_)) if self.has_archive() => {
-                let archived = self.parts().archive.read(blob).await?;
+                let archived = peek_archived(self.parts().archive.clone(), blob).await?;
                 Ok(archived.err_into().boxed())
             }
             stored => Ok(stored?.err_into().boxed()),

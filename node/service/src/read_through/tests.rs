@@ -21,7 +21,6 @@ use weir_state::{
 };
 
 use super::*;
-use crate::sources::SourceStream;
 
 const SIZES: [usize; 2] = [1_000, (3 << 20) + 1];
 
@@ -151,6 +150,20 @@ async fn no_range_of_a_wrong_blob_is_served_completely_or_stored() {
             }
             transfers.copy_from(&source, &[blob]).await.unwrap_err();
             assert!(!store.contains(blob) && fake.mismatches.load(Relaxed) > 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_peek_at_a_damaged_archived_blob_fails() {
+    for size in SIZES {
+        let (blob, bytes) = with_digest(sample(1, size));
+        let mut damaged = bytes.to_vec();
+        damaged[0] ^= 1;
+        for (stored, is_intact) in [(bytes, true), (damaged.into(), false)] {
+            let buffers = peek_archived(Fake::of([(blob, stored)]), blob).await;
+            let read: Result<Vec<_>, _> = buffers.unwrap().try_collect().await;
+            assert_eq!(read.is_ok(), is_intact, "{size} bytes");
         }
     }
 }
