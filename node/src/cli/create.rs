@@ -193,8 +193,8 @@ impl Create {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
             created = self.create(config) => created,
-            _ = interrupt.recv() => bail!("stopped before there was a node"),
-            _ = terminate.recv() => bail!("stopped before there was a node"),
+            _ = interrupt.recv() => bail!("stopped before the node was created"),
+            _ = terminate.recv() => bail!("stopped before the node was created"),
         }
     }
 

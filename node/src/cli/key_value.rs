@@ -117,7 +117,7 @@ impl Clear {
             format!("{values} values ({size}) would be removed from {space}; nothing was changed")
         } else {
             purge(admin, within(instance)).await?;
-            format!("{space} is empty: its clients start over")
+            format!("{space} is empty: its clients get misses until they fill it again")
         };
         self.output.report(text, &document);
         Ok(())

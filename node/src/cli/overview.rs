@@ -27,8 +27,8 @@ const GROUPS: [Group; 7] = [
         ("ac", "Inspect and remove action results"),
         ("kv", "List and clear the key-value cache"),
         ("blob", "Erase a file from every disk"),
-        ("retention", "Choose what is kept"),
-        ("upstream", "Ask other caches on a miss"),
+        ("retention", "Choose which refs are protected against eviction"),
+        ("upstream", "Query other caches on a miss"),
         ("import", "Upload the directory of another cache server"),
     ]),
     ("Cluster", &[
@@ -51,7 +51,7 @@ const GROUPS: [Group; 7] = [
         ("archive", "Keep releases and backups in a bucket"),
         ("backup", "Save refs, settings and rules to a file"),
         ("restore", "Load a backup into a running cluster; for a new one, see `init --restore`"),
-        ("recover", "Continue with one node, after the majority is lost for good"),
+        ("recover", "Continue with one node, after the majority is permanently lost"),
     ]),
     ("Diagnose", &[
         ("status", "Show the health of the cluster"),

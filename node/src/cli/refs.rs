@@ -207,7 +207,7 @@ impl Remove {
             // ones.
             let holds = |until| !self.removal.dry_run || until == 0 || until > unix_now();
             match pins_of_row(&row).iter().any(|pin| holds(pin.until)) {
-                true => tally.fail(&row.uri, "is pinned and stays"),
+                true => tally.fail(&row.uri, "is pinned, so it is not removed"),
                 false => lines.print(&row),
             }
         }

@@ -80,7 +80,10 @@ impl Tail {
                 None => {
                     anyhow::bail!("no node is left to follow, or the access rules have changed")
                 }
-                Some((name, Err(status))) => note(&format!("{name} is gone: {}", status.message())),
+                Some((name, Err(status))) => note(&format!(
+                    "{name} is no longer followed: {}",
+                    status.message()
+                )),
                 Some((
                     name,
                     Ok(RequestRow {

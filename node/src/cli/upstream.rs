@@ -39,7 +39,7 @@ enum UpstreamCommand {
     Add(Box<Add>),
     /// List the upstreams, and check that the node can use them
     ///
-    /// The counts are those of the node that is asked, since its start.
+    /// The counts are those of the responding node, since it started.
     #[command(alias = "ls")]
     List,
     /// Remove an upstream; what was copied from it stays
@@ -54,7 +54,7 @@ enum UpstreamCommand {
 
 /// Add an upstream
 ///
-/// The node that is asked first checks that the upstream responds and accepts the
+/// The receiving node first checks that the upstream responds and accepts the
 /// credentials, and lists the services that it has found. Each node reads the token and
 /// the client certificate from its own disk, and again when they change. Clients'
 /// credentials are never forwarded.
@@ -103,7 +103,7 @@ pub(super) struct Add {
     /// Time after which a lookup counts as a miss
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration_ms)]
     lookup_timeout: u64,
-    /// Most bytes per second that each node reads from it, e.g. 100MiB; no limit by default
+    /// Maximum bytes per second that each node reads from it, e.g. 100MiB; no limit by default
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
     /// Replace the upstream of this name; omitted options return to their defaults

@@ -112,7 +112,7 @@ fn node_line(node: &Node, number: u64) -> String {
     match (node.erased >= number, &*node.obstacle) {
         (true, _) => format!("{}: erased", node.name),
         (false, "") => format!(
-            "{}: pending: it is working on it; its log reports any failure",
+            "{}: pending: erasure is in progress; its log reports any failure",
             node.name
         ),
         (false, obstacle) => format!("{}: pending: {obstacle}", node.name),

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is down erases the blob when it returns.
 ///
 /// A blob is a whole file. An archive or a log that contains the same secret is another blob.
-/// Of a blob that is stored as chunks, the chunks that other blobs or refs need are not erased.
+/// If a blob is stored as chunks, the chunks that other blobs or refs need are not erased.
 ///
 /// Exit code: 0 if every node and the archive have erased the blobs, 3 if some are pending (see
 /// `weir blob purges`), 1 on failure or if refs remain.

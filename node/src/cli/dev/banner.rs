@@ -13,7 +13,7 @@ use super::Layout;
 /// Returns the start banner, which lists the nodes and a client configuration to paste.
 pub(super) fn text(dir: &Path, layout: &Layout, status: &ClusterStatus) -> String {
     let mut out = format!(
-        "\n{} nodes serve; everything is in {}\n\n{}",
+        "\n{} nodes are running; their files are in {}\n\n{}",
         layout.nodes.len(),
         dir.display(),
         status.nodes_text()

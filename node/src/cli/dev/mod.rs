@@ -217,7 +217,7 @@ async fn wait_until_ready(
     layout: &Layout,
     processes: &mut NodeProcesses,
 ) -> anyhow::Result<ClusterStatus> {
-    let what = "not every node serves yet";
+    let what = "some nodes are still not ready";
     let mut last = None;
     for node in &layout.nodes {
         let status = wait(processes, what, async || {
