@@ -21,9 +21,9 @@ use weir_chaos_tests::{
     workloads::{
         client::BlockingClient,
         load::{connection::Connection, content::Digest},
+        requests,
     },
 };
-use weir_proto::asset::PushBlobRequest;
 
 use super::{
     content::{self, ARTIFACTS_PER_ELEMENT, CALL_LIMIT, IMAGE_MIB},
@@ -184,11 +184,7 @@ fn push_rate(fleet: &Fleet) -> Result<f64> {
         let numbers = (0..).take_while(|_| begun.elapsed() < ROUND);
         let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             count += 1;
-            node.push_blob(PushBlobRequest {
-                uris: vec![format!("urn:measured:{number}")],
-                blob_digest: Some(blob.to_wire()),
-                ..PushBlobRequest::default()
-            })
+            node.push_blob(requests::push(&[format!("urn:measured:{number}")], blob))
         });
         pushes.await?;
         Ok(f64::from(count) / begun.elapsed().as_secs_f64())

@@ -14,11 +14,13 @@ use weir_chaos_tests::{
         runtime::single_threaded,
         support::one_node,
     },
-    workloads::load::{connection::channel, content::Digest},
+    workloads::{
+        load::{connection::channel, content::Digest},
+        requests,
+    },
 };
 use weir_proto::reapi::{
-    FindMissingBlobsRequest, GetActionResultRequest, RequestMetadata, ToolDetails,
-    action_cache_client::ActionCacheClient,
+    RequestMetadata, ToolDetails, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
@@ -91,14 +93,11 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
         let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
         let calls = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             *sent += 1;
-            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()).to_wire());
+            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()));
             async move {
                 let outcome = match call {
                     Call::GetActionResult => {
-                        let message = GetActionResultRequest {
-                            action_digest: Some(digest),
-                            ..Default::default()
-                        };
+                        let message = requests::get_result(digest);
                         let mut client = ActionCacheClient::new(channel);
                         client
                             .get_action_result(as_bazel(number, message))
@@ -106,10 +105,7 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
                             .map(drop)
                     }
                     Call::FindMissingBlobs => {
-                        let message = FindMissingBlobsRequest {
-                            blob_digests: vec![digest],
-                            ..Default::default()
-                        };
+                        let message = requests::find_missing(&[digest]);
                         let mut client = ContentAddressableStorageClient::new(channel);
                         client
                             .find_missing_blobs(as_bazel(number, message))

@@ -21,9 +21,9 @@ use weir_chaos_tests::{
     workloads::{
         client::BlockingClient,
         load::{connection::Connection, content::Digest},
+        requests,
     },
 };
-use weir_proto::asset::PushBlobRequest;
 
 use super::{
     SNAPSHOT_ENTRIES,
@@ -162,11 +162,10 @@ fn push_until_snapshot(fleet: &Fleet) -> Result<()> {
         let node = Connection::at(0, &fleet.node(0).client, JOIN_LIMIT)?;
         let numbers = (0..).take_while(|_| !is_writing_refs(fleet));
         let pushes = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
-            node.push_blob(PushBlobRequest {
-                uris: vec![prepared_uri(number)],
-                blob_digest: Some(Digest::of(&PREPARED_BLOB).to_wire()),
-                ..PushBlobRequest::default()
-            })
+            node.push_blob(requests::push(
+                &[prepared_uri(number)],
+                Digest::of(&PREPARED_BLOB),
+            ))
         });
         Ok(pushes.await?)
     })

@@ -18,7 +18,6 @@ use weir_chaos_tests::{
         load::{connection::Connection, content::Digest},
     },
 };
-use weir_proto::asset::PushBlobRequest;
 
 use super::{SNAPSHOT_ENTRIES, TIMEOUT, memory_mib, timed};
 
@@ -94,17 +93,15 @@ pub(super) fn run(trial: &Trial, refs: usize, args: &RevertArgs) -> Result<()> {
 /// Points each ref to a new blob of its own, and returns their digests.
 fn replace(fleet: &Fleet, uris: &[String], token: Option<&str>) -> Result<Vec<Digest>> {
     single_threaded()?.block_on(async {
-        let node = &Connection::at(0, &fleet.node(0).client, TIMEOUT)?;
+        let anonymous = &Connection::at(0, &fleet.node(0).client, TIMEOUT)?;
+        let writer = &match token {
+            Some(token) => anonymous.clone().with_token(token)?,
+            None => anonymous.clone(),
+        };
         let pushes = uris.iter().map(|uri| async move {
             let blob = Bytes::from(format!("{uri} by {token:?}"));
-            let digest = Digest::of(&blob);
-            node.batch_update(&[(digest, blob)]).await?.remove(0)?;
-            let request = PushBlobRequest {
-                uris: vec![uri.clone()],
-                blob_digest: Some(digest.to_wire()),
-                ..PushBlobRequest::default()
-            };
-            node.push_blob_as(request, token).await?;
+            let digest = anonymous.upload(blob).await?;
+            writer.push(uri, digest).await?;
             anyhow::Ok(digest)
         });
         stream::iter(pushes.map(Ok))

@@ -6,17 +6,17 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use tokio::runtime::Runtime;
 use tonic::Code;
-use weir_proto::{
-    asset::PushBlobRequest,
-    reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest},
-};
+use weir_proto::{asset::PushBlobRequest, reapi::ActionResult};
 
 use crate::{
     harness::{fleet::Node, random, runtime::single_threaded},
-    workloads::load::{
-        connection::{Answer, Connection, upload_name},
-        content::Digest,
-        verify,
+    workloads::{
+        load::{
+            connection::{Answer, Connection},
+            content::Digest,
+            verify,
+        },
+        requests,
     },
 };
 
@@ -43,29 +43,32 @@ impl BlockingClient {
 
     /// A client of the port with this URL.
     pub fn at(url: &str) -> Result<BlockingClient> {
+        BlockingClient::with_timeout(url, CALL_LIMIT)
+    }
+
+    /// Returns a client of the port with this URL, whose calls have this timeout.
+    pub fn with_timeout(url: &str, timeout: Duration) -> Result<BlockingClient> {
         let runtime = single_threaded()?;
         let node = {
             let _inside = runtime.enter();
-            Connection::at(0, url, CALL_LIMIT)?
+            Connection::at(0, url, timeout)?
         };
         Ok(BlockingClient { runtime, node })
     }
 
+    /// Runs asynchronous calls on this client's connection, and waits for their result.
+    pub fn call<T>(&self, calls: impl AsyncFnOnce(&Connection) -> T) -> T {
+        self.runtime.block_on(calls(&self.node))
+    }
+
     /// Uploads one blob of at most 3 MiB.
     pub fn upload(&self, data: Bytes) -> Answer<Digest> {
-        let name = Digest::of(&data);
-        let blobs = [(name, data)];
-        let told = self.runtime.block_on(self.node.batch_update(&blobs))?;
-        told.into_iter().try_for_each(|told| told)?;
-        Ok(name)
+        self.runtime.block_on(self.node.upload(data))
     }
 
     /// Uploads a blob of any size as a stream.
     pub fn write(&self, data: Bytes) -> Answer<Digest> {
-        let name = Digest::of(&data);
-        let upload = upload_name(name, rand::random());
-        self.runtime.block_on(self.node.write(&upload, data, 0))?;
-        Ok(name)
+        self.runtime.block_on(self.node.upload_streamed(data))
     }
 
     /// Reads a blob of any size, and checks its digest.
@@ -94,24 +97,22 @@ impl BlockingClient {
 
     /// Points a ref at a blob.
     pub fn push(&self, uri: &str, name: Digest) -> Answer<()> {
-        self.push_with_trees(uri, name, &[])
+        self.runtime.block_on(self.node.push(uri, name))
     }
 
     /// Points a ref at a blob that depends on directory trees.
     pub fn push_with_trees(&self, uri: &str, name: Digest, roots: &[Digest]) -> Answer<()> {
-        let request = PushBlobRequest {
-            uris: vec![uri.to_owned()],
-            blob_digest: Some(name.to_wire()),
-            references_directories: roots.iter().map(Digest::to_wire).collect(),
-            ..Default::default()
-        };
+        let request = requests::push_with_references(&[uri], name, &[], roots);
         self.push_as(request, None)
     }
 
     /// Sends a push, with a client token if one is given.
     pub fn push_as(&self, request: PushBlobRequest, token: Option<&str>) -> Answer<()> {
-        self.runtime
-            .block_on(self.node.push_blob_as(request, token))
+        let mut node = self.node.clone();
+        if let Some(token) = token {
+            node = node.with_token(token).expect("a token is printable ASCII");
+        }
+        self.runtime.block_on(node.push_blob(request))
     }
 
     /// The blob that a ref names.
@@ -128,10 +129,7 @@ impl BlockingClient {
 
     /// The result of an action; `None` if there is none.
     pub fn result(&self, action: Digest) -> Answer<Option<ActionResult>> {
-        let request = GetActionResultRequest {
-            action_digest: Some(action.to_wire()),
-            ..Default::default()
-        };
+        let request = requests::get_result(action);
         match self.runtime.block_on(self.node.get_result(request)) {
             Ok(result) => Ok(Some(result)),
             Err(refusal) if refusal.is_absence() => Ok(None),
@@ -151,11 +149,7 @@ impl BlockingClient {
 
     /// Stores the result of an action.
     pub fn store_result(&self, action: Digest, result: ActionResult) -> Answer<()> {
-        let request = UpdateActionResultRequest {
-            action_digest: Some(action.to_wire()),
-            action_result: Some(result),
-            ..Default::default()
-        };
+        let request = requests::update_result(action, result);
         self.runtime.block_on(self.node.update_result(request))
     }
 }

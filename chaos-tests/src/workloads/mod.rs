@@ -2,8 +2,10 @@
 //!
 //! ```text
 //!  load ── a seeded load generator, which records a history of its operations
-//!  client ── a blocking client, for one call at a time
-//!  routed_client ── a client with TLS and a token, behind a route
+//!  load::connection ── the calls of all protocols; load::verify checks what they return
+//!  client ── a blocking wrapper of a connection, for one call at a time
+//!  routed_client ── a connection with TLS and a token, behind a route
+//!  requests ── constructors of request messages
 //!  buildstream, bazel, printed_config ── real build tools
 //!  action ── a command runner with an action cache, like recc
 //!  builds ── a loop of BuildStream builds; node_gate keeps it off nodes that will stop
@@ -23,5 +25,6 @@ pub mod node_gate;
 pub mod pinned_release;
 pub mod printed_config;
 pub mod project_history;
+pub mod requests;
 pub mod routed_client;
 pub mod synthetic_artifact;

@@ -23,6 +23,7 @@ use weir_chaos_tests::{
     workloads::{
         client::BlockingClient,
         load::{connection::upload_name, content::Digest},
+        requests,
     },
 };
 use weir_proto::bytestream::{WriteRequest, byte_stream_client::ByteStreamClient};
@@ -61,12 +62,8 @@ impl SlowUpload {
         const PIECES: usize = 15;
         let data = sample(seed, PIECES * PIECE);
         let name = upload_name(Digest::of(&data), seed);
-        let piece = |index: usize| WriteRequest {
-            resource_name: name.clone(),
-            write_offset: (index * PIECE) as i64,
-            finish_write: index + 1 == PIECES,
-            data: data.slice(index * PIECE..(index + 1) * PIECE),
-        };
+        let piece =
+            |index: usize| requests::write(&name, &data, index * PIECE..(index + 1) * PIECE);
         let runtime = tokio::runtime::Runtime::new()?;
         let (messages, queue) = mpsc::channel(1);
         let mut client = runtime.block_on(ByteStreamClient::connect(url.to_owned()))?;

@@ -30,14 +30,11 @@ use weir_chaos_tests::{
         ports,
         wait::until,
     },
-    workloads::load::content::Digest,
+    workloads::{load::content::Digest, requests},
 };
 use weir_proto::{
-    asset::{PushBlobRequest, push_client::PushClient},
-    reapi::{
-        BatchUpdateBlobsRequest, batch_update_blobs_request,
-        content_addressable_storage_client::ContentAddressableStorageClient,
-    },
+    asset::push_client::PushClient,
+    reapi::content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -114,22 +111,11 @@ fn traced<T>(message: T) -> Request<T> {
 async fn push(node: &Node) -> Result<()> {
     let channel = Channel::from_shared(node.client.clone())?.connect().await?;
     let data = b"a blob that is pushed";
-    let digest = Some(Digest::of(data).to_wire());
-    let upload = BatchUpdateBlobsRequest {
-        requests: vec![batch_update_blobs_request::Request {
-            digest: digest.clone(),
-            data: data.to_vec().into(),
-            ..Default::default()
-        }],
-        ..Default::default()
-    };
+    let digest = Digest::of(data);
+    let upload = requests::batch_update(&[(digest, data.to_vec().into())]);
     let mut cas = ContentAddressableStorageClient::new(channel.clone());
     cas.batch_update_blobs(traced(upload)).await?;
-    let push = PushBlobRequest {
-        uris: vec!["urn:test:traced".into()],
-        blob_digest: digest,
-        ..Default::default()
-    };
+    let push = requests::push(&["urn:test:traced"], digest);
     PushClient::new(channel).push_blob(traced(push)).await?;
     Ok(())
 }

@@ -29,6 +29,7 @@ use weir_chaos_tests::{
             content::Digest,
             verify,
         },
+        requests,
     },
 };
 use weir_proto::{
@@ -181,12 +182,9 @@ mod slow {
                 let connect = |node: usize| Connection::at(0, &fleet.node(node).client, LIMIT);
                 (connect(0)?, connect(1)?)
             };
-            let messages = (0..SENT).step_by(MESSAGE_BYTES).map(|offset| WriteRequest {
-                resource_name: upload.clone(),
-                write_offset: offset as i64,
-                finish_write: false,
-                data: data.slice(offset..offset + MESSAGE_BYTES),
-            });
+            let messages = (0..SENT)
+                .step_by(MESSAGE_BYTES)
+                .map(|offset| requests::write(&upload, &data, offset..offset + MESSAGE_BYTES));
             let messages =
                 tokio_stream::iter(Vec::from_iter(messages)).chain(tokio_stream::pending());
             let mut client = ByteStreamClient::new(gateway.channel);

@@ -20,9 +20,10 @@ use weir_chaos_tests::{
     workloads::{
         client::BlockingClient,
         load::{connection::channel, content::Digest},
+        requests,
     },
 };
-use weir_proto::asset::{PushBlobRequest, push_client::PushClient};
+use weir_proto::asset::push_client::PushClient;
 
 /// Bounds for a hang.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -60,11 +61,8 @@ impl Site {
     }
 
     fn push(&self, token: &str, uri: &str, content: &'static str) -> Result<()> {
-        let mut request = tonic::Request::new(PushBlobRequest {
-            uris: vec![uri.into()],
-            blob_digest: Some(self.client.upload(content.into())?.to_wire()),
-            ..PushBlobRequest::default()
-        });
+        let blob = self.client.upload(content.into())?;
+        let mut request = tonic::Request::new(requests::push(&[uri], blob));
         let header = format!("Bearer {}", secret(token)).parse()?;
         request.metadata_mut().insert("authorization", header);
         single_threaded()?.block_on(async {

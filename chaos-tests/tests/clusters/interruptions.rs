@@ -26,6 +26,7 @@ use weir_chaos_tests::{
             connection::{Connection, upload_name},
             content::Digest,
         },
+        requests,
     },
 };
 use weir_proto::bytestream::{
@@ -41,15 +42,7 @@ const MIB: usize = 1 << 20;
 
 /// The messages for a part of a blob.
 fn messages(name: &str, data: &Bytes, part: Range<usize>) -> Vec<WriteRequest> {
-    let message = |start: usize| {
-        let end = part.end.min(start + 64 * KIB);
-        WriteRequest {
-            resource_name: name.to_owned(),
-            write_offset: start as i64,
-            finish_write: end == data.len(),
-            data: data.slice(start..end),
-        }
-    };
+    let message = |start| requests::write(name, data, start..part.end.min(start + 64 * KIB));
     part.clone().step_by(64 * KIB).map(message).collect()
 }
 

@@ -17,9 +17,11 @@ use weir_chaos_tests::{
         runtime::single_threaded,
         support::{one_node, sample, tls_client},
     },
-    workloads::load::{connection::upload_name, content::Digest},
+    workloads::{
+        load::{connection::upload_name, content::Digest},
+        requests,
+    },
 };
-use weir_proto::bytestream::WriteRequest;
 
 /// A bound for a hang.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -108,13 +110,9 @@ mod slow {
 
             let data = sample(1, 2 << 20);
             let name = upload_name(Digest::of(&data), 1);
-            let halves = [0, data.len() / 2].map(|start| WriteRequest {
-                resource_name: name.clone(),
-                write_offset: start as i64,
-                finish_write: start > 0,
-                data: data.slice(start..start + data.len() / 2),
-            });
-            let [first, second] = halves;
+            let half = data.len() / 2;
+            let [first, second] =
+                [0..half, half..data.len()].map(|part| requests::write(&name, &data, part));
             let written = single_threaded()?.block_on(async {
                 let mut client = tls_client(&url, &fleet.certificate("ca.pem")).await?;
                 let (messages, received) = mpsc::channel(1);

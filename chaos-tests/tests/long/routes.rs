@@ -18,6 +18,7 @@ use weir_chaos_tests::{
     },
     workloads::{
         bazel::Version,
+        load::refusal::Refusal,
         printed_config::{Tool, Transfers, check_route},
         routed_client::{Pauses, RoutedClient},
     },
@@ -78,7 +79,7 @@ fn a_full_cache_fails_no_build(trial: &Trial, route: Route) -> Result<()> {
         for seed in 100..400 {
             let data = sample(seed, 256 << 10);
             if let Err(error) = client.write(&data, Pauses::default()).await {
-                let code = error.downcast_ref().map(tonic::Status::code);
+                let code = error.downcast_ref::<Refusal>().map(|refusal| refusal.code);
                 ensure!(code == Some(tonic::Code::ResourceExhausted), "{error:#}");
                 return Ok(());
             }

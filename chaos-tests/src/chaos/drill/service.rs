@@ -14,12 +14,11 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
-use weir_proto::asset::PushBlobRequest;
 
 use crate::{
     chaos::run::busy,
     harness::{fleet::Fleet, random, runtime},
-    workloads::load::{connection::Connection, content::Digest},
+    workloads::load::{connection::Connection, content::Digest, verify},
 };
 
 /// Pause after a push through a node, and so the resolution of an outage, on an idle machine.
@@ -139,16 +138,9 @@ async fn push(node: usize, url: &str) -> Result<Pushed> {
     let started = Instant::now();
     let connection = Connection::at(node as u16, url, CALL_LIMIT)?;
     let bytes = random::bytes(!serial, BLOB_BYTES);
-    let (blob, uri) = (Digest::of(&bytes), format!("urn:chaos:probe:{serial}"));
-    for stored in connection.batch_update(&[(blob, bytes.into())]).await? {
-        stored?;
-    }
-    let request = PushBlobRequest {
-        uris: vec![uri.clone()],
-        blob_digest: Some(blob.to_wire()),
-        ..PushBlobRequest::default()
-    };
-    connection.push_blob(request).await?;
+    let blob = connection.upload(bytes.into()).await?;
+    let uri = format!("urn:chaos:probe:{serial}");
+    connection.push(&uri, blob).await?;
     Ok(Pushed {
         node,
         started,
@@ -184,12 +176,8 @@ pub(super) fn read_back_once(fleet: &Fleet, nodes: &[usize], pushes: &[Pushed]) 
 }
 
 async fn read(connection: &Connection, push: &Pushed) -> Result<()> {
-    let uris = std::slice::from_ref(&push.uri);
-    let (_, blob) = connection.fetch_blob(uris).await?;
-    ensure!(blob == push.blob, "it names {blob}, not {}", push.blob);
-    let bytes = connection.read(blob, 0, 0).await?;
-    ensure!(Digest::of(&bytes) == blob, "wrong bytes for {blob}");
-    Ok(())
+    verify::ref_target(connection, &push.uri, push.blob).await?;
+    Ok(verify::streamed(connection, push.blob).await?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use serde_json::json;
 use tonic::transport::Channel;
 use weir_proto::{
-    asset::{PushBlobRequest, push_client::PushClient},
+    asset::push_client::PushClient,
     cluster::{
         GetAccessRequest, GetRetentionRequest, Pin, PinRefsRequest, RefFilter, RefRow, Rules,
         SettleRequest, admin_client::AdminClient,
@@ -15,7 +15,10 @@ use weir_proto::{
 };
 
 use super::Fleet;
-use crate::{harness::wait::eventually, workloads::load::content::Digest};
+use crate::{
+    harness::wait::eventually,
+    workloads::{load::content::Digest, requests},
+};
 
 /// Timeout of a few calls to one node.
 const CALLS_LIMIT: Duration = Duration::from_secs(20);
@@ -60,11 +63,7 @@ impl Fleet {
         let detail = json!({"node": self.node(number).name, "uri": uri});
         self.events.enter("state changes", detail);
         let client = self.endpoint(number)?;
-        let push = PushBlobRequest {
-            uris: vec![uri.clone()],
-            blob_digest: Some(Digest::of(b"").to_wire()),
-            ..PushBlobRequest::default()
-        };
+        let push = requests::push(&[&uri], Digest::of(b""));
         let pin = PinRefsRequest {
             filter: Some(RefFilter {
                 uri: uri.clone(),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::{Rng, rngs::SmallRng};
-use weir_proto::asset::PushBlobRequest;
 
 use super::{
     Client, LoadContext, Workload,
@@ -21,7 +20,10 @@ use super::{
     refusal::Refusal,
     verify::{self, SMALL_BYTES},
 };
-use crate::checkers::history::{ABSENT, Kind, Outcome, UNCONFIRMED};
+use crate::{
+    checkers::history::{ABSENT, Kind, Outcome, UNCONFIRMED},
+    workloads::requests,
+};
 
 /// Pushes of which one ends after its uploads, as when a build is stopped.
 const VANISH_EVERY: usize = 20;
@@ -104,17 +106,12 @@ impl ArtifactsClient {
         }
         let uris = Artifacts::uris(seed, key);
         self.fetch(node, key, &uris).await;
-        let mut directories = vec![built.root.to_wire()];
+        let mut directories = vec![built.root];
         if self.rng.random_bool(0.5) {
-            directories.push(Digest::of(format!("never uploaded {value}").as_bytes()).to_wire());
+            directories.push(Digest::of(format!("never uploaded {value}").as_bytes()));
         }
-        let request = PushBlobRequest {
-            uris: uris.clone(),
-            blob_digest: Some(built.artifact.0.to_wire()),
-            references_blobs: vec![built.log.to_wire()],
-            references_directories: directories,
-            ..Default::default()
-        };
+        let request =
+            requests::push_with_references(&uris, built.artifact.0, &[built.log], &directories);
         let start = self.context.clock.now();
         let answer = node.push_blob(request).await;
         let outcome = answer.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);

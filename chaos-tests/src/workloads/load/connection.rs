@@ -4,6 +4,7 @@
 use std::{future::Future, time::Duration};
 
 use bytes::Bytes;
+use futures::Stream;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use tokio::sync::mpsc;
@@ -11,7 +12,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Response, Status,
     body::Body,
-    service::interceptor::InterceptedService,
+    metadata::{AsciiMetadataValue, errors::InvalidMetadataValue},
+    service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
 use tower::ServiceExt;
@@ -26,7 +28,6 @@ use weir_proto::{
     reapi::{
         ActionResult, BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest,
         GetActionResultRequest, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
-        batch_update_blobs_request,
         content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
     },
 };
@@ -37,7 +38,7 @@ use super::{
     refusal::Refusal,
     scope::Scope,
 };
-use crate::checkers::history::Clock;
+use crate::{checkers::history::Clock, workloads::requests};
 
 /// Payload of one batch; the rest of 4 MiB is for the message round it.
 pub const BATCH_BYTES: u64 = 3 << 20;
@@ -59,12 +60,30 @@ pub struct Connection {
     pub channel: Channel,
     pub clock: Clock,
     pub meter: Meter,
-    authorization: Authorization,
+    credentials: Credentials,
     scope: Scope,
 }
 
+/// The credentials that are sent with every request: those of the scope, or a client token.
+#[derive(Clone, Default)]
+struct Credentials {
+    scope: Authorization,
+    token: Option<AsciiMetadataValue>,
+}
+
+impl Interceptor for Credentials {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
+        if let Some(token) = &self.token {
+            request
+                .metadata_mut()
+                .insert("authorization", token.clone());
+        }
+        self.scope.call(request)
+    }
+}
+
 /// A channel that sends the credentials.
-type Authorized = InterceptedService<Channel, Authorization>;
+type Authorized = InterceptedService<Channel, Credentials>;
 
 /// Result of a call.
 pub type Answer<T> = Result<T, Refusal>;
@@ -102,22 +121,58 @@ impl Connection {
         limit: Duration,
     ) -> Result<Connection, tonic::transport::Error> {
         let (channel, authorization) = scope.dial(url, limit)?;
-        Ok(Connection {
-            number,
+        let mut connection = Connection::over(channel);
+        connection.number = number;
+        connection.credentials.scope = authorization;
+        connection.scope = scope.clone();
+        Ok(connection)
+    }
+
+    /// Returns a connection over a channel that the caller has configured, for example with TLS.
+    #[must_use]
+    pub fn over(channel: Channel) -> Connection {
+        Connection {
+            number: 0,
             channel,
             clock: Clock::start(),
             meter: Meter::default(),
-            authorization,
-            scope: scope.clone(),
-        })
+            credentials: Credentials::default(),
+            scope: Scope::default(),
+        }
+    }
+
+    /// Sends this client token with all requests for blobs and refs, unless the scope has a token.
+    pub fn with_token(mut self, token: &str) -> Result<Connection, InvalidMetadataValue> {
+        self.credentials.token = Some(format!("Bearer {token}").parse()?);
+        Ok(self)
+    }
+
+    /// Uploads one blob of at most 3 MiB with BatchUpdateBlobs, and returns its digest.
+    pub async fn upload(&self, data: Bytes) -> Answer<Digest> {
+        let digest = Digest::of(&data);
+        let outcomes = self.batch_update(&[(digest, data)]).await?;
+        outcomes.into_iter().collect::<Answer<()>>()?;
+        Ok(digest)
+    }
+
+    /// Uploads one blob of any size with ByteStream, and returns its digest.
+    pub async fn upload_streamed(&self, data: Bytes) -> Answer<Digest> {
+        let digest = Digest::of(&data);
+        let upload = upload_name(digest, rand::random());
+        self.write(&upload, data, 0).await?;
+        Ok(digest)
+    }
+
+    /// Points a ref at a blob that depends on no others.
+    pub async fn push(&self, uri: &str, blob: Digest) -> Answer<()> {
+        self.push_blob(requests::push(&[uri], blob)).await
     }
 
     /// FindMissingBlobs: the digests that the node calls missing.
     pub async fn find_missing(&self, names: &[Digest]) -> Answer<Vec<Digest>> {
         let request = FindMissingBlobsRequest {
             instance_name: self.scope.instance().into(),
-            blob_digests: names.iter().map(Digest::to_wire).collect(),
-            ..Default::default()
+            ..requests::find_missing(names)
         };
         let call = async { self.cas().find_missing_blobs(request).await };
         let missing = self.measured(Rpc::FindMissing, call).await?;
@@ -130,17 +185,10 @@ impl Connection {
         for (name, _) in blobs {
             self.scope.admit_blob(*name)?;
         }
-        let requests = blobs
-            .iter()
-            .map(|(name, data)| batch_update_blobs_request::Request {
-                digest: Some(name.to_wire()),
-                data: data.clone(),
-                ..Default::default()
-            });
+
         let request = BatchUpdateBlobsRequest {
             instance_name: self.scope.instance().into(),
-            requests: requests.collect(),
-            ..Default::default()
+            ..requests::batch_update(blobs)
         };
         let call = async { self.cas().batch_update_blobs(request).await };
         let answers = self.measured(Rpc::BatchUpdate, call).await?.responses;
@@ -166,8 +214,7 @@ impl Connection {
     pub async fn batch_read(&self, names: &[Digest]) -> Answer<Vec<Answer<Bytes>>> {
         let request = BatchReadBlobsRequest {
             instance_name: self.scope.instance().into(),
-            digests: names.iter().map(Digest::to_wire).collect(),
-            ..Default::default()
+            ..requests::batch_read(names)
         };
         let call = async { self.cas().batch_read_blobs(request).await };
         let answers = self.measured(Rpc::BatchRead, call).await?.responses;
@@ -214,7 +261,18 @@ impl Connection {
         let size = data.len() as u64;
         self.scope.admit_data(&data)?;
         let messages = messages(&self.scope.resource(upload), data, from);
-        let call = async { self.bytes().write(tokio_stream::iter(messages)).await };
+        self.write_messages(tokio_stream::iter(messages), size)
+            .await
+    }
+
+    /// Sends the messages of an upload as the stream yields them, and checks that the node commits
+    /// `size` bytes. The scope is not applied to them.
+    pub(crate) async fn write_messages(
+        &self,
+        messages: impl Stream<Item = WriteRequest> + Send + 'static,
+        size: u64,
+    ) -> Answer<()> {
+        let call = async { self.bytes().write(messages).await };
         let committed = self.measured(Rpc::Write, call).await?.committed_size;
         if committed != size as i64 {
             let text = format!("committed_size is {committed}, not {size}");
@@ -269,8 +327,7 @@ impl Connection {
     pub async fn fetch_blob(&self, uris: &[String]) -> Answer<(String, Digest)> {
         let request = FetchBlobRequest {
             instance_name: self.scope.instance().into(),
-            uris: uris.to_vec(),
-            ..Default::default()
+            ..requests::fetch(uris)
         };
         let call = async {
             let mut client = FetchClient::new(self.authorized());
@@ -289,24 +346,9 @@ impl Connection {
 
     /// PushBlob: points all URIs of the request at its blob. One that is answered and
     /// not kept, as there is no room, counts as refused.
-    pub async fn push_blob(&self, request: PushBlobRequest) -> Answer<()> {
-        self.push_blob_as(request, None).await
-    }
-
-    /// Calls PushBlob with a client token, on a connection that has no credentials of its own.
-    pub async fn push_blob_as(
-        &self,
-        mut request: PushBlobRequest,
-        token: Option<&str>,
-    ) -> Answer<()> {
+    pub async fn push_blob(&self, mut request: PushBlobRequest) -> Answer<()> {
         self.scope.admit_push(&mut request);
         let call = async {
-            let mut request = tonic::Request::new(request);
-            if let Some(token) = token {
-                let header = format!("Bearer {token}").parse();
-                let header = header.map_err(|_| Status::invalid_argument("malformed token"))?;
-                request.metadata_mut().insert("authorization", header);
-            }
             let answer = PushClient::new(self.authorized())
                 .push_blob(request)
                 .await?;
@@ -378,7 +420,7 @@ impl Connection {
 
     /// Action results and values do not use it: they cannot be confined to a scope.
     fn authorized(&self) -> Authorized {
-        InterceptedService::new(self.channel.clone(), self.authorization.clone())
+        InterceptedService::new(self.channel.clone(), self.credentials.clone())
     }
 
     fn cas(&self) -> CasClient<Authorized> {
@@ -387,7 +429,7 @@ impl Connection {
     }
 
     fn bytes(&self) -> ByteStreamClient<Authorized> {
-        ByteStreamClient::new(self.authorized()).max_decoding_message_size(8 << 20)
+        ByteStreamClient::new(self.authorized())
     }
 
     async fn measured<T>(
@@ -421,21 +463,13 @@ pub fn upload_name(name: Digest, number: u64) -> String {
 }
 
 /// The messages of an upload that goes on at `from`.
-fn messages(upload: &str, data: Bytes, from: u64) -> Vec<WriteRequest> {
+pub(crate) fn messages(upload: &str, data: Bytes, from: u64) -> Vec<WriteRequest> {
     let mut messages = Vec::new();
     let mut at = (from as usize).min(data.len());
     loop {
         let end = (at + MESSAGE_BYTES).min(data.len());
-        messages.push(WriteRequest {
-            resource_name: if messages.is_empty() {
-                upload.to_owned()
-            } else {
-                String::new()
-            },
-            write_offset: at as i64,
-            finish_write: end == data.len(),
-            data: data.slice(at..end),
-        });
+        let name = if messages.is_empty() { upload } else { "" };
+        messages.push(requests::write(name, &data, at..end));
         if end == data.len() {
             return messages;
         }

@@ -5,7 +5,6 @@ use std::{collections::HashMap, sync::Arc};
 
 use parking_lot::Mutex;
 use rand::{Rng, rngs::SmallRng};
-use weir_proto::asset::PushBlobRequest;
 
 use super::{
     Client, LoadContext, Workload,
@@ -15,7 +14,10 @@ use super::{
     ledger::Acknowledged,
     verify,
 };
-use crate::checkers::history::{ABSENT, Kind, Outcome, UNCONFIRMED};
+use crate::{
+    checkers::history::{ABSENT, Kind, Outcome, UNCONFIRMED},
+    workloads::requests,
+};
 
 /// Frequency of extra checks: of so many hits one has its blob read, although it is
 /// known already.
@@ -102,22 +104,15 @@ impl RefsClient {
             value,
             length: (HEADER_BYTES + self.rng.random_range(0..BLOB_BYTES)) as u64,
         };
-        let bytes = content.bytes();
-        let name = Digest::of(&bytes);
-        let stored = node.batch_update(&[(name, bytes.into())]).await;
-        if !stored.is_ok_and(|blobs| blobs.iter().all(Result::is_ok)) {
+        let Ok(name) = node.upload(content.bytes().into()).await else {
             return;
-        }
+        };
         self.context
             .ledger
             .blob(self.context.clock.now(), node.number, name);
         self.workload.known.lock().insert(name, value);
         let uris = Refs::uris(self.context.seed, key);
-        let request = PushBlobRequest {
-            uris: uris.clone(),
-            blob_digest: Some(name.to_wire()),
-            ..Default::default()
-        };
+        let request = requests::push(&uris, name);
         let start = self.context.clock.now();
         let answer = node.push_blob(request).await;
         let outcome = answer.as_ref().err().map_or(Outcome::Ok, |e| e.outcome);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::{Rng, rngs::SmallRng};
-use weir_proto::reapi::{ActionResult, GetActionResultRequest, UpdateActionResultRequest};
+use weir_proto::reapi::ActionResult;
 
 use super::{
     Client, LoadContext, Workload,
@@ -16,7 +16,10 @@ use super::{
     content::Digest,
     context::{PendingOperation, rng, unique},
 };
-use crate::checkers::history::{ABSENT, Kind, Outcome};
+use crate::{
+    checkers::history::{ABSENT, Kind, Outcome},
+    workloads::requests,
+};
 
 /// Percentage of lookups.
 const LOOKUPS: usize = 70;
@@ -112,10 +115,7 @@ impl ResultsClient {
     }
 
     async fn look_up_result(&self, node: &Connection, key: u32) -> Option<Bytes> {
-        let request = GetActionResultRequest {
-            action_digest: Some(self.action(key).to_wire()),
-            ..Default::default()
-        };
+        let request = requests::get_result(self.action(key));
         let result = node.get_result(request).await.ok()?;
         Some(result.stdout_raw)
     }
@@ -130,14 +130,11 @@ impl ResultsClient {
     }
 
     async fn update_result(&self, node: &Connection, key: u32, value: Bytes) -> Answer<()> {
-        let request = UpdateActionResultRequest {
-            action_digest: Some(self.action(key).to_wire()),
-            action_result: Some(ActionResult {
-                stdout_raw: value,
-                ..Default::default()
-            }),
+        let result = ActionResult {
+            stdout_raw: value,
             ..Default::default()
         };
+        let request = requests::update_result(self.action(key), result);
         node.update_result(request).await
     }
 }

@@ -34,6 +34,22 @@ pub async fn whole(node: &Connection, name: Digest) -> Answer<Bytes> {
     check(node, name, &bytes).map(|()| bytes)
 }
 
+/// Reads a whole blob with ByteStream, whatever its size, and checks it like `whole`.
+pub async fn streamed(node: &Connection, name: Digest) -> Answer<()> {
+    check(node, name, &node.read(name, 0, 0).await?)
+}
+
+/// Fetches a ref, and fails with DATA_LOSS if it points at another blob than `expected`.
+pub async fn ref_target(node: &Connection, uri: &str, expected: Digest) -> Answer<()> {
+    let (_, found) = node.fetch_blob(&[uri.to_owned()]).await?;
+    if found == expected {
+        return Ok(());
+    }
+    Err(wrong(format!(
+        "the ref names {found} instead of {expected}"
+    )))
+}
+
 /// Insists that bytes are those of a digest.
 pub fn check(node: &Connection, name: Digest, bytes: &[u8]) -> Answer<()> {
     if Digest::of(bytes) == name {

@@ -10,12 +10,15 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::{Error, Result, anyhow};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     harness::{routes::RoutedCluster, runtime::single_threaded, support::sample},
-    workloads::routed_client::{Pauses, RoutedClient},
+    workloads::{
+        load::verify,
+        routed_client::{Pauses, RoutedClient},
+    },
 };
 
 /// Pause between two rounds of four calls.
@@ -79,14 +82,21 @@ impl Requests {
         let digest = self.call("Write", write).await?;
         self.call("Read", client.read(digest)).await?;
         let uri = format!("urn:probe:{}", digest.hex());
-        self.call("PushBlob", client.push(&uri, digest)).await?;
-        self.call("FetchBlob", client.fetch(&uri, digest)).await
+        let connection = &client.connection;
+        self.call("PushBlob", connection.push(&uri, digest)).await?;
+        let fetch = verify::ref_target(connection, &uri, digest);
+        self.call("FetchBlob", fetch).await
     }
 
-    async fn call<T>(&mut self, name: &str, call: impl Future<Output = Result<T>>) -> Option<T> {
+    async fn call<T>(
+        &mut self,
+        name: &str,
+        call: impl Future<Output = Result<T, impl Into<Error>>>,
+    ) -> Option<T> {
         self.count += 1;
         let result = timeout(CALL_LIMIT, call).await;
-        let result = result.unwrap_or_else(|_| Err(anyhow!("no response")));
+        let result =
+            result.map_or_else(|_| Err(anyhow!("no response")), |it| it.map_err(Into::into));
         let record = |error| self.failures.push(format!("{name}: {error:#}"));
         result.map_err(record).ok()
     }

@@ -10,14 +10,17 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use weir_node::cli::Dialer;
-use weir_proto::{asset::PushBlobRequest, cluster::RefFilter};
+use weir_proto::cluster::RefFilter;
 
 use super::{
     REF_LIFETIME,
     cluster::{Cluster, admin_client},
     journal::printable,
 };
-use crate::workloads::load::{Scope, connection::Connection, content::Digest};
+use crate::workloads::{
+    load::{Scope, connection::Connection, content::Digest},
+    requests,
+};
 
 /// The most that a node accepts in one push.
 const URIS_PER_PUSH: usize = 64;
@@ -80,12 +83,8 @@ async fn remove(admin: &Dialer, instance: &str) -> Result<u64> {
 }
 
 async fn expire(scope: &Scope, urls: &[String], uris: &[String]) -> Result<()> {
-    let mut push = PushBlobRequest {
-        uris: uris.to_vec(),
-        // Every cluster has the empty blob, also when it is full.
-        blob_digest: Some(Digest::of(b"").to_wire()),
-        ..PushBlobRequest::default()
-    };
+    // Every cluster has the empty blob, also when it is full.
+    let mut push = requests::push(uris, Digest::of(b""));
     // Long past on any clock. Listings would show 0 as "never".
     push.expire_at.get_or_insert_default().seconds = 1;
     let deadline = Instant::now() + PATIENCE;

@@ -18,12 +18,11 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use tokio::{runtime::Runtime, task::JoinHandle, time::timeout};
 use tonic::Status;
-use weir_proto::asset::PushBlobRequest;
 
 use self::client::Client;
 use crate::workloads::load::{
     Scope,
-    connection::{Answer, Connection, upload_name},
+    connection::{Answer, Connection},
     content::{Content, Digest},
     refusal::Refusal,
     verify,
@@ -205,14 +204,9 @@ async fn read_counting(
     requests: &mut u64,
 ) -> Answer<()> {
     *requests += 1;
-    let uris = std::slice::from_ref(&written.uri);
-    let (_, blob) = connection.fetch_blob(uris).await?;
-    if blob != written.blob {
-        let text = format!("the ref names {blob} instead of {}", written.blob);
-        return Err(Refusal::from(&Status::data_loss(text)));
-    }
+    verify::ref_target(connection, &written.uri, written.blob).await?;
     *requests += 1;
-    verify::whole(connection, blob).await.map(drop)
+    verify::whole(connection, written.blob).await.map(drop)
 }
 
 /// A channel's own timeout ends with the response headers.
@@ -243,19 +237,11 @@ impl Shared {
         content: Content,
         requests: &mut u64,
     ) -> Answer<Written> {
-        let data = content.bytes();
-        let blob = Digest::of(&data);
         *requests += 1;
-        let upload = upload_name(blob, rand::random());
-        connection.write(&upload, data.into(), 0).await?;
+        let blob = connection.upload_streamed(content.bytes().into()).await?;
         *requests += 1;
         let uri = format!("urn:weir:rehearsal:{}", content.key);
-        let push = PushBlobRequest {
-            uris: vec![uri.clone()],
-            blob_digest: Some(blob.to_wire()),
-            ..PushBlobRequest::default()
-        };
-        connection.push_blob(push).await?;
+        connection.push(&uri, blob).await?;
         let at_ms = self.now_ms();
         let written = Written { uri, blob, at_ms };
         self.samples.lock().written.push(written.clone());

@@ -17,7 +17,7 @@ use weir_chaos_tests::{
         tools::require,
         wait::eventually,
     },
-    workloads::load::content::Digest,
+    workloads::{load::content::Digest, requests},
 };
 use weir_proto::asset::{
     FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
@@ -115,9 +115,7 @@ impl SecureCluster {
     pub(super) fn push(&self, instance: &str, uri: &str) -> Result<()> {
         let mut request = Request::new(PushBlobRequest {
             instance_name: instance.into(),
-            uris: vec![uri.into()],
-            blob_digest: Some(Digest::of(b"").to_wire()),
-            ..PushBlobRequest::default()
+            ..requests::push(&[uri], Digest::of(b""))
         });
         let token = fs::read_to_string(self.file("push.token"))?;
         let header = format!("Bearer {}", token.trim()).parse()?;
@@ -133,8 +131,7 @@ impl SecureCluster {
     pub(super) fn serves(&self, instance: &str, uris: &[String]) -> Result<bool> {
         let request = FetchBlobRequest {
             instance_name: instance.into(),
-            uris: uris.to_vec(),
-            ..FetchBlobRequest::default()
+            ..requests::fetch(uris)
         };
         single_threaded()?.block_on(async {
             let mut client = FetchClient::new(self.connect().await?);
