@@ -3,24 +3,22 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use bytes::Bytes;
 use futures::{TryStreamExt, stream};
-use prost::{Message, encoding};
 use weir_chaos_tests::{
     harness::support::sample,
-    workloads::load::{connection::Connection, content::Digest},
+    workloads::{
+        artifact_builder::{ArtifactBuilder, ArtifactMessage, Dependency, Entry, numbered},
+        load::{connection::Connection, content::Digest},
+        requests,
+        synthetic_artifact::ARTIFACT_PREFIX,
+    },
 };
-use weir_proto::{
-    asset::PushBlobRequest,
-    buildstream::v2::{Artifact, artifact::LogFile},
-    reapi::{Directory, DirectoryNode, FileNode},
-};
+use weir_proto::asset::PushBlobRequest;
 
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(300);
 pub(super) const ARTIFACTS_PER_ELEMENT: usize = 1_000;
 pub(super) const IMAGE_MIB: usize = 256;
 
-const PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
 const URIS_PER_PUSH: usize = 64;
 const BLOBS_PER_BATCH: usize = 200;
 
@@ -35,118 +33,83 @@ pub(super) fn element(number: usize) -> String {
     format!("project-{}/element-{number}", number % 10)
 }
 
-/// Blobs that are still to be uploaded.
-#[derive(Default)]
-struct Blobs(Vec<(Digest, Bytes)>);
+/// Adds a directory whose entries are all of one kind.
+fn directory(
+    builder: &mut ArtifactBuilder,
+    kind: fn(Digest) -> Entry,
+    targets: &[Digest],
+) -> Digest {
+    builder.directory(&numbered(targets.iter().copied().map(kind)))
+}
 
-impl Blobs {
-    fn add(&mut self, bytes: impl Into<Bytes>) -> Digest {
-        let bytes = bytes.into();
-        let digest = Digest::of(&bytes);
-        self.0.push((digest, bytes));
-        digest
+/// Adds a tree with two levels of directories above these files.
+fn nested(builder: &mut ArtifactBuilder, files: &[Digest]) -> Digest {
+    let leaves = files.chunks(FAN_OUT[0]);
+    let leaves = Vec::from_iter(leaves.map(|it| directory(builder, Entry::File, it)));
+    let middle = leaves.chunks(FAN_OUT[1]);
+    let middle = Vec::from_iter(middle.map(|it| directory(builder, Entry::Directory, it)));
+    directory(builder, Entry::Directory, &middle)
+}
+
+/// Returns the message of a successful build without dependencies.
+fn success(key: &str, files: Digest, log: Digest) -> ArtifactMessage {
+    ArtifactMessage {
+        build_success: true,
+        strong_key: key.into(),
+        ..ArtifactMessage::new(files, &[log])
     }
+}
 
-    fn directory(&mut self, files: &[Digest], directories: &[Digest]) -> Digest {
-        let files = files.iter().enumerate().map(|(number, it)| FileNode {
-            name: format!("file-{number:06}"),
-            digest: Some(it.to_wire()),
-            ..FileNode::default()
-        });
-        let directories = directories
-            .iter()
-            .enumerate()
-            .map(|(number, it)| DirectoryNode {
-                name: format!("directory-{number:06}"),
-                digest: Some(it.to_wire()),
-            });
-        let directory = Directory {
-            files: files.collect(),
-            directories: directories.collect(),
-            ..Directory::default()
-        };
-        self.add(directory.encode_to_vec())
-    }
-
-    fn nested(&mut self, files: &[Digest]) -> Digest {
-        let leaves = Vec::from_iter(files.chunks(FAN_OUT[0]).map(|it| self.directory(it, &[])));
-        let middle = Vec::from_iter(leaves.chunks(FAN_OUT[1]).map(|it| self.directory(&[], it)));
-        self.directory(&[], &middle)
-    }
-
-    /// An artifact whose dependencies are the artifact number `built_on` of the first elements.
-    fn artifact(
-        &mut self,
-        key: &str,
-        files: Digest,
-        log: Digest,
-        built_on: Option<usize>,
-    ) -> Digest {
-        let artifact = Artifact {
-            files: Some(files.to_wire()),
-            logs: vec![LogFile {
-                digest: Some(log.to_wire()),
-            }],
-            ..Artifact::default()
-        };
-        // The fields that `Artifact` does not have: success, strong key and dependencies.
-        let mut bytes = artifact.encode_to_vec();
-        encoding::bool::encode(2, &true, &mut bytes);
-        encoding::string::encode(5, &key.to_owned(), &mut bytes);
-        for (number, built_on) in (0..200).zip(built_on.into_iter().cycle()) {
-            let (name, mut dependency) = (
-                format!("{}/{}", element(number), self::key(built_on)),
-                Vec::new(),
-            );
-            for (field, text) in (1..).zip(name.split('/')) {
-                encoding::string::encode(field, &text.to_owned(), &mut dependency);
-            }
-            encoding::bytes::encode(9, &dependency, &mut bytes);
+/// Returns dependencies on the artifact with this number in each of the first 200 elements.
+fn dependencies(artifact: usize) -> Vec<Dependency> {
+    let dependency = |number| {
+        let name = element(number);
+        let (project, element) = name.split_once('/').expect("it starts with its project");
+        Dependency {
+            project: project.into(),
+            element: element.into(),
+            key: key(artifact),
         }
-        self.add(bytes)
-    }
+    };
+    (0..200).map(dependency).collect()
+}
 
-    async fn upload(&mut self, node: &Connection) -> Result<()> {
-        let (small, large): (Vec<_>, Vec<_>) = self.0.drain(..).partition(|it| it.1.len() < 10_000);
-        for batch in small.chunks(BLOBS_PER_BATCH) {
-            (node.batch_update(batch).await?.into_iter()).collect::<Result<(), _>>()?;
-        }
-        for (digest, bytes) in large {
-            let name = format!("uploads/bench/blobs/{}/{}", digest.hex(), bytes.len());
-            node.write(&name, bytes, 0).await?;
-        }
-        Ok(())
+/// Uploads the blobs that were added since the last call.
+async fn upload(builder: &mut ArtifactBuilder, node: &Connection) -> Result<()> {
+    let (small, large): (Vec<_>, Vec<_>) =
+        builder.blobs.drain(..).partition(|it| it.1.len() < 10_000);
+    for batch in small.chunks(BLOBS_PER_BATCH) {
+        (node.batch_update(batch).await?.into_iter()).collect::<Result<(), _>>()?;
     }
+    for (_, data) in large {
+        node.upload_streamed(data).await?;
+    }
+    Ok(())
 }
 
 fn push(
     names: impl Iterator<Item = String>,
     [artifact, files, log]: [Digest; 3],
 ) -> PushBlobRequest {
-    PushBlobRequest {
-        uris: names.map(|name| format!("{PREFIX}{name}")).collect(),
-        blob_digest: Some(artifact.to_wire()),
-        references_directories: vec![files.to_wire()],
-        references_blobs: vec![log.to_wire()],
-        ..PushBlobRequest::default()
-    }
+    let uris = Vec::from_iter(names.map(|name| format!("{ARTIFACT_PREFIX}{name}")));
+    requests::push_with_references(&uris, artifact, &[log], &[files])
 }
 
 /// Gives every element the same small artifacts, so that one push sets many refs.
 pub(super) async fn push_many(node: &Connection, elements: usize) -> Result<()> {
-    let (mut blobs, mut pushes) = (Blobs::default(), Vec::new());
+    let (mut builder, mut pushes) = (ArtifactBuilder::default(), Vec::new());
     let elements = Vec::from_iter((0..elements).map(element));
     for key in (0..ARTIFACTS_PER_ELEMENT).map(key) {
-        let file = blobs.add(key.clone());
-        let files = blobs.directory(&[file], &[]);
-        let digests = [blobs.artifact(&key, files, file, None), files, file];
+        let file = builder.blob(key.clone());
+        let files = directory(&mut builder, Entry::File, &[file]);
+        let digests = [builder.artifact(&success(&key, files, file)), files, file];
         pushes.extend(
             elements
                 .chunks(URIS_PER_PUSH)
                 .map(|names| (names, key.clone(), digests)),
         );
     }
-    blobs.upload(node).await?;
+    upload(&mut builder, node).await?;
     let pushes = stream::iter(pushes.into_iter().map(Ok));
     let pushing = pushes.try_for_each_concurrent(8, |(names, key, digests)| {
         node.push_blob(push(
@@ -160,21 +123,24 @@ pub(super) async fn push_many(node: &Connection, elements: usize) -> Result<()> 
 /// Pushes `os/large/1` and `os/large/2`, which differ in 1 % of their files and in 200
 /// dependencies; `os/flat/1`, with all files in one directory; and `os/image/1`, with one large file.
 pub(super) async fn push_large(node: &Connection, count: usize) -> Result<()> {
-    let mut blobs = Blobs::default();
-    let log = blobs.add("\x1b[1mcc\x1b[0m -c file.c\n".repeat(200_000));
+    let mut builder = ArtifactBuilder::default();
+    let log = builder.blob("\x1b[1mcc\x1b[0m -c file.c\n".repeat(200_000));
     let mut files =
-        Vec::from_iter((0..count).map(|number| blobs.add(sample(number as u64, 1_000))));
-    let image = blobs.add(sample(0, IMAGE_MIB << 20));
+        Vec::from_iter((0..count).map(|number| builder.blob(sample(number as u64, 1_000))));
+    let image = builder.blob(sample(0, IMAGE_MIB << 20));
     let mut trees = vec![
-        ("large/1", blobs.nested(&files)),
-        ("flat/1", blobs.directory(&files, &[])),
-        ("image/1", blobs.directory(&[image], &[])),
+        ("large/1", nested(&mut builder, &files)),
+        ("flat/1", directory(&mut builder, Entry::File, &files)),
+        ("image/1", directory(&mut builder, Entry::File, &[image])),
     ];
     files.iter_mut().step_by(100).for_each(|file| *file = log);
-    trees.push(("large/2", blobs.nested(&files)));
+    trees.push(("large/2", nested(&mut builder, &files)));
     for (number, (name, tree)) in trees.into_iter().enumerate() {
-        let artifact = blobs.artifact(&name[name.len() - 1..], tree, log, Some(number));
-        blobs.upload(node).await?;
+        let artifact = builder.artifact(&ArtifactMessage {
+            build_deps: dependencies(number),
+            ..success(&name[name.len() - 1..], tree, log)
+        });
+        upload(&mut builder, node).await?;
         let names = [format!("os/{name}")].into_iter();
         node.push_blob(push(names, [artifact, tree, log])).await?;
     }

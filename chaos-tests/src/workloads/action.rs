@@ -10,7 +10,11 @@ use bytes::Bytes;
 use prost::Message;
 use weir_proto::reapi;
 
-use crate::workloads::{client::BlockingClient, load::content::Digest};
+use crate::workloads::{
+    artifact_builder::{Entry, encode_directory},
+    client::BlockingClient,
+    load::content::Digest,
+};
 
 /// Path of the output in a result.
 const OUTPUT: &str = "output";
@@ -30,17 +34,11 @@ pub fn run(
         ..Default::default()
     };
     let described = Bytes::from(described.encode_to_vec());
-    let root = reapi::Directory {
-        files: vec![reapi::FileNode {
-            name: "input".into(),
-            digest: Some(Digest::of(&fs::read(input)?).to_wire()),
-            ..Default::default()
-        }],
-        ..Default::default()
-    };
+    let input_file = Entry::File(Digest::of(&fs::read(input)?));
+    let root = encode_directory(&[("input", input_file)]);
     let action = reapi::Action {
         command_digest: Some(Digest::of(&described).to_wire()),
-        input_root_digest: Some(Digest::of(&root.encode_to_vec()).to_wire()),
+        input_root_digest: Some(Digest::of(&root).to_wire()),
         ..Default::default()
     };
     let action = Bytes::from(action.encode_to_vec());

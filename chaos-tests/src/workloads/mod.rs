@@ -10,11 +10,13 @@
 //!  action ── a command runner with an action cache, like recc
 //!  builds ── a loop of BuildStream builds; node_gate keeps it off nodes that will stop
 //!  pinned_release ── a pinned BuildStream artifact that must survive what a test does
+//!  artifact_builder ── the files, directories and message of a generated artifact
 //!  synthetic_artifact ── a ref with a tree of chosen files, without a build tool
 //!  busy_cluster ── a fleet under builds and load, whose membership a test changes
 //! ```
 
 pub mod action;
+pub mod artifact_builder;
 pub mod bazel;
 pub mod builds;
 pub mod buildstream;

@@ -3,12 +3,13 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use prost::Message;
-use weir_proto::{
-    asset::PushBlobRequest,
-    reapi::{self, Directory, FileNode},
-};
 
-use crate::workloads::{client::BlockingClient, load::content::Digest};
+use crate::workloads::{
+    artifact_builder::{ArtifactMessage, Entry, encode_directory, numbered},
+    client::BlockingClient,
+    load::content::Digest,
+    requests,
+};
 
 /// The start of the URIs of BuildStream 2 artifacts.
 pub const ARTIFACT_PREFIX: &str = "urn:fdc:buildstream.build:2020:artifact:";
@@ -30,19 +31,6 @@ pub struct Element {
     name: String,
     pub strong_key: String,
     weak_key: String,
-}
-
-/// The fields of BuildStream's Artifact message that a cache needs.
-#[derive(Message)]
-struct ArtifactMessage {
-    #[prost(bool, tag = "2")]
-    build_success: bool,
-    #[prost(string, tag = "5")]
-    strong_key: String,
-    #[prost(string, tag = "6")]
-    weak_key: String,
-    #[prost(message, optional, tag = "8")]
-    files: Option<reapi::Digest>,
 }
 
 impl Element {
@@ -87,7 +75,7 @@ impl Element {
             build_success,
             strong_key: self.strong_key.clone(),
             weak_key: self.weak_key.clone(),
-            files: Some(Digest::of(&opaque.root).to_wire()),
+            ..ArtifactMessage::new(Digest::of(&opaque.root), &[])
         };
         SyntheticArtifact {
             target: message.encode_to_vec().into(),
@@ -104,16 +92,8 @@ impl Element {
 impl SyntheticArtifact {
     pub fn new(uri: &str, files: impl IntoIterator<Item = Bytes>) -> Self {
         let files = Vec::from_iter(files);
-        let nodes = files.iter().enumerate().map(|(index, file)| FileNode {
-            name: format!("file-{index:06}"),
-            digest: Some(Digest::of(file).to_wire()),
-            ..FileNode::default()
-        });
-        let root = Directory {
-            files: nodes.collect(),
-            ..Directory::default()
-        };
-        let root = Bytes::from(root.encode_to_vec());
+        let entries = files.iter().map(|file| Entry::File(Digest::of(file)));
+        let root = encode_directory(&numbered(entries));
         Self {
             uri: uri.to_owned(),
             target: format!("{uri} has the files of {}", Digest::of(&root)).into(),
@@ -148,16 +128,9 @@ impl SyntheticArtifact {
         for blob in self.blobs() {
             client.write(blob.clone())?;
         }
-        let request = PushBlobRequest {
-            uris: [&self.uri]
-                .into_iter()
-                .chain(&self.weak_uri)
-                .cloned()
-                .collect(),
-            blob_digest: Some(self.digest().to_wire()),
-            references_directories: vec![Digest::of(&self.root).to_wire()],
-            ..PushBlobRequest::default()
-        };
+        let uris = Vec::from_iter([&self.uri].into_iter().chain(&self.weak_uri));
+        let trees = [Digest::of(&self.root)];
+        let request = requests::push_with_references(&uris, self.digest(), &[], &trees);
         Ok(client.push_as(request, token)?)
     }
 

@@ -22,11 +22,14 @@ use weir_chaos_tests::{
         runtime::single_threaded,
         support::{one_node, sample},
     },
-    workloads::{client::BlockingClient, load::content::Digest},
+    workloads::{
+        artifact_builder::{Entry, encode_directory},
+        client::BlockingClient,
+        load::content::Digest,
+    },
 };
-use weir_proto::{
-    buildstream::v2::{GetReferenceRequest, reference_storage_client::ReferenceStorageClient},
-    reapi::{Directory, FileNode},
+use weir_proto::buildstream::v2::{
+    GetReferenceRequest, reference_storage_client::ReferenceStorageClient,
 };
 
 /// A bound for a hang.
@@ -83,15 +86,7 @@ fn everything_of_another_server_is_taken_over() {
         write(&dir.join(file), &zstd::encode_all(&*data, 1)?)?;
         names.push(digest);
         // As BuildStream 1 has an artifact.
-        let tree = Directory {
-            files: vec![FileNode {
-                name: "a".into(),
-                digest: Some(names[0].to_wire()),
-                ..FileNode::default()
-            }],
-            ..Directory::default()
-        };
-        let tree = put(&dir, &tree.encode_to_vec())?;
+        let tree = put(&dir, &encode_directory(&[("a", Entry::File(names[0]))]))?;
         let head = dir.join("cas/refs/heads/project/app/0a1b");
         write(&head, &tree.to_wire().encode_to_vec())?;
         // And one that is damaged.

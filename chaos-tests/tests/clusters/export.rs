@@ -14,7 +14,11 @@ use weir_chaos_tests::{
         runtime::single_threaded,
         support::{ask, one_node, refused, sample},
     },
-    workloads::{client::BlockingClient, load::content::Digest},
+    workloads::{
+        artifact_builder::{Entry, encode_directory},
+        client::BlockingClient,
+        load::content::Digest,
+    },
 };
 use weir_cluster::{DigestFunction, Keyspace, state::refs::artifact_name};
 use weir_proto::{
@@ -178,15 +182,8 @@ mod slow {
             let fleet = Fleet::on_loopback(trial, one_node(false))?;
             let client = BlockingClient::of(fleet.node(0))?;
             let file = sample(1, 100);
-            let files = reapi::Directory {
-                files: vec![reapi::FileNode {
-                    name: "a".into(),
-                    digest: Some(Digest::of(&file).to_wire()),
-                    ..Default::default()
-                }],
-                ..Default::default()
-            };
-            let files = client.upload(files.encode_to_vec().into())?;
+            let files =
+                client.upload(encode_directory(&[("a", Entry::File(Digest::of(&file)))]))?;
             let artifact = Artifact {
                 files: Some(files.to_wire()),
                 low_diversity_meta: Some(client.upload(sample(2, 10))?.to_wire()),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use prost::Message;
 use rand::{Rng, rngs::SmallRng};
 use tonic::Status;
-use weir_proto::reapi::{Directory, DirectoryNode, FileNode};
+use weir_proto::reapi::Directory;
 
 use super::{
     connection::{Answer, BATCH_BYTES, Connection},
@@ -24,6 +24,7 @@ use super::{
     refusal::Refusal,
     verify::{self, SMALL_BYTES},
 };
+use crate::workloads::artifact_builder::{ArtifactBuilder, Entry};
 
 const MARK: &str = "artifact\n";
 
@@ -52,12 +53,7 @@ impl Artifact {
     /// Builds the artifact of this key and value.
     #[must_use]
     pub fn build(seed: u64, key: u32, value: u64, rng: &mut SmallRng) -> Artifact {
-        let mut blobs = Vec::new();
-        let mut add = |bytes: Vec<u8>| {
-            let name = Digest::of(&bytes);
-            blobs.push((name, Bytes::from(bytes)));
-            name
-        };
+        let mut builder = ArtifactBuilder::default();
         let mut directories = Vec::new();
         for (place, directory) in ["bin", "lib", "share"].into_iter().enumerate() {
             let files = (0..FILES).map(|index| {
@@ -74,36 +70,20 @@ impl Artifact {
                     value: value ^ (place as u64) << 60,
                     length,
                 };
-                FileNode {
-                    name: format!("file{index}"),
-                    digest: Some(add(content.bytes()).to_wire()),
-                    is_executable: directory == "bin",
-                    node_properties: None,
-                }
+                let file = builder.blob(content.bytes());
+                let entry = if directory == "bin" {
+                    Entry::Executable(file)
+                } else {
+                    Entry::File(file)
+                };
+                (format!("file{index}"), entry)
             });
-            let message = Directory {
-                files: files.collect(),
-                ..Default::default()
-            };
-            directories.push(DirectoryNode {
-                name: directory.into(),
-                digest: Some(add(message.encode_to_vec()).to_wire()),
-            });
+            let files = Vec::from_iter(files);
+            directories.push((directory, Entry::Directory(builder.directory(&files))));
         }
-        let usr = Directory {
-            directories,
-            ..Default::default()
-        };
-        let usr = add(usr.encode_to_vec());
-        let root = Directory {
-            directories: vec![DirectoryNode {
-                name: "usr".into(),
-                digest: Some(usr.to_wire()),
-            }],
-            ..Default::default()
-        };
-        let root = add(root.encode_to_vec());
-        let log = add(format!("built {key} as {value:#x} of seed {seed:#x}\n").into());
+        let usr = builder.directory(&directories);
+        let root = builder.directory(&[("usr", Entry::Directory(usr))]);
+        let log = builder.blob(format!("built {key} as {value:#x} of seed {seed:#x}\n"));
         let tail = format!("{MARK}root {root}\nlog {log}\n");
         let content = Content {
             seed,
@@ -117,7 +97,7 @@ impl Artifact {
             artifact: (Digest::of(&bytes), bytes.into()),
             root,
             log,
-            blobs,
+            blobs: builder.blobs,
         }
     }
 }

@@ -11,12 +11,11 @@ use weir_chaos_tests::{
         support::{ask, one_node, sample, says, write_file},
     },
     workloads::{
-        client::BlockingClient, load::content::Digest, synthetic_artifact::SyntheticArtifact,
+        artifact_builder::{ArtifactMessage, Entry, encode_directory},
+        client::BlockingClient,
+        load::content::Digest,
+        synthetic_artifact::SyntheticArtifact,
     },
-};
-use weir_proto::{
-    buildstream::v2::{Artifact, artifact::LogFile},
-    reapi::{Directory, FileNode},
 };
 
 use super::{LIMIT, import, object, put, write};
@@ -67,22 +66,11 @@ fn only_complete_artifacts_of_a_local_cache_that_the_cluster_keeps_count_as_impo
     Trial::run("import-local", LIMIT, |trial| {
         let fleet = Fleet::on_loopback(trial, one_node(false))?;
         let dir = trial.dir().join("cache");
-        let files = Directory {
-            files: vec![FileNode {
-                name: "a".into(),
-                digest: Some(put(&dir, b"a file")?.to_wire()),
-                ..FileNode::default()
-            }],
-            ..Directory::default()
-        };
-        let (files, log) = (files.encode_to_vec(), b"a log");
-        let artifact = Artifact {
-            files: Some(Digest::of(&files).to_wire()),
+        let files = encode_directory(&[("a", Entry::File(put(&dir, b"a file")?))]);
+        let log = b"a log";
+        let artifact = ArtifactMessage {
             low_diversity_meta: Some(put(&dir, b"metadata")?.to_wire()),
-            logs: vec![LogFile {
-                digest: Some(Digest::of(log).to_wire()),
-            }],
-            ..Artifact::default()
+            ..ArtifactMessage::new(Digest::of(&files), &[Digest::of(log)])
         };
         let (artifact, refs) = (artifact.encode_to_vec(), dir.join("artifacts/refs/project"));
         write(&refs.join("app/0a1b"), &artifact)?;

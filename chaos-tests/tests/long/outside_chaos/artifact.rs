@@ -1,23 +1,21 @@
 //! Generated BuildStream artifacts that share files, and a client that pushes and pulls them.
 
 use bytes::Bytes;
-use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use tonic::Status;
 use weir_chaos_tests::{
-    harness::{fleet::Node, random, runtime::single_threaded},
-    workloads::load::{
-        connection::{Answer, Connection, upload_name},
-        content::Digest,
-        refusal::Refusal,
-        verify,
+    harness::{fleet::Node, random},
+    workloads::{
+        artifact_builder::{ArtifactBuilder, ArtifactMessage, Entry},
+        client::BlockingClient,
+        load::{
+            connection::{Answer, Connection},
+            content::Digest,
+            verify,
+        },
+        requests,
     },
 };
-use weir_proto::{
-    asset::PushBlobRequest,
-    buildstream::v2::{self, artifact::LogFile},
-    reapi::{Directory, DirectoryNode, FileNode},
-};
+use weir_proto::asset::PushBlobRequest;
 
 use super::schedule::TIMEOUT;
 
@@ -28,14 +26,12 @@ const KIB: usize = 1 << 10;
 /// An artifact of about 1.5 MiB. Its contents follow from the seed and its number.
 pub(super) struct Artifact {
     pub(super) uri: String,
+    /// The digest of the Artifact message, which the ref points to.
+    digest: Digest,
     push: PushBlobRequest,
     /// The closure. The Artifact message comes last.
     blobs: Vec<(Digest, Bytes)>,
 }
-
-/// Collects the blobs of an artifact.
-#[derive(Default)]
-struct Builder(Vec<(Digest, Bytes)>);
 
 impl Artifact {
     pub(super) fn new(seed: u64, number: u64) -> Self {
@@ -46,7 +42,7 @@ impl Artifact {
     pub(super) fn with_image(seed: u64, number: u64, image_bytes: usize) -> Self {
         let rng = |stream: u64| SmallRng::seed_from_u64(seed.rotate_left(32) ^ stream);
         let (mut own, mut common) = (rng(2 * number + 1), rng(u64::MAX));
-        let mut blobs = Builder::default();
+        let mut builder = ArtifactBuilder::default();
 
         let mut files = Vec::from_iter((0..12).map(|_| file(&mut own, 1..40 * KIB)));
         // Some are over 1 MiB, where blobs leave segments and the archive cuts them.
@@ -58,40 +54,26 @@ impl Artifact {
         let linked = [number, number + 1].map(|link| file(&mut rng(2 * link), KIB..400 * KIB));
         let everywhere = (0..4).map(|_| file(&mut common, 1..20 * KIB));
         let directories = [
-            ("common", blobs.directory(everywhere)),
-            ("linked", blobs.directory(linked)),
-            ("own", blobs.directory(files)),
+            ("common", directory(&mut builder, everywhere)),
+            ("linked", directory(&mut builder, linked)),
+            ("own", directory(&mut builder, files)),
         ];
-        let directories = directories.map(|(name, digest)| DirectoryNode {
-            name: name.into(),
-            digest: Some(digest.to_wire()),
-        });
-        let root = Directory {
-            directories: directories.into(),
-            ..Default::default()
-        };
-        let root = blobs.add(root.encode_to_vec()).to_wire();
+        let root = builder.directory(&directories);
         let [log, metadata] =
-            ["log", "metadata"].map(|what| blobs.add(format!("{what} {number}").into()).to_wire());
-        let message = v2::Artifact {
-            files: Some(root.clone()),
-            logs: vec![LogFile {
-                digest: Some(log.clone()),
-            }],
-            low_diversity_meta: Some(metadata.clone()),
-            ..Default::default()
-        };
+            ["log", "metadata"].map(|what| builder.blob(format!("{what} {number}")));
+        let digest = builder.artifact(&ArtifactMessage {
+            low_diversity_meta: Some(metadata.to_wire()),
+            ..ArtifactMessage::new(root, &[log])
+        });
 
         let uri = format!("{URI_PREFIX}{number:064}");
-        let push = PushBlobRequest {
-            uris: vec![uri.clone()],
-            blob_digest: Some(blobs.add(message.encode_to_vec()).to_wire()),
-            references_blobs: vec![log, metadata],
-            references_directories: vec![root],
-            ..Default::default()
-        };
-        let blobs = blobs.0;
-        Self { uri, push, blobs }
+        let push = requests::push_with_references(&[&uri], digest, &[log, metadata], &[root]);
+        Self {
+            uri,
+            digest,
+            push,
+            blobs: builder.blobs,
+        }
     }
 
     /// The number of the artifact with this URI.
@@ -103,9 +85,8 @@ impl Artifact {
     pub(super) fn push(&self, node: &Node) -> Answer<()> {
         let missing = self.missing_blobs(node)?;
         call(&node.client, async |connection| {
-            for (digest, data) in self.blobs.iter().filter(|it| missing.contains(&it.0)) {
-                let upload = upload_name(*digest, rand::random());
-                connection.write(&upload, data.clone(), 0).await?;
+            for (_, data) in self.blobs.iter().filter(|it| missing.contains(&it.0)) {
+                connection.upload_streamed(data.clone()).await?;
             }
             connection.push_blob(self.push.clone()).await
         })
@@ -119,12 +100,9 @@ impl Artifact {
 
     /// Fetches the ref, and reads no blob. Another digest than that of this artifact is DATA_LOSS.
     pub(super) fn fetch(&self, url: &str) -> Answer<()> {
-        let uris = &self.push.uris;
-        let (_, found) = call(url, async |it| it.fetch_blob(uris).await)?;
-        match self.digests().last() == Some(found) {
-            true => Ok(()),
-            false => Err((&Status::data_loss(format!("the ref names {found}"))).into()),
-        }
+        call(url, async |it| {
+            verify::ref_target(it, &self.uri, self.digest).await
+        })
     }
 
     /// Fetches the ref and reads every blob, the small ones in a batch. Wrong bytes are DATA_LOSS.
@@ -148,25 +126,11 @@ impl Artifact {
     }
 }
 
-impl Builder {
-    fn add(&mut self, data: Vec<u8>) -> Digest {
-        let digest = Digest::of(&data);
-        self.0.push((digest, data.into()));
-        digest
-    }
-
-    fn directory(&mut self, files: impl IntoIterator<Item = Vec<u8>>) -> Digest {
-        let files = files.into_iter().enumerate().map(|(index, data)| FileNode {
-            name: format!("{index:02}"),
-            digest: Some(self.add(data).to_wire()),
-            ..Default::default()
-        });
-        let directory = Directory {
-            files: files.collect(),
-            ..Default::default()
-        };
-        self.add(directory.encode_to_vec())
-    }
+/// Adds these files and a directory that lists them.
+fn directory(builder: &mut ArtifactBuilder, files: impl IntoIterator<Item = Vec<u8>>) -> Entry {
+    let entry = |(index, data)| (format!("{index:02}"), Entry::File(builder.blob(data)));
+    let entries = Vec::from_iter(files.into_iter().enumerate().map(entry));
+    Entry::Directory(builder.directory(&entries))
 }
 
 /// Contents of a file; half of them compress.
@@ -179,10 +143,7 @@ fn file(rng: &mut SmallRng, sizes: std::ops::Range<usize>) -> Vec<u8> {
 }
 
 /// Makes calls on a new connection, which no earlier fault can have broken.
-fn call<T>(url: &str, calls: impl AsyncFnOnce(&Connection) -> Result<T, Refusal>) -> Answer<T> {
-    let runtime = single_threaded().expect("a runtime can be created");
-    runtime.block_on(async {
-        let connection = Connection::at(0, url, TIMEOUT).expect("a node's URL is valid");
-        calls(&connection).await
-    })
+fn call<T>(url: &str, calls: impl AsyncFnOnce(&Connection) -> Answer<T>) -> Answer<T> {
+    let client = BlockingClient::with_timeout(url, TIMEOUT);
+    client.expect("a node's URL is valid").call(calls)
 }
