@@ -17,6 +17,7 @@ use weir_proto::reapi::{
 
 use crate::{
     cluster::Cluster,
+    requests,
     support::{Server, code, directory, sample, until, wire},
 };
 
@@ -37,9 +38,7 @@ pub(crate) fn asked(action: Digest) -> GetActionResultRequest {
 pub(crate) async fn update(server: &Server, action: Digest, result: &ActionResult) -> ActionResult {
     let request = UpdateActionResultRequest {
         instance_name: INSTANCE.into(),
-        action_digest: Some(wire(action)),
-        action_result: Some(result.clone()),
-        ..UpdateActionResultRequest::default()
+        ..requests::update_result(action, result.clone())
     };
     let stored = client(server).update_action_result(request).await;
     stored.unwrap().into_inner()
@@ -63,12 +62,13 @@ async fn repeated_hits_share_a_check_until_a_purge_but_only_with_several_copies(
         let action = Digest::of(b"action");
         let request = UpdateActionResultRequest {
             instance_name: INSTANCE.into(),
-            action_digest: Some(wire(action)),
-            action_result: Some(ActionResult {
-                output_files: vec![file("out", output)],
-                ..ActionResult::default()
-            }),
-            ..UpdateActionResultRequest::default()
+            ..requests::update_result(
+                action,
+                ActionResult {
+                    output_files: vec![file("out", output)],
+                    ..ActionResult::default()
+                },
+            )
         };
         let mut client = ActionCacheClient::new(cluster.channel.clone());
         client.update_action_result(request).await.unwrap();
@@ -180,14 +180,13 @@ async fn a_result_whose_directory_is_absent_is_refused() {
         tree_digest: Some(wire(Digest::of(b"never uploaded"))),
         ..OutputDirectory::default()
     };
-    let request = UpdateActionResultRequest {
-        action_digest: Some(wire(Digest::of(b"action"))),
-        action_result: Some(ActionResult {
+    let request = requests::update_result(
+        Digest::of(b"action"),
+        ActionResult {
             output_directories: vec![absent],
             ..ActionResult::default()
-        }),
-        ..UpdateActionResultRequest::default()
-    };
+        },
+    );
     let rejected = client(&server).update_action_result(request).await;
     assert_eq!(code(rejected), Code::FailedPrecondition);
 }
@@ -220,11 +219,7 @@ async fn inline_contents_can_be_read_by_their_digests() {
         assert_eq!(code(missed), Code::NotFound);
     }
     result.output_files[0].contents = sample(3, 100);
-    let mismatch = UpdateActionResultRequest {
-        action_digest: Some(wire(action)),
-        action_result: Some(result),
-        ..UpdateActionResultRequest::default()
-    };
+    let mismatch = requests::update_result(action, result);
     let rejected = client(&server).update_action_result(mismatch).await;
     assert_eq!(code(rejected), Code::InvalidArgument);
 }

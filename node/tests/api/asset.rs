@@ -9,7 +9,10 @@ use weir_proto::asset::{
     PushDirectoryRequest, Qualifier, fetch_client::FetchClient, push_client::PushClient,
 };
 
-use crate::support::{Server, code, sample, unconfirmed, wire};
+use crate::{
+    requests,
+    support::{Server, code, sample, unconfirmed, wire},
+};
 
 fn fetcher(server: &Server) -> FetchClient<Channel> {
     FetchClient::new(server.channel.clone())
@@ -50,19 +53,13 @@ pub(crate) async fn fetch_from(
     channel: &Channel,
     names: &[&str],
 ) -> Result<FetchBlobResponse, Status> {
-    let request = FetchBlobRequest {
-        uris: uris(names),
-        ..Default::default()
-    };
+    let request = requests::fetch(uris(names));
     let mut fetcher = FetchClient::new(channel.clone());
     Ok(fetcher.fetch_blob(request).await?.into_inner())
 }
 
 pub(crate) async fn fetch_directory(server: &Server, name: &str) -> Result<Digest, Status> {
-    let request = FetchDirectoryRequest {
-        uris: uris(&[name]),
-        ..Default::default()
-    };
+    let request = requests::fetch_directory(uris(&[name]));
     let digest = fetcher(server)
         .fetch_directory(request)
         .await?

@@ -10,7 +10,10 @@ use weir_proto::bytestream::{
     QueryWriteStatusRequest, ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };
 
-use crate::support::{Server, code, sample, until};
+use crate::{
+    requests,
+    support::{Server, code, sample, until},
+};
 
 pub(crate) fn client(server: &Server) -> ByteStreamClient<Channel> {
     ByteStreamClient::new(server.channel.clone())
@@ -261,10 +264,7 @@ mod slow {
         let server = Server::with(config, Settings::default()).await;
         let digest = server.put(sample(1, 3 << 20)).await;
         let name = format!("blobs/{digest}");
-        let request = ReadRequest {
-            resource_name: name.clone(),
-            ..Default::default()
-        };
+        let request = requests::read(name.clone());
         let mut unread = Vec::new();
         for _ in 0..30 {
             unread.push(client(&server).read(request.clone()).await.unwrap());

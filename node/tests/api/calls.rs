@@ -5,9 +5,12 @@ use http::{Request, header::AUTHORIZATION};
 use tonic::Code;
 use weir_cluster::{Digest, state::Settings};
 use weir_node::config::ApiConfig;
-use weir_proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
+use weir_proto::bytestream::byte_stream_client::ByteStreamClient;
 
-use crate::support::{Server, sample, until};
+use crate::{
+    requests,
+    support::{Server, sample, until},
+};
 
 mod slow {
     use super::*;
@@ -28,10 +31,7 @@ mod slow {
         let blob = server.put(sample(1, 32 << 20)).await;
         let read = async |bearer: Option<&str>| {
             let resource_name = format!("blobs/{blob}");
-            let mut request = tonic::Request::new(ReadRequest {
-                resource_name,
-                ..Default::default()
-            });
+            let mut request = tonic::Request::new(requests::read(resource_name));
             if let Some(bearer) = bearer {
                 request
                     .metadata_mut()

@@ -7,7 +7,10 @@ use weir_proto::reapi::{
     content_addressable_storage_client::ContentAddressableStorageClient as Client,
 };
 
-use crate::support::{Server, code, sample, wire};
+use crate::{
+    requests,
+    support::{Server, code, sample, wire},
+};
 
 fn client(server: &Server) -> Client<tonic::transport::Channel> {
     Client::new(server.channel.clone()).max_decoding_message_size(64 << 20)
@@ -139,10 +142,7 @@ async fn empty_batches_are_how_old_clients_probe() {
 /// The status of each blob when one of `size` bytes is read as often as `total` bytes allow.
 async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
     let blob = server.put(sample(1, size)).await;
-    let request = BatchReadBlobsRequest {
-        digests: vec![wire(blob); total / size],
-        ..Default::default()
-    };
+    let request = requests::batch_read(&vec![blob; total / size]);
     let response = client(server).batch_read_blobs(request).await;
     let responses = response.unwrap().into_inner().responses;
     assert_eq!(responses.len(), total / size);
@@ -167,18 +167,12 @@ async fn too_few_nodes_is_unavailable() {
     server.store.lose_quorum(true);
     let bytes = sample(1, 10);
     let digest = Digest::of(&bytes);
-    let request = FindMissingBlobsRequest {
-        blob_digests: vec![wire(digest)],
-        ..Default::default()
-    };
+    let request = requests::find_missing(&[digest]);
     assert_eq!(
         code(client(&server).find_missing_blobs(request).await),
         Code::Unavailable
     );
-    let request = BatchUpdateBlobsRequest {
-        requests: vec![upload(digest, bytes)],
-        ..Default::default()
-    };
+    let request = requests::batch_update([(digest, bytes)]);
     let response = client(&server)
         .batch_update_blobs(request)
         .await
@@ -216,10 +210,7 @@ mod slow {
         let blob = server.put(sample(1, 60)).await;
         let absent = Digest::of(b"absent");
         let mut plain = Client::new(server.channel.clone());
-        let request = |digest, count| BatchReadBlobsRequest {
-            digests: vec![wire(digest); count],
-            ..Default::default()
-        };
+        let request = |digest, count| requests::batch_read(&vec![digest; count]);
         for (digest, expected) in [(blob, 0), (absent, Code::NotFound as i32)] {
             let response = plain.batch_read_blobs(request(digest, 26_000)).await;
             let responses = response.unwrap().into_inner().responses;

@@ -14,8 +14,8 @@ use weir_cluster::{
 use weir_node::config::ApiConfig;
 use weir_proto::{
     asset::{
-        FetchBlobRequest, FetchDirectoryRequest, PushBlobRequest, PushDirectoryRequest,
-        fetch_client::FetchClient, push_client::PushClient,
+        FetchBlobRequest, PushBlobRequest, PushDirectoryRequest, fetch_client::FetchClient,
+        push_client::PushClient,
     },
     buildstream::v2::{
         GetReferenceRequest, StatusRequest, reference_storage_client::ReferenceStorageClient,
@@ -31,6 +31,7 @@ use crate::{
     asset::{fetch_from, uris},
     bytestream::{message, upload_name},
     cluster::Cluster,
+    requests,
     support::{code, sample, send, unconfirmed, until, wire},
 };
 
@@ -136,10 +137,7 @@ async fn a_fetch_restores_missing_copies_in_the_background() {
 async fn every_kind_of_ref_is_a_miss_without_a_quorum() {
     let cluster = Cluster::start(3).await;
     cluster.consensus.set_quorum(false);
-    let directory = FetchDirectoryRequest {
-        uris: uris(&["a"]),
-        ..Default::default()
-    };
+    let directory = requests::fetch_directory(uris(&["a"]));
     let reference = GetReferenceRequest {
         key: "a".into(),
         ..Default::default()

@@ -8,16 +8,19 @@ use weir_proto::{
     asset::{
         FetchBlobRequest, PushBlobRequest, fetch_client::FetchClient, push_client::PushClient,
     },
-    bytestream::{ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient},
+    bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
     reapi::{
         ActionResult, BatchUpdateBlobsRequest, FindMissingBlobsRequest, GetActionResultRequest,
         GetCapabilitiesRequest, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
-        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
+        capabilities_client::CapabilitiesClient,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
 
-use crate::support::{Server, code, sample, wire};
+use crate::{
+    requests,
+    support::{Server, code, sample, wire},
+};
 
 const RULES: &str = "[[instance]]\nname = 'buck'\ndigest_function = 'blake3'\n";
 
@@ -49,15 +52,9 @@ async fn has(server: &Server, instance: &str, function: i32, blob: Digest) -> bo
 
 /// Uploads a blob in a batch; returns the status of it.
 async fn upload(server: &Server, function: i32, digest: Digest, data: &[u8]) -> Code {
-    let blob = batch_update_blobs_request::Request {
-        digest: Some(wire(digest)),
-        data: data.to_vec().into(),
-        ..Default::default()
-    };
     let request = BatchUpdateBlobsRequest {
-        requests: vec![blob],
         digest_function: function,
-        ..Default::default()
+        ..requests::batch_update([(digest, data.to_vec().into())])
     };
     let mut client = Cas::new(server.channel.clone());
     let response = client.batch_update_blobs(request).await.unwrap();
@@ -127,10 +124,7 @@ async fn streams_name_the_function_or_leave_it_to_the_instance() {
             format!("blobs/blake3/{digest}"),
             format!("buck/blobs/{digest}"),
         ] {
-            let request = ReadRequest {
-                resource_name: name,
-                ..Default::default()
-            };
+            let request = requests::read(name);
             let mut stream = client.read(request).await.unwrap().into_inner();
             let mut read = Vec::new();
             while let Some(part) = stream.message().await.unwrap() {
@@ -138,10 +132,7 @@ async fn streams_name_the_function_or_leave_it_to_the_instance() {
             }
             assert!(read == data, "{digest}");
         }
-        let request = ReadRequest {
-            resource_name: format!("blobs/{digest}"),
-            ..Default::default()
-        };
+        let request = requests::read(format!("blobs/{digest}"));
         assert_eq!(code(client.read(request).await), Code::NotFound);
     }
 }
@@ -161,10 +152,8 @@ async fn results_belong_to_their_function() {
         ..Default::default()
     };
     let update = UpdateActionResultRequest {
-        action_digest: Some(wire(action)),
-        action_result: Some(result.clone()),
         digest_function: BLAKE3,
-        ..Default::default()
+        ..requests::update_result(action, result.clone())
     };
     client.update_action_result(update).await.unwrap();
     let asked = |function| GetActionResultRequest {

@@ -10,12 +10,12 @@ use prost::Message;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt;
 use weir_cluster::{Digest, testing::frames::compressible};
-use weir_proto::{
-    bytestream::{ReadRequest, ReadResponse},
-    reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse},
-};
+use weir_proto::{bytestream::ReadResponse, reapi::BatchReadBlobsResponse};
 
-use crate::support::{Server, sample, wire};
+use crate::{
+    requests,
+    support::{Server, sample},
+};
 
 /// Makes a call; returns each response message with its flag for compression.
 async fn call<R: Message + Default>(
@@ -53,10 +53,7 @@ async fn call<R: Message + Default>(
 }
 
 async fn read(server: &Server, digest: Digest, accepted: &str) -> Result<(Vec<bool>, Bytes), Code> {
-    let request = ReadRequest {
-        resource_name: format!("blobs/{digest}"),
-        ..Default::default()
-    };
+    let request = requests::read(format!("blobs/{digest}"));
     let method = "google.bytestream.ByteStream/Read";
     let messages = call::<ReadResponse>(server, method, accepted, request).await?;
     let messages = messages.into_iter().map(|(flag, it)| (flag, it.data));
@@ -84,10 +81,7 @@ async fn a_batch_is_compressed_unless_it_is_small() {
     let method = "build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
     for (len, expected) in [(1_000, false), (100_000, true)] {
         let bytes = compressible(1, len);
-        let request = BatchReadBlobsRequest {
-            digests: vec![wire(server.put(bytes.clone()).await)],
-            ..Default::default()
-        };
+        let request = requests::batch_read(&[server.put(bytes.clone()).await]);
         let messages = call::<BatchReadBlobsResponse>(&server, method, "gzip", request).await;
         let (is_compressed, response) = messages.unwrap().remove(0);
         assert_eq!(is_compressed, expected);

@@ -14,12 +14,13 @@ use tonic_prost::ProstCodec;
 use weir_cluster::{Digest, blob::BlobStore, state::Settings};
 use weir_node::config::ApiConfig;
 use weir_proto::{
-    bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
+    bytestream::byte_stream_client::ByteStreamClient,
     reapi::{ActionResult, GetActionResultRequest},
 };
 
 use crate::{
     compression::{self, blob, compress},
+    requests,
     support::{Server, code, sample, until},
 };
 
@@ -39,10 +40,7 @@ fn refusal(response: &Response<Bytes>) -> u16 {
 }
 
 async fn read(server: &Server, digest: Digest) -> Bytes {
-    let request = ReadRequest {
-        resource_name: format!("main/blobs/{digest}"),
-        ..ReadRequest::default()
-    };
+    let request = requests::read(format!("main/blobs/{digest}"));
     let mut client = ByteStreamClient::new(server.channel.clone());
     let mut parts = client.read(request).await.unwrap().into_inner();
     let mut bytes = Vec::new();

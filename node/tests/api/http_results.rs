@@ -11,7 +11,10 @@ use weir_proto::reapi::{
     UpdateActionResultRequest, action_cache_client::ActionCacheClient,
 };
 
-use crate::support::{Server, sample, wire};
+use crate::{
+    requests,
+    support::{Server, sample, wire},
+};
 
 const JSON: &str = "application/json";
 
@@ -55,9 +58,7 @@ async fn results_go_in_and_out_by_either_protocol() {
     let first = result(output, 1);
     let request = UpdateActionResultRequest {
         instance_name: "main".into(),
-        action_digest: Some(wire(action)),
-        action_result: Some(first.clone()),
-        ..UpdateActionResultRequest::default()
+        ..requests::update_result(action, first.clone())
     };
     let mut client = ActionCacheClient::new(server.channel.clone());
     client.update_action_result(request).await.unwrap();

@@ -11,15 +11,17 @@ use weir_proto::{
         FetchDirectoryRequest, PushDirectoryRequest, fetch_client::FetchClient,
         push_client::PushClient,
     },
-    bytestream::{ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient},
+    bytestream::{WriteRequest, byte_stream_client::ByteStreamClient},
     reapi::{
         BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest, GetTreeRequest,
-        batch_update_blobs_request,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
 
-use crate::support::{Server, directory, sample, wire};
+use crate::{
+    requests,
+    support::{Server, directory, sample, wire},
+};
 
 const RULES: &str = "[[instance]]\nname = 'one'\ncas = 'isolated'\n\
                      [[instance]]\nname = 'two'\ncas = 'isolated'\n";
@@ -80,10 +82,7 @@ async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
         }
         "Read" => {
             let resource_name = format!("{instance}/blobs/{}/{}", blob.hash_hex(), blob.size);
-            let request = ReadRequest {
-                resource_name: resource_name.trim_start_matches('/').to_owned(),
-                ..Default::default()
-            };
+            let request = requests::read(resource_name.trim_start_matches('/').to_owned());
             let mut client = ByteStreamClient::new(server.channel.clone());
             client.read(request).await.map(drop)
         }
@@ -108,15 +107,9 @@ async fn has(server: &Server, way: &str, instance: &str, blob: Digest) -> bool {
 
 async fn upload(server: &Server, instance: &str, data: Bytes) -> Digest {
     let digest = Digest::of(&data);
-    let blob = batch_update_blobs_request::Request {
-        digest: Some(wire(digest)),
-        data,
-        ..Default::default()
-    };
     let request = BatchUpdateBlobsRequest {
         instance_name: instance.into(),
-        requests: vec![blob],
-        ..Default::default()
+        ..requests::batch_update([(digest, data)])
     };
     let mut cas = Cas::new(server.channel.clone());
     let response = cas.batch_update_blobs(request).await.unwrap().into_inner();

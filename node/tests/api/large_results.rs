@@ -9,12 +9,14 @@ use weir_cluster::{Digest, state::Settings};
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
     ActionResult, Directory, ExecutedActionMetadata, FileNode, GetActionResultRequest,
-    GetTreeRequest, OutputDirectory, OutputFile, Tree, UpdateActionResultRequest,
-    action_cache_client::ActionCacheClient,
+    OutputDirectory, OutputFile, Tree, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
 
-use crate::support::{Server, directory, sample, wire};
+use crate::{
+    requests,
+    support::{Server, directory, sample, wire},
+};
 
 const RECEIVED_BYTES: usize = 64 << 20;
 
@@ -38,11 +40,7 @@ fn results(server: &Server) -> ActionCacheClient<Channel> {
 }
 
 async fn update(server: &Server, result: &ActionResult) -> Result<(), Status> {
-    let request = UpdateActionResultRequest {
-        action_digest: Some(wire(action())),
-        action_result: Some(result.clone()),
-        ..Default::default()
-    };
+    let request = requests::update_result(action(), result.clone());
     results(server)
         .update_action_result(request)
         .await
@@ -90,20 +88,16 @@ fn wide_directory(kib: usize, blob: Digest) -> Directory {
 
 async fn get_tree(channel: Channel, root: Digest) -> Result<Vec<Digest>, Status> {
     let mut client = CasClient::new(channel).max_decoding_message_size(RECEIVED_BYTES);
-    let mut pages = client.get_tree(tree_request(root)).await?.into_inner();
+    let mut pages = client
+        .get_tree(requests::get_tree(root))
+        .await?
+        .into_inner();
     let mut digests = Vec::new();
     while let Some(page) = pages.message().await? {
         let encoded = page.directories.iter().map(Message::encode_to_vec);
         digests.extend(encoded.map(|bytes| Digest::of(&bytes)));
     }
     Ok(digests)
-}
-
-fn tree_request(root: Digest) -> GetTreeRequest {
-    GetTreeRequest {
-        root_digest: Some(wire(root)),
-        ..Default::default()
-    }
 }
 
 async fn put_wide(server: &Server, kib: usize) -> Digest {
@@ -208,7 +202,7 @@ mod slow {
         let server = start(|config| config.memory_bytes = 48 << 20).await;
         let root = put_wide(&server, 5_000).await;
         let mut idle = CasClient::new(server.narrow_channel().await);
-        let unread = idle.get_tree(tree_request(root)).await.unwrap();
+        let unread = idle.get_tree(requests::get_tree(root)).await.unwrap();
         let rejected = get_tree(server.channel.clone(), root).await.unwrap_err();
         assert_eq!(rejected.code(), Code::ResourceExhausted);
         drop(unread);

@@ -35,6 +35,7 @@ mod memory;
 mod mirror;
 mod purges;
 mod references;
+mod requests;
 mod rights;
 mod split;
 mod stored_frames;

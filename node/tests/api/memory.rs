@@ -13,19 +13,17 @@ use tonic::Code;
 use weir_cluster::{Digest, state::Settings};
 use weir_node::config::ApiConfig;
 use weir_proto::reapi::{
-    ActionResult, GetActionResultRequest, GetTreeRequest, OutputFile, UpdateActionResultRequest,
-    action_cache_client::ActionCacheClient,
+    ActionResult, OutputFile, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient as CasClient,
 };
 
-use crate::support::{Server, code, directory, sample, wire};
+use crate::{
+    requests,
+    support::{Server, code, directory, sample},
+};
 
 fn update(result: ActionResult) -> UpdateActionResultRequest {
-    UpdateActionResultRequest {
-        action_digest: Some(wire(Digest::of(b"action"))),
-        action_result: Some(result),
-        ..Default::default()
-    }
+    requests::update_result(Digest::of(b"action"), result)
 }
 
 #[tokio::test]
@@ -42,16 +40,10 @@ async fn unread_responses_leave_the_budget_to_others_and_still_arrive() {
         ..Default::default()
     };
     results.update_action_result(update(large)).await.unwrap();
-    let get = GetActionResultRequest {
-        action_digest: Some(wire(Digest::of(b"action"))),
-        ..Default::default()
-    };
+    let get = requests::get_result(Digest::of(b"action"));
     // Each needs the whole budget.
     let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
-    let tree = GetTreeRequest {
-        root_digest: Some(wire(root)),
-        ..Default::default()
-    };
+    let tree = requests::get_tree(root);
     let (mut idle, mut unread) = (CasClient::new(server.narrow_channel().await), Vec::new());
     for _ in 0..4 {
         unread.push(idle.get_tree(tree.clone()).await.unwrap().into_inner());

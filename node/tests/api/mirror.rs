@@ -16,15 +16,13 @@ use weir_cluster::{
 };
 use weir_proto::{
     buildstream::v2::Artifact,
-    reapi::{
-        ActionResult, FindMissingBlobsRequest,
-        content_addressable_storage_client::ContentAddressableStorageClient,
-    },
+    reapi::{ActionResult, content_addressable_storage_client::ContentAddressableStorageClient},
 };
 
 use crate::{
     action_cache::{asked, client, file, update},
     asset::{fetch, push, pusher, uris},
+    requests,
     support::{Server, code, directory, sample, until, wire},
     upstream_client::{read, set_upstream},
 };
@@ -206,10 +204,7 @@ async fn presence_checks_and_purged_blobs_do_not_reach_the_upstream() {
     let (origin, mirror) = pair(|_| {}).await;
     let pushed = push_artifact(&origin, "a", 1).await;
     let [root, inner, ..] = pushed.files;
-    let request = FindMissingBlobsRequest {
-        blob_digests: vec![wire(inner)],
-        ..Default::default()
-    };
+    let request = requests::find_missing(&[inner]);
     let mut cas = ContentAddressableStorageClient::new(mirror.channel.clone());
     let missing = cas.find_missing_blobs(request).await.unwrap().into_inner();
     assert_eq!(missing.missing_blob_digests, [wire(inner)]);

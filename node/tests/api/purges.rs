@@ -18,12 +18,13 @@ use weir_cluster::{
 use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
 use weir_proto::asset::push_client::PushClient;
 use weir_proto::reapi::{
-    self, ActionResult, OutputDirectory, OutputFile, batch_update_blobs_request,
+    self, ActionResult, OutputDirectory, OutputFile,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
 use crate::{
     asset::{fetch_directory, push_directory, pusher},
+    requests,
     support::{Server, code, directory, sample, serve, wire},
 };
 
@@ -53,34 +54,21 @@ async fn a_purged_blob_is_absent_and_its_uploads_are_discarded() {
         assert_eq!(get(&server, &path).await, 200);
         purge(&server, digest).await;
         assert_eq!(get(&server, &path).await, 404);
-        let read = reapi::BatchReadBlobsRequest {
-            digests: vec![wire(digest)],
-            ..Default::default()
-        };
+        let read = requests::batch_read(&[digest]);
         let read = cas.batch_read_blobs(read).await.unwrap().into_inner();
         assert_eq!(
             read.responses[0].status.as_ref().unwrap().code,
             Code::NotFound as i32
         );
-        let find = reapi::FindMissingBlobsRequest {
-            blob_digests: vec![wire(digest)],
-            ..Default::default()
-        };
+        let find = requests::find_missing(&[digest]);
         let found = cas.find_missing_blobs(find).await.unwrap().into_inner();
         assert_eq!(found.missing_blob_digests, [wire(digest)]);
 
         server.store.inner.clear();
         put(&server, &path, secret.clone()).await;
         let other = sample(seed + 10, 100);
-        let requests = [secret, other.clone()].map(|data| batch_update_blobs_request::Request {
-            digest: Some(wire(Digest::of(&data))),
-            data,
-            ..Default::default()
-        });
-        let update = reapi::BatchUpdateBlobsRequest {
-            requests: requests.into(),
-            ..Default::default()
-        };
+        let update =
+            requests::batch_update([secret, other.clone()].map(|it| (Digest::of(&it), it)));
         let updated = cas.batch_update_blobs(update).await.unwrap().into_inner();
         let codes = updated
             .responses

@@ -24,20 +24,19 @@ use weir_proto::{
         GetReferenceRequest, StatusRequest, UpdateReferenceRequest,
         reference_storage_client::ReferenceStorageClient,
     },
-    bytestream::{
-        QueryWriteStatusRequest, ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
-    },
+    bytestream::{QueryWriteStatusRequest, WriteRequest, byte_stream_client::ByteStreamClient},
     reapi::{
         BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest,
         GetActionResultRequest, GetCapabilitiesRequest, GetTreeRequest, SpliceBlobRequest,
         SplitBlobRequest, UpdateActionResultRequest, action_cache_client::ActionCacheClient,
-        batch_update_blobs_request, capabilities_client::CapabilitiesClient,
+        capabilities_client::CapabilitiesClient,
         content_addressable_storage_client::ContentAddressableStorageClient as Cas,
     },
 };
 
 use crate::{
     discovery::ask,
+    requests,
     support::{Server, directory, sample, wire},
 };
 
@@ -158,10 +157,7 @@ async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Res
             Cas::new(client).splice_blob(request).await.map(drop)
         }
         "Read" => {
-            let request = ReadRequest {
-                resource_name: resource,
-                ..Default::default()
-            };
+            let request = requests::read(resource);
             let mut client = ByteStreamClient::new(client);
             let mut parts = client.read(request).await?.into_inner();
             parts.message().await.map(drop)
@@ -215,12 +211,7 @@ async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Res
         "BatchUpdateBlobs" => {
             let request = BatchUpdateBlobsRequest {
                 instance_name,
-                requests: vec![batch_update_blobs_request::Request {
-                    digest: Some(wire(Digest::of(&new))),
-                    data: new,
-                    ..Default::default()
-                }],
-                ..Default::default()
+                ..requests::batch_update([(Digest::of(&new), new)])
             };
             Cas::new(client).batch_update_blobs(request).await.map(drop)
         }

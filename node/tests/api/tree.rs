@@ -10,7 +10,10 @@ use weir_proto::reapi::{
     content_addressable_storage_client::ContentAddressableStorageClient as Client,
 };
 
-use crate::support::{Server, code, directory, sample, wire};
+use crate::{
+    requests,
+    support::{Server, code, directory, sample, wire},
+};
 
 async fn pages(server: &Server, request: GetTreeRequest) -> Vec<GetTreeResponse> {
     let mut client = Client::new(server.channel.clone());
@@ -86,10 +89,7 @@ async fn absent_directories_are_left_out_but_for_the_root() {
     let root = server
         .put(directory(&[], &[Digest::of(b"away"), leaf]))
         .await;
-    let request = |digest| GetTreeRequest {
-        root_digest: Some(wire(digest)),
-        ..Default::default()
-    };
+    let request = requests::get_tree;
     assert_eq!(digests(&pages(&server, request(root)).await), [root, leaf]);
     let empty = pages(&server, request(Digest::EMPTY)).await;
     assert_eq!(digests(&empty), [Digest::EMPTY]);
@@ -106,10 +106,7 @@ async fn trees_that_repeat_themselves_end() {
     for _ in 0..60 {
         last = server.put(directory(&[], &[last; 3])).await;
     }
-    let request = GetTreeRequest {
-        root_digest: Some(wire(last)),
-        ..Default::default()
-    };
+    let request = requests::get_tree(last);
     assert_eq!(digests(&pages(&server, request).await).len(), 61);
 }
 
@@ -119,10 +116,7 @@ async fn what_is_no_directory_is_refused() {
     let no_directory = server.put(Bytes::from_static(b"#!/bin/sh\necho\n")).await;
     let huge = server.put(sample(1, 4 << 20)).await;
     let (root, _) = plant(&server).await;
-    let good = GetTreeRequest {
-        root_digest: Some(wire(root)),
-        ..Default::default()
-    };
+    let good = requests::get_tree(root);
     let before = server.store.inner.digests();
     for request in [
         GetTreeRequest::default(),
@@ -188,10 +182,7 @@ async fn answers_that_one_caller_does_not_read_leave_memory_to_others() {
     let rules = token + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
     let server = Server::with_rules(config, Settings::default(), &rules).await;
     let (root, all) = plant(&server).await;
-    let request = GetTreeRequest {
-        root_digest: Some(wire(root)),
-        ..Default::default()
-    };
+    let request = requests::get_tree(root);
     let mut client = Client::new(server.narrow_channel().await);
     let mut unread = Vec::new();
     for _ in 0..5 {

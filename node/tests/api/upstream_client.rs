@@ -34,6 +34,7 @@ use weir_proto::{
 
 use crate::{
     action_cache::{asked, client},
+    requests,
     support::{Server, code, sample, wire},
 };
 
@@ -52,10 +53,7 @@ pub(crate) async fn set_upstream(server: &Server, upstream: Upstream) {
 }
 
 fn fetch_request(uri: &str) -> FetchBlobRequest {
-    FetchBlobRequest {
-        uris: vec![uri.into()],
-        ..Default::default()
-    }
+    requests::fetch(vec![uri.into()])
 }
 
 async fn expect_miss(server: &Server, request: impl tonic::IntoRequest<FetchBlobRequest>) {
@@ -64,10 +62,7 @@ async fn expect_miss(server: &Server, request: impl tonic::IntoRequest<FetchBlob
 }
 
 pub(crate) async fn read(server: &Server, blob: Digest) -> Result<Vec<u8>, Status> {
-    let request = ReadRequest {
-        resource_name: format!("blobs/{}/{}", blob.hash_hex(), blob.size),
-        ..Default::default()
-    };
+    let request = requests::read(format!("blobs/{}/{}", blob.hash_hex(), blob.size));
     let mut client = ByteStreamClient::new(server.channel.clone());
     let (mut messages, mut bytes) = (client.read(request).await?.into_inner(), Vec::new());
     while let Some(message) = messages.message().await? {
