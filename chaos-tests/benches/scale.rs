@@ -5,7 +5,7 @@
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
-#[path = "common/mod.rs"]
+#[path = "common/pushes.rs"]
 #[expect(dead_code, reason = "no retention here")]
 mod common;
 

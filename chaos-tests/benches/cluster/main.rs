@@ -8,6 +8,7 @@ mod alone;
 mod baseline;
 mod blobs;
 mod buildstream;
+#[path = "../common/client.rs"]
 mod client;
 mod comparison;
 mod files;
@@ -18,6 +19,7 @@ mod load;
 mod peers;
 #[path = "../common/proxy.rs"]
 mod proxy;
+#[path = "../common/requests.rs"]
 mod requests;
 mod servers;
 #[path = "../common/table.rs"]
