@@ -5,8 +5,6 @@
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
-#[path = "common/pushes.rs"]
-#[expect(dead_code, reason = "no retention here")]
 mod common;
 
 use std::{thread, time::Duration};
@@ -25,7 +23,7 @@ use weir_chaos_tests::{
     },
 };
 
-use self::common::{cores, measure, print_head};
+use self::common::pushes::{cores, measure, print_head};
 
 /// Calls of each kind, and so the number of blobs and refs.
 const CALLS: usize = 2_000;

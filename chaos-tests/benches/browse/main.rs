@@ -5,12 +5,11 @@
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
+#[path = "../common/mod.rs"]
+mod common;
 mod content;
 mod pages;
 mod recording;
-#[allow(dead_code, reason = "only the cluster benchmark edits a page")]
-#[path = "../common/table.rs"]
-mod table;
 
 use std::time::Duration;
 

@@ -25,10 +25,8 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{
-    content::{self, ARTIFACTS_PER_ELEMENT, CALL_LIMIT, IMAGE_MIB},
-    table::{Table, median, number},
-};
+use super::content::{self, ARTIFACTS_PER_ELEMENT, CALL_LIMIT, IMAGE_MIB};
+use crate::common::table::{Table, median, number};
 
 const REPEATS: usize = 9;
 

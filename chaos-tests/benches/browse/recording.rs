@@ -24,10 +24,8 @@ use weir_proto::reapi::{
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
-use super::{
-    content::CALL_LIMIT,
-    table::{Table, median, number},
-};
+use super::content::CALL_LIMIT;
+use crate::common::table::{Table, median, number};
 
 /// Many short rounds, in turns, so that the noise of the machine hits both nodes alike. They also
 /// swap roles at each restart: two processes of one program differ by a few percent.

@@ -18,15 +18,21 @@ use weir_chaos_tests::{
 
 use super::{
     Bench,
-    blobs::{Blob, MIB, Set},
-    client::{Address, Client},
+    blobs::Set,
     comparison::{Comparison, Deployment},
     lines::{LARGE, LARGE_FAR, LINES, Line, MEDIUM, OUTPUTS, Work},
-    load::{self, block_on, connect, send_all},
+    load::{self, block_on},
+    servers::{Server, Weir},
+};
+use crate::common::{
+    MIB,
+    blob::Blob,
+    client::Client,
+    launcher::Directory,
+    load::{connect, send_all},
     proxy::Proxy,
     requests::Request,
-    servers::{Directory, Server, Weir},
-    table::{Table, median, number},
+    table::{Table, median, number, p99_ms},
 };
 
 /// Pause between two small reads.
@@ -146,7 +152,7 @@ fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
     let measured = block_on(async {
         let client = Client::connect(&server.address).await?;
         client.call(&Request::write(small)).await?;
-        let (read, mut times) = (Request::read(small), Vec::new());
+        let (read, mut times) = (Request::read(small.digest), Vec::new());
         let beside = thread::spawn(beside);
         while times.is_empty() || !beside.is_finished() {
             let started = Instant::now();
@@ -155,8 +161,7 @@ fn p99(weir: Weir<'_>, nodes: usize, uploads: &[Blob]) -> Result<f64> {
             sleep(PACE).await;
         }
         beside.join().ok().context("the uploader panicked")??;
-        times.sort();
-        Ok(times[times.len() * 99 / 100].as_secs_f64() * 1e3)
+        Ok(p99_ms(times))
     });
     measured.map_err(|error| server.explain(error))
 }
@@ -175,10 +180,9 @@ fn peak_memory(weir: Weir<'_>, is_far: bool) -> Result<f64> {
     let server = weir.start(1)?;
     let near = server.address.socket;
     let proxy = is_far.then(|| Proxy::to(near)).transpose()?;
-    let address = Address {
-        socket: proxy.as_ref().map_or(near, |proxy| proxy.socket),
-        ..server.address.clone()
-    };
+    let address = server
+        .address
+        .via(proxy.as_ref().map_or(near, |proxy| proxy.socket));
     let flood = async { send_all(&connect(&address, CONNECTIONS).await?, UPLOADS, &uploads).await };
     block_on(flood).map_err(|error| server.explain(error))?;
     Ok(memory(&server)?.1)

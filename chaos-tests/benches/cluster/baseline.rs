@@ -9,6 +9,10 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 
 use super::{Bench, lines::LINES, load, servers::Weir};
+use crate::common::{
+    baseline::{Comparison, Side},
+    table::{Table, median},
+};
 
 const RUNS: usize = 5;
 const TOLERANCE: f64 = 0.05;
@@ -22,48 +26,55 @@ pub(super) fn compare(bench: &Bench<'_>, baseline: &Path) -> Result<()> {
         directory: "baseline",
         ..bench.weir
     };
-    let mut rates = vec![[Vec::new(), Vec::new()]; lines.len()];
+    let mut rates = Comparison::default();
     for round in 0..RUNS {
         let step = format!("round {} of {RUNS}", round + 1);
         bench.weir.trial.step(&step);
         let nodes = bench.arguments.nodes;
         let servers = [old.start(nodes)?, bench.weir.start(nodes)?];
-        for (line, rates) in lines.iter().zip(&mut rates) {
-            // Neither is always the first.
-            for side in [round % 2, 1 - round % 2] {
-                let measured = load::run(*line, &servers[side]);
-                let figure = bench.report(&format!("{step}: {line}"), measured);
-                rates[side].extend(figure.map(|figure| figure.value));
-                rates[side].sort_by(f64::total_cmp);
+        for line in &lines {
+            for side in Side::both(round) {
+                let measured = load::run(*line, &servers[side as usize]);
+                if let Some(figure) = bench.report(&format!("{step}: {line}"), measured) {
+                    rates.add(&line.to_string(), side, figure.value);
+                }
             }
         }
     }
-    println!("| workload | baseline | this | ratio | |\n|---|---|---|---|---|");
-    let mut slower = Vec::new();
-    for (line, [old, new]) in lines.iter().zip(rates) {
-        if old.len() < RUNS || new.len() < RUNS {
-            println!("| {line} | | | | FAILED |");
-            continue;
-        }
-        let verdict = if is_below(&new, &old) {
-            slower.push(line.to_string());
-            "SLOWER"
-        } else if is_below(&old, &new) {
-            "faster"
-        } else {
-            "within noise"
+    let (mut rows, mut slower) = (Vec::new(), Vec::new());
+    for name in lines.iter().map(ToString::to_string) {
+        let cells = match (rates.results(&name), rates.summary(&name)) {
+            ([old, new], [Some(old_median), Some(new_median), Some(ratio)])
+                if old.len() == RUNS && new.len() == RUNS =>
+            {
+                let verdict = if is_below(new, old) {
+                    slower.push(name.clone());
+                    "SLOWER"
+                } else if is_below(old, new) {
+                    "faster"
+                } else {
+                    "within noise"
+                };
+                [
+                    format!("{old_median:.0}"),
+                    format!("{new_median:.0}"),
+                    format!("{ratio:.2}"),
+                    verdict.into(),
+                ]
+            }
+            _ => ["", "", "", "FAILED"].map(String::from),
         };
-        let (old, new) = (old[RUNS / 2], new[RUNS / 2]);
-        println!(
-            "| {line} | {old:.0} | {new:.0} | {:.2} | {verdict} |",
-            new / old
-        );
+        rows.push((name, cells.into()));
     }
+    let columns = vec!["baseline", "this", "ratio", ""];
+    print!("{}", Table { columns, rows });
     ensure!(slower.is_empty(), "slower: {}", slower.join("; "));
     Ok(())
 }
 
-/// Compares two sorted lists of rates.
+/// Returns whether the rates in `one` are below those in `other` by more than noise.
 fn is_below(one: &[f64], other: &[f64]) -> bool {
-    one[RUNS - 1] < other[0] && one[RUNS / 2] < other[RUNS / 2] * (1.0 - TOLERANCE)
+    let middle = |rates: &[f64]| median(rates.iter().copied()).unwrap_or_default();
+    let is_separate = one.iter().all(|low| other.iter().all(|high| low < high));
+    is_separate && middle(one) < middle(other) * (1.0 - TOLERANCE)
 }

@@ -4,23 +4,8 @@ use std::{cell::RefCell, collections::HashMap, rc::Rc};
 
 use bytes::Bytes;
 use weir_chaos_tests::{harness::random, workloads::load::content::Digest};
-use weir_proto::reapi;
 
-pub(super) const KIB: usize = 1 << 10;
-pub(super) const MIB: usize = 1 << 20;
-
-#[derive(Clone)]
-pub(super) struct Blob {
-    pub(super) digest: reapi::Digest,
-    pub(super) data: Bytes,
-}
-
-impl Blob {
-    pub(super) fn new(data: Bytes) -> Self {
-        let digest = Digest::of(&data).to_wire();
-        Self { digest, data }
-    }
-}
+use crate::common::blob::Blob;
 
 /// Random blobs of one size. Sets with different seeds share no content.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,6 +35,6 @@ impl Set {
 }
 
 /// A digest whose blob is never uploaded.
-pub(super) fn absent(name: &str, number: usize) -> reapi::Digest {
-    Digest::of(format!("{name} {number}").as_bytes()).to_wire()
+pub(super) fn absent(name: &str, number: usize) -> Digest {
+    Digest::of(format!("{name} {number}").as_bytes())
 }

@@ -9,11 +9,10 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    client::Address,
-    imported_tree::ImportedTree,
     load::{Figure, Stopwatch},
     servers::Server,
 };
+use crate::common::{client::Address, imported_tree::ImportedTree};
 
 pub(super) const PUSH: &str = "BuildStream push";
 pub(super) const PULL: &str = "BuildStream pull";

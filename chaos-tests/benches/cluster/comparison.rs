@@ -13,8 +13,8 @@ use super::{
     load::{self, Figure},
     peers::Peer,
     servers::Server,
-    table::{Table, median, number},
 };
+use crate::common::table::{Table, median, number};
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ValueEnum)]
 pub(super) enum Deployment {

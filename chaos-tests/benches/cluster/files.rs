@@ -17,11 +17,15 @@ use weir_chaos_tests::{
 
 use super::{
     Bench,
-    blobs::{Blob, MIB},
     comparison::Deployment::{self, BazelRemote, Buildbarn, BuildbarnPair, Weir, Weir3},
-    load::{block_on, connect, send_all},
-    requests::Request,
+    load::block_on,
     servers::{self, Server},
+};
+use crate::common::{
+    MIB,
+    blob::{self, Blob},
+    load::{connect, send_all},
+    requests::Request,
     table::{Table, number},
 };
 
@@ -94,17 +98,11 @@ pub(super) fn table(bench: &Bench<'_>, tree: &Path, chosen: &[Deployment]) -> Re
 
 impl Files {
     fn read(tree: &Path) -> Result<Self> {
-        let (mut blobs, mut seen, mut paths) = (Vec::new(), HashSet::new(), vec![tree.to_owned()]);
-        while let Some(path) = paths.pop() {
-            let kind = fs::symlink_metadata(&path)?;
-            if kind.is_dir() {
-                let entries = fs::read_dir(&path)?.map(|entry| Ok(entry?.path()));
-                let mut entries = entries.collect::<Result<Vec<_>>>()?;
-                entries.sort();
-                paths.extend(entries);
-            } else if kind.is_file() && kind.len() > 0 {
-                let blob = Blob::new(fs::read(&path)?.into());
-                blobs.extend(seen.insert(blob.digest.hash.clone()).then_some(blob));
+        let (mut blobs, mut seen) = (Vec::new(), HashSet::new());
+        for file in blob::files(tree)?.iter().rev() {
+            let blob = Blob::read(file)?;
+            if !blob.data.is_empty() && seen.insert(blob.digest) {
+                blobs.push(blob);
             }
         }
         let bytes = blobs.iter().map(|blob| blob.data.len()).sum();
@@ -120,7 +118,7 @@ impl Files {
             batches.map(|batch| (Request::batch_update(batch), Request::batch_read(batch)));
         let streams = large
             .iter()
-            .map(|blob| (Request::write(blob), Request::read(blob)));
+            .map(|blob| (Request::write(blob), Request::read(blob.digest)));
         let (uploads, downloads) = batches.chain(streams).unzip();
         Ok(Self {
             uploads,
@@ -152,7 +150,7 @@ fn measure(server: &Server, files: &Files, quiet: Duration) -> Result<[f64; ROWS
     let until_idle = processor_seconds(pids)? - cpu - idle_rate * started.elapsed().as_secs_f64();
     let (written, on_disk) = (
         written_bytes(pids)? - written,
-        disk_bytes(&server.directory.0),
+        disk_bytes(server.directory()),
     );
     let (one, ten) = (send(&files.downloads, 1)?, send(&files.downloads, READERS)?);
     let per_gib = |seconds: f64| seconds * f64::from(1 << 30) / size;

@@ -5,10 +5,8 @@ use std::{fmt, rc::Rc, time::Duration};
 use self::Work::{
     BatchRead, BatchUpdate, Fetch, FindMissing, GetResult, Mixed, Push, Read, UpdateResult, Write,
 };
-use super::{
-    blobs::{Blob, KIB, MIB, Set, absent},
-    requests::Request,
-};
+use super::blobs::{Set, absent};
+use crate::common::{KIB, MIB, blob::Blob, load::Schedule, requests::Request};
 
 pub(super) const LARGE: Set = Set::new(1, 8, 64 * MIB);
 const LARGE_PARALLEL: Set = Set::new(2, 8, 64 * MIB);
@@ -83,16 +81,13 @@ pub(super) struct Line {
 }
 
 /// Everything that one run of a line sends.
-#[derive(Default)]
 pub(super) struct Plan {
     /// Blobs that the server must have first.
     pub(super) stored: Vec<Rc<[Blob]>>,
     /// Requests before the timed section.
     pub(super) setup: Vec<Request>,
     pub(super) timed: Vec<Request>,
-    /// The timed requests only read, and repeat until the time is over.
-    pub(super) repeats: bool,
-    pub(super) duration: Option<Duration>,
+    pub(super) schedule: Schedule,
 }
 
 impl Line {
@@ -134,7 +129,7 @@ impl Line {
     pub(super) fn plan(self) -> Plan {
         let (stored, timed): (Vec<Set>, Vec<Request>) = match self.work {
             Write(set) => (vec![], set.blobs().iter().map(Request::write).collect()),
-            Read(set) => (vec![set], scatter(set.blobs().iter().map(Request::read))),
+            Read(set) => (vec![set], scatter(set.blobs().iter().map(read))),
             BatchUpdate => {
                 let blobs = BATCHED.blobs();
                 let updates = blobs.chunks(BATCH).map(Request::batch_update);
@@ -162,14 +157,17 @@ impl Line {
                 _ => Vec::new(),
             },
             timed,
-            repeats: matches!(
-                self.work,
-                Read(_) | BatchRead | FindMissing(_) | GetResult | Fetch
-            ),
-            duration: match self.work {
-                Write(set) if set != TINY => None,
-                BatchUpdate => None,
-                _ => Some(DURATION),
+            schedule: Schedule {
+                // Only requests that change nothing can be repeated.
+                repeats: matches!(
+                    self.work,
+                    Read(_) | BatchRead | FindMissing(_) | GetResult | Fetch
+                ),
+                duration: match self.work {
+                    Write(set) if set != TINY => None,
+                    BatchUpdate => None,
+                    _ => Some(DURATION),
+                },
             },
         }
     }
@@ -208,6 +206,10 @@ fn scatter(requests: impl Iterator<Item = Request>) -> Vec<Request> {
     (0..requests.len()).map(pick).collect()
 }
 
+fn read(blob: &Blob) -> Request {
+    Request::read(blob.digest)
+}
+
 fn batch_reads(batch: usize) -> Vec<Request> {
     scatter(BATCHED.blobs().chunks(batch).map(Request::batch_read))
 }
@@ -220,9 +222,10 @@ fn lookups(per_request: usize) -> Vec<Request> {
         let numbers = first..first + per_request;
         let digests = numbers.clone().map(|number| match is_missing(&number) {
             true => absent("blob", number),
-            false => blobs[number].digest.clone(),
+            false => blobs[number].digest,
         });
-        Request::find_missing(digests.collect(), numbers.filter(is_missing).count())
+        let digests = Vec::from_iter(digests);
+        Request::find_missing(&digests, numbers.filter(is_missing).count())
     }))
 }
 
@@ -250,7 +253,7 @@ fn mixed() -> Vec<Request> {
     let mut lookups = lookups(200).into_iter().cycle();
     let mut batch_reads = batch_reads(MIXED_BATCH).into_iter().cycle();
     let mut updates = updates.chunks(MIXED_BATCH).map(Request::batch_update);
-    let mut reads = reads.iter().map(Request::read).cycle();
+    let mut reads = reads.iter().map(read).cycle();
     let mut writes = writes.iter().map(Request::write);
     let requests = (0..MIXED_REQUESTS).map_while(|number| match number % 20 {
         1 | 6 | 11 | 16 => batch_reads.next(),

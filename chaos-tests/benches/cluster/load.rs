@@ -1,26 +1,26 @@
 //! The load generator: runs a line against a server, on one thread.
 
 use std::{
-    cell::Cell,
     collections::HashSet,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
-use futures::{TryStreamExt, stream::FuturesUnordered};
+
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use weir_chaos_tests::harness::{process::processor_seconds, runtime::single_threaded};
 use weir_proto::reapi::FindMissingBlobsResponse;
 
-use super::{
-    blobs::{Blob, KIB},
-    client::{Address, Client},
-    lines::{Line, Plan},
+use super::{lines::Line, servers::Server};
+use crate::common::{
+    KIB,
+    blob::{Blob, digests},
+    client::Address,
+    load::{connect, send, send_all},
     proxy::Proxy,
     requests::Request,
-    servers::Server,
 };
 
 /// Turns a hang into the failure of one line.
@@ -49,10 +49,7 @@ pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
         false => &server.address,
     };
     let proxy = line.is_far.then(|| Proxy::to(address.socket)).transpose()?;
-    let address = Address {
-        socket: proxy.as_ref().map_or(address.socket, |proxy| proxy.socket),
-        ..address.clone()
-    };
+    let address = address.via(proxy.as_ref().map_or(address.socket, |proxy| proxy.socket));
     let measured = block_on(async {
         for blobs in &plan.stored {
             store(&server.address, blobs).await?;
@@ -62,7 +59,7 @@ pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
         // Lets the connections finish exchanging their settings.
         sleep(IDLE_INTERVAL).await;
         let stopwatch = Stopwatch::start(server)?;
-        let sent = send(&clients, line.concurrency, &plan).await?;
+        let sent = send(&clients, line.concurrency, &plan.timed, plan.schedule).await?;
         Ok((sent as f64, stopwatch.stop()?))
     });
     let (sent, (seconds, cpu)) = measured.map_err(|error| server.explain(error))?;
@@ -122,56 +119,17 @@ pub(super) fn block_on<T>(client: impl Future<Output = Result<T>>) -> Result<T> 
     single_threaded()?.block_on(async { timeout(TIMEOUT, client).await? })
 }
 
-pub(super) async fn connect(address: &Address, count: usize) -> Result<Vec<Client>> {
-    let connecting = (0..count).map(|_| Client::connect(address));
-    FuturesUnordered::from_iter(connecting).try_collect().await
-}
-
-/// Sends each request once.
-pub(super) async fn send_all(
-    clients: &[Client],
-    concurrency: usize,
-    requests: &[Request],
-) -> Result<()> {
-    let plan = Plan {
-        timed: requests.to_vec(),
-        ..Plan::default()
-    };
-    send(clients, concurrency, &plan).await.map(drop)
-}
-
-/// Sends the timed requests of a plan, and returns their number. Stops at the first failure.
-async fn send(clients: &[Client], concurrency: usize, plan: &Plan) -> Result<usize> {
-    let (started, sent) = (Instant::now(), &Cell::new(0));
-    let has_more = &|| {
-        (plan.repeats || sent.get() < plan.timed.len())
-            && plan.duration.is_none_or(|limit| started.elapsed() < limit)
-    };
-    let workers = clients.iter().cycle().take(concurrency);
-    let workers = workers.map(|client| async move {
-        while has_more() {
-            let number = sent.replace(sent.get() + 1);
-            client.call(&plan.timed[number % plan.timed.len()]).await?;
-        }
-        anyhow::Ok(())
-    });
-    let workers = FuturesUnordered::from_iter(workers);
-    workers.try_collect::<Vec<()>>().await?;
-    Ok(sent.get())
-}
-
 /// Uploads those blobs that the server does not have.
 async fn store(address: &Address, blobs: &[Blob]) -> Result<()> {
     let clients = connect(address, 1).await?;
     let mut uploads = Vec::new();
     for group in blobs.chunks(200) {
-        let digests = group.iter().map(|blob| blob.digest.clone()).collect();
-        let lookup = Request::find_missing(digests, 0);
+        let lookup = Request::find_missing(&digests(group), 0);
         let response = FindMissingBlobsResponse::decode(clients[0].response(&lookup).await?)?;
-        let digests = response.missing_blob_digests.into_iter();
-        let hashes: HashSet<_> = digests.map(|digest| digest.hash).collect();
+        let reported = response.missing_blob_digests.into_iter();
+        let hashes: HashSet<_> = reported.map(|digest| digest.hash).collect();
         let mut missing = group.to_vec();
-        missing.retain(|blob| hashes.contains(&blob.digest.hash));
+        missing.retain(|blob| hashes.contains(&blob.digest.hex()));
         match missing.first() {
             None => {}
             Some(blob) if blob.data.len() <= 4 * KIB => {

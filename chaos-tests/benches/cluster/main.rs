@@ -8,22 +8,14 @@ mod alone;
 mod baseline;
 mod blobs;
 mod buildstream;
-#[path = "../common/client.rs"]
-mod client;
+#[path = "../common/mod.rs"]
+mod common;
 mod comparison;
 mod files;
-#[path = "../common/imported_tree.rs"]
-mod imported_tree;
 mod lines;
 mod load;
 mod peers;
-#[path = "../common/proxy.rs"]
-mod proxy;
-#[path = "../common/requests.rs"]
-mod requests;
 mod servers;
-#[path = "../common/table.rs"]
-mod table;
 
 use std::{
     cell::RefCell, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc, time::Duration,
@@ -34,10 +26,10 @@ use clap::{Parser, ValueEnum};
 use weir_chaos_tests::{Trial, harness::program};
 
 use self::{
+    common::table::Table,
     comparison::{Comparison, Deployment},
     lines::{LINES, Line},
     servers::Weir,
-    table::Table,
 };
 
 /// A last resort: each line has its own timeout.

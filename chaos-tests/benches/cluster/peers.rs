@@ -24,11 +24,8 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{
-    blobs::MIB,
-    client::Address,
-    servers::{Directory, Server, Weir},
-};
+use super::servers::{Processes, Server, Weir};
+use crate::common::{MIB, client::Address, launcher::Directory};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -89,7 +86,7 @@ impl<'a> Peer<'a> {
             arguments.push(format!("--tls_key_file={}", identity.display()));
         }
         self.spawn("bazel-remote", program, &arguments, grpc)?;
-        Ok(self.started(grpc, None))
+        self.started(grpc, None)
     }
 
     /// Plaintext only.
@@ -101,7 +98,7 @@ impl<'a> Peer<'a> {
             self.directory.0.join("data").display().to_string(),
         ];
         self.spawn("casd", program, &arguments, socket)?;
-        Ok(self.started(socket, Some(socket)))
+        self.started(socket, Some(socket))
     }
 
     /// One storage daemon, or a frontend that mirrors to two; and the asset service, if given.
@@ -146,7 +143,7 @@ impl<'a> Peer<'a> {
             });
             refs = Some(self.daemon("bb_remote_asset", asset, config)?);
         }
-        Ok(self.started(socket, refs))
+        self.started(socket, refs)
     }
 
     /// Starts a Buildbarn program on a free port.
@@ -228,20 +225,18 @@ impl<'a> Peer<'a> {
         Ok(())
     }
 
-    fn started(self, socket: SocketAddr, refs: Option<SocketAddr>) -> Server {
-        let ca = self.tls.map(|(ca, _)| ca);
-        let address = |socket| Address {
-            socket,
-            ca: ca.clone(),
-        };
-        Server {
-            address: address(socket),
-            refs: refs.map(address),
+    fn started(self, socket: SocketAddr, refs: Option<SocketAddr>) -> Result<Server> {
+        let address = Address::new(socket, self.tls.map(|(ca, _)| ca))?;
+        Ok(Server {
+            refs: refs.map(|socket| address.via(socket)),
+            address,
             pids: self.processes.iter().map(Process::pid).collect(),
             logs: self.logs,
-            _processes: Box::new((self.processes, self.parent)),
-            directory: self.directory,
-        }
+            processes: Processes::Peer {
+                _running: Box::new((self.processes, self.parent)),
+                directory: self.directory,
+            },
+        })
     }
 }
 

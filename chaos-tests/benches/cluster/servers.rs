@@ -3,20 +3,20 @@
 
 use std::{
     any::Any,
-    fs,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Error, Result, anyhow};
+use anyhow::{Error, Result, anyhow};
 use weir_chaos_tests::{
     Trial,
-    harness::{
-        fleet::{Fleet, Options},
-        trial::tail,
-    },
+    harness::{fleet::Options, trial::tail},
 };
 
-use super::{client::Address, proxy::Proxy};
+use crate::common::{
+    client::Address,
+    launcher::{Cluster, Directory},
+    proxy::Proxy,
+};
 
 /// Lines of each log that an error shows.
 const LOG_LINES: usize = 5;
@@ -28,34 +28,48 @@ pub(super) struct Server {
     pub(super) refs: Option<Address>,
     pub(super) pids: Vec<u32>,
     pub(super) logs: Vec<PathBuf>,
-    // Dropped in this order: the processes, then their files.
-    pub(super) _processes: Box<dyn Any>,
-    pub(super) directory: Directory,
+    pub(super) processes: Processes,
+}
+
+/// The processes and the files of a server, which are removed when this is dropped.
+pub(super) enum Processes {
+    Weir(Box<Cluster>),
+    Peer {
+        // Fields are dropped in order, so the processes end before their files are deleted.
+        _running: Box<dyn Any>,
+        directory: Directory,
+    },
 }
 
 impl Server {
+    fn weir(cluster: Cluster) -> Result<Self> {
+        let address = cluster.address()?;
+        Ok(Self {
+            refs: Some(address.clone()),
+            address,
+            pids: cluster.fleet.pids()(),
+            logs: cluster
+                .fleet
+                .nodes()
+                .iter()
+                .map(|node| node.log())
+                .collect(),
+            processes: Processes::Weir(Box::new(cluster)),
+        })
+    }
+
+    /// Returns the directory that holds all of the server's files.
+    pub(super) fn directory(&self) -> &Path {
+        match &self.processes {
+            Processes::Weir(cluster) => &cluster.directory.0,
+            Processes::Peer { directory, .. } => &directory.0,
+        }
+    }
+
     /// Adds the end of the server's logs to an error.
     pub(super) fn explain(&self, error: Error) -> Error {
         let end = |log: &PathBuf| format!("\n--- {}\n{}", log.display(), tail(log, LOG_LINES));
         anyhow!("{error:#}{}", String::from_iter(self.logs.iter().map(end)))
-    }
-}
-
-/// A directory in that of the trial, deleted when it is dropped.
-pub(super) struct Directory(pub(super) PathBuf);
-
-impl Directory {
-    pub(super) fn new(trial: &Trial, name: &str) -> Result<Self> {
-        let path = trial.dir().join(name);
-        fs::create_dir(&path)?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        // Anything left is deleted with the trial.
-        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -73,16 +87,13 @@ pub(super) struct Weir<'a> {
 
 impl Weir<'_> {
     pub(super) fn start(self, nodes: usize) -> Result<Server> {
-        let directory = Directory::new(self.trial, self.directory)?;
-        let fleet = self.fleet(nodes)?;
-        self.server(fleet, directory)
+        Server::weir(self.cluster(nodes)?)
     }
 
     /// Starts nodes that reach each other only through the returned proxies, 25 ms apart.
     pub(super) fn start_apart(self, nodes: usize) -> Result<(Server, Vec<Proxy>)> {
-        let directory = Directory::new(self.trial, self.directory)?;
-        let mut fleet = self.fleet(0)?;
-        let mut proxies = Vec::new();
+        let mut cluster = self.cluster(0)?;
+        let (fleet, mut proxies) = (&mut cluster.fleet, Vec::new());
         for number in 0..nodes {
             fleet.make()?;
             let proxy = Proxy::to(fleet.node(number).peer().parse()?)?;
@@ -95,10 +106,10 @@ impl Weir<'_> {
             fleet.start_all(&[number])?;
             fleet.wait_members()?;
         }
-        Ok((self.server(fleet, directory)?, proxies))
+        Ok((Server::weir(cluster)?, proxies))
     }
 
-    fn fleet(self, nodes: usize) -> Result<Fleet> {
+    fn cluster(self, nodes: usize) -> Result<Cluster> {
         let mut options = Options {
             nodes,
             tls: self.tls,
@@ -112,22 +123,6 @@ impl Weir<'_> {
         if !self.tls {
             options.settings.push("tls.peer=off".into());
         }
-        Fleet::on_loopback(self.trial, options)
-    }
-
-    fn server(self, fleet: Fleet, directory: Directory) -> Result<Server> {
-        let url = &fleet.node(0).client;
-        let address = Address {
-            socket: url.split_once("://").context("not a URL")?.1.parse()?,
-            ca: self.tls.then(|| fleet.certificate("ca.pem")),
-        };
-        Ok(Server {
-            refs: Some(address.clone()),
-            address,
-            pids: fleet.pids()(),
-            logs: fleet.nodes().iter().map(|node| node.log()).collect(),
-            _processes: Box::new(fleet),
-            directory,
-        })
+        Cluster::start(self.trial, options)
     }
 }

@@ -3,22 +3,30 @@
 //! It shares the cores with the servers, so whatever it spends hides differences between them.
 //! Unlike tonic, it neither encodes while it is timed nor copies streamed data.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes, buf::Chain};
-use h2::client::SendRequest;
+use h2::{
+    SendStream,
+    client::{ResponseFuture, SendRequest},
+};
 use http::{HeaderMap, HeaderValue, Uri, header, uri::PathAndQuery};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
 };
 use tokio_rustls::{
     TlsConnector,
+    client::TlsStream,
     rustls::{
         ClientConfig, RootCertStore,
         crypto::aws_lc_rs,
-        pki_types::{CertificateDer, ServerName, pem::PemObject},
+        pki_types::{CertificateDer, pem::PemObject},
     },
 };
 
@@ -31,43 +39,93 @@ const CONNECTION_WINDOW: u32 = 64 << 20;
 /// Length of the prefix of a gRPC message: a compression flag and the message's length.
 const PREFIX: usize = 5;
 
-/// Where a server listens, and the CA of its certificate if it uses TLS.
+/// The server to connect to, and how.
 #[derive(Clone)]
-pub(super) struct Address {
-    pub(super) socket: SocketAddr,
-    pub(super) ca: Option<PathBuf>,
+pub(crate) struct Address {
+    pub(crate) socket: SocketAddr,
+    /// The CA of the server's certificate, if it uses TLS.
+    pub(crate) ca: Option<PathBuf>,
+    /// The local address to connect from. A node tells anonymous callers apart by it.
+    pub(crate) source: Option<IpAddr>,
+    /// Maximum number of bytes of a response that arrive before the client reads them. A small
+    /// window lets a client stall a download.
+    pub(crate) window: Option<u32>,
+    tls: Option<ClientConfig>,
 }
 
 impl Address {
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn new(socket: SocketAddr, ca: Option<PathBuf>) -> Result<Self> {
+        let tls = ca.as_deref().map(tls_config).transpose()?;
+        Ok(Self {
+            socket,
+            ca,
+            source: None,
+            window: None,
+            tls,
+        })
+    }
+
+    /// Returns the same server behind another socket, such as that of a proxy.
+    pub(crate) fn via(&self, socket: SocketAddr) -> Self {
+        Self {
+            socket,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn url(&self) -> String {
         let scheme = if self.ca.is_some() { "https" } else { "http" };
         format!("{scheme}://{}", self.socket)
     }
+
+    /// Opens a TLS connection that negotiates this application protocol.
+    pub(crate) async fn connect_tls(&self, protocol: &str) -> Result<TlsStream<TcpStream>> {
+        let mut config = self.tls.clone().context("the server does not use TLS")?;
+        config.alpn_protocols = vec![protocol.into()];
+        let (name, tcp) = (self.socket.ip().into(), self.connect_tcp().await?);
+        Ok(TlsConnector::from(Arc::new(config))
+            .connect(name, tcp)
+            .await?)
+    }
+
+    async fn connect_tcp(&self) -> Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        if let Some(source) = self.source {
+            socket.bind((source, 0).into())?;
+        }
+        if let Some(window) = self.window {
+            socket.set_recv_buffer_size(window)?;
+        }
+        let tcp = socket.connect(self.socket).await?;
+        tcp.set_nodelay(true)?;
+        Ok(tcp)
+    }
 }
 
-/// One connection.
-pub(super) struct Client {
+fn tls_config(ca: &Path) -> Result<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(ca)?)?;
+    Ok(
+        ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth(),
+    )
+}
+
+/// One HTTP/2 connection, which clones share.
+#[derive(Clone)]
+pub(crate) struct Client {
     sender: SendRequest<Chain<Bytes, Bytes>>,
     origin: Uri,
 }
 
 impl Client {
-    pub(super) async fn connect(address: &Address) -> Result<Self> {
-        let tcp = TcpStream::connect(address.socket).await?;
-        tcp.set_nodelay(true)?;
-        let Some(ca) = &address.ca else {
-            return Self::handshake(address, tcp).await;
-        };
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(ca)?)?;
-        let mut config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        let name = ServerName::from(address.socket.ip());
-        let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp);
-        Self::handshake(address, tls.await?).await
+    pub(crate) async fn connect(address: &Address) -> Result<Self> {
+        match address.tls {
+            Some(_) => Self::handshake(address, address.connect_tls("h2").await?).await,
+            None => Self::handshake(address, address.connect_tcp().await?).await,
+        }
     }
 
     async fn handshake(
@@ -75,7 +133,7 @@ impl Client {
         io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> Result<Self> {
         let (sender, connection) = h2::client::Builder::new()
-            .initial_window_size(STREAM_WINDOW)
+            .initial_window_size(address.window.unwrap_or(STREAM_WINDOW))
             .initial_connection_window_size(CONNECTION_WINDOW)
             .enable_push(false)
             .handshake(io)
@@ -87,7 +145,7 @@ impl Client {
     }
 
     /// Sends a request and checks the response.
-    pub(super) async fn call(&self, request: &Request) -> Result<()> {
+    pub(crate) async fn call(&self, request: &Request) -> Result<()> {
         let checked = async {
             if let Expected::Download { bytes } = request.expected {
                 let mut download = Download::default();
@@ -102,7 +160,7 @@ impl Client {
     }
 
     /// Sends a request and returns the only message of the response, unchecked.
-    pub(super) async fn response(&self, request: &Request) -> Result<Bytes> {
+    pub(crate) async fn response(&self, request: &Request) -> Result<Bytes> {
         let mut parts = Vec::new();
         self.exchange(request, |data| parts.push(data)).await?;
         let mut body = match &parts[..] {
@@ -114,7 +172,11 @@ impl Client {
         Ok(body)
     }
 
-    async fn exchange(&self, request: &Request, mut receive: impl FnMut(Bytes)) -> Result<()> {
+    /// Sends only the headers of a request. The caller decides when to send and read the rest.
+    pub(crate) async fn begin(
+        &self,
+        request: &Request,
+    ) -> Result<(ResponseFuture, SendStream<Chain<Bytes, Bytes>>)> {
         let mut uri = self.origin.clone().into_parts();
         uri.path_and_query = Some(PathAndQuery::from_static(request.path));
         let grpc = HeaderValue::from_static("application/grpc");
@@ -123,7 +185,11 @@ impl Client {
             .header(header::TE, HeaderValue::from_static("trailers"))
             .body(())?;
         let mut sender = self.sender.clone().ready().await?;
-        let (response, mut stream) = sender.send_request(head, false)?;
+        Ok(sender.send_request(head, false)?)
+    }
+
+    async fn exchange(&self, request: &Request, mut receive: impl FnMut(Bytes)) -> Result<()> {
+        let (response, mut stream) = self.begin(request).await?;
         // This queues references; h2 sends them as the server's window permits.
         let mut messages = request.messages();
         while let Some(message) = messages.next() {

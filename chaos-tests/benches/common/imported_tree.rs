@@ -13,7 +13,7 @@ use weir_chaos_tests::{
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An artifact in the cache of the machine that built it.
-pub(super) struct ImportedTree {
+pub(crate) struct ImportedTree {
     project: Project,
     name: String,
     builder: Machine,
@@ -22,7 +22,7 @@ pub(super) struct ImportedTree {
 
 impl ImportedTree {
     /// `project` must be unique within the trial.
-    pub(super) fn new(trial: &Trial, project: &str, tree: &Path) -> Result<Self> {
+    pub(crate) fn new(trial: &Trial, project: &str, tree: &Path) -> Result<Self> {
         let bst = BuildStream::install(trial, Release::Two)?;
         let machine = |role| {
             let name = format!("{project}-{role}");
@@ -50,11 +50,11 @@ impl ImportedTree {
     }
 
     /// Size of its distinct blobs.
-    pub(super) fn bytes(&self) -> Result<u64> {
+    pub(crate) fn bytes(&self) -> Result<u64> {
         self.builder.cached_bytes()
     }
 
-    pub(super) fn push(&self, remotes: &Remotes) -> Result<()> {
+    pub(crate) fn push(&self, remotes: &Remotes) -> Result<()> {
         self.builder.point_at(remotes)?;
         let words = ["artifact", "push", &self.name];
         let queues = self.builder.bst(&self.project, &words)?;
@@ -62,7 +62,7 @@ impl ImportedTree {
     }
 
     /// Pulls it, and calls `stop_clock` before it checks and deletes the download.
-    pub(super) fn pull<T>(&self, remotes: &Remotes, stop_clock: impl FnOnce() -> T) -> Result<T> {
+    pub(crate) fn pull<T>(&self, remotes: &Remotes, stop_clock: impl FnOnce() -> T) -> Result<T> {
         self.puller.point_at(remotes)?;
         let words = ["artifact", "pull", &self.name];
         let pulled = self.puller.bst(&self.project, &words);

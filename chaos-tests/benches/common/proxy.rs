@@ -23,20 +23,20 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-const KIB: usize = 1 << 10;
+use super::KIB;
 
 /// Tokio rounds each deadline up to a whole millisecond, which makes this 12.5 ms on average.
 const ONE_WAY: Duration = Duration::from_millis(12);
 
 /// Stops when it is dropped.
-pub(super) struct Proxy {
-    pub(super) socket: SocketAddr,
+pub(crate) struct Proxy {
+    pub(crate) socket: SocketAddr,
     forwarded: Arc<AtomicUsize>,
     _tasks: Runtime,
 }
 
 impl Proxy {
-    pub(super) fn to(target: SocketAddr) -> Result<Self> {
+    pub(crate) fn to(target: SocketAddr) -> Result<Self> {
         let tasks = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -57,7 +57,7 @@ impl Proxy {
     }
 
     /// Bytes so far, in both directions.
-    pub(super) fn forwarded(&self) -> usize {
+    pub(crate) fn forwarded(&self) -> usize {
         self.forwarded.load(Relaxed)
     }
 }

@@ -16,13 +16,13 @@ use weir_chaos_tests::{
 };
 
 /// Between two pushes that are measured.
-pub(super) const PACE: Duration = Duration::from_millis(10);
+pub(crate) const PACE: Duration = Duration::from_millis(10);
 
 /// Retention rules that keep every ref.
-pub(super) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
+pub(crate) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
 
 /// Prints the head of the table that [`measure`] adds lines to.
-pub(super) fn print_head() {
+pub(crate) fn print_head() {
     println!(
         "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7} {:>7}",
         "pushes", "p50 ms", "p99 ms", "max ms", "count", "failed", "seconds"
@@ -31,7 +31,7 @@ pub(super) fn print_head() {
 
 /// Pushes with a client for as long as something else happens, prints how long pushes
 /// took, and returns the client.
-pub(super) fn measure(
+pub(crate) fn measure(
     client: BlockingClient,
     digest: Digest,
     what: &str,
@@ -69,7 +69,7 @@ pub(super) fn measure(
 }
 
 /// Cores that all nodes together use while something happens, and how long that takes.
-pub(super) fn cores(
+pub(crate) fn cores(
     fleet: &Fleet,
     happens: impl FnOnce() -> Result<()>,
 ) -> Result<(f64, Duration)> {

@@ -3,18 +3,24 @@
 use anyhow::{Result, ensure};
 use bytes::{Buf, BufMut, Bytes, buf::Chain};
 use prost::Message;
+use weir_chaos_tests::workloads::{
+    load::{connection::upload_name, content::Digest},
+    requests,
+};
 use weir_proto::{
-    asset::{FetchBlobRequest, FetchBlobResponse, PushBlobRequest},
-    bytestream::{ReadRequest, WriteRequest, WriteResponse},
+    asset::FetchBlobResponse,
+    bytestream::{WriteRequest, WriteResponse},
     reapi::{
-        ActionResult, BatchReadBlobsRequest, BatchReadBlobsResponse, BatchUpdateBlobsRequest,
-        BatchUpdateBlobsResponse, Digest, FindMissingBlobsRequest, FindMissingBlobsResponse,
-        GetActionResultRequest, OutputFile, UpdateActionResultRequest, batch_update_blobs_request,
+        ActionResult, BatchReadBlobsResponse, BatchUpdateBlobsResponse, FindMissingBlobsResponse,
+        OutputFile,
     },
     rpc::Status,
 };
 
-use super::blobs::{Blob, KIB};
+use super::{
+    KIB,
+    blob::{Blob, digests},
+};
 
 /// Blob bytes in one message of an upload.
 const MESSAGE_BYTES: usize = 256 * KIB;
@@ -23,15 +29,15 @@ const MESSAGE_BYTES: usize = 256 * KIB;
 const DATA_KEY: u8 = (10 << 3) | 2;
 
 #[derive(Clone)]
-pub(super) struct Request {
-    pub(super) path: &'static str,
+pub(crate) struct Request {
+    pub(crate) path: &'static str,
     /// Each message in two parts, so that blob data is not copied into the encoding.
     messages: Vec<(Bytes, Bytes)>,
-    pub(super) expected: Expected,
+    pub(crate) expected: Expected,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Expected {
+pub(crate) enum Expected {
     Committed { bytes: usize },
     Download { bytes: usize },
     Updated { blobs: usize },
@@ -43,20 +49,19 @@ pub(super) enum Expected {
 }
 
 impl Request {
-    pub(super) fn write(Blob { digest, data }: &Blob) -> Self {
-        // Some servers require a well-formed UUID.
-        let mut name = format!(
-            "uploads/00000000-0000-4000-8000-{:.12}/{}",
-            digest.hash,
-            resource_name(digest)
-        );
-        let messages = (0..data.len()).step_by(MESSAGE_BYTES).map(|offset| {
-            let end = data.len().min(offset + MESSAGE_BYTES);
+    pub(crate) fn write(blob: &Blob) -> Self {
+        Self::write_in_parts(blob, MESSAGE_BYTES)
+    }
+
+    /// Returns an upload whose messages each carry `message_bytes` of the blob.
+    pub(crate) fn write_in_parts(Blob { digest, data }: &Blob, message_bytes: usize) -> Self {
+        // The digest makes the upload's UUID unique.
+        let mut name = upload_name(*digest, (&digest.hash[..]).get_u64());
+        let messages = (0..data.len()).step_by(message_bytes).map(|offset| {
+            let end = data.len().min(offset + message_bytes);
             let fields = WriteRequest {
-                resource_name: std::mem::take(&mut name),
-                write_offset: offset as i64,
-                finish_write: end == data.len(),
                 data: Bytes::new(),
+                ..requests::write(&std::mem::take(&mut name), data, offset..end)
             };
             let mut head = fields.encode_to_vec();
             head.push(DATA_KEY);
@@ -72,35 +77,21 @@ impl Request {
         }
     }
 
-    pub(super) fn read(blob: &Blob) -> Self {
-        let request = ReadRequest {
-            resource_name: resource_name(&blob.digest),
-            ..Default::default()
-        };
-        let bytes = blob.data.len();
+    pub(crate) fn read(blob: Digest) -> Self {
+        let (request, bytes) = (requests::read(blob), blob.size as usize);
         let path = "/google.bytestream.ByteStream/Read";
         Self::unary(path, &request, Expected::Download { bytes })
     }
 
-    pub(super) fn batch_update(blobs: &[Blob]) -> Self {
-        let update = |blob: &Blob| batch_update_blobs_request::Request {
-            digest: Some(blob.digest.clone()),
-            data: blob.data.clone(),
-            ..Default::default()
-        };
-        let request = BatchUpdateBlobsRequest {
-            requests: blobs.iter().map(update).collect(),
-            ..Default::default()
-        };
+    pub(crate) fn batch_update(blobs: &[Blob]) -> Self {
+        let pairs = blobs.iter().map(|blob| (blob.digest, blob.data.clone()));
+        let request = requests::batch_update(&Vec::from_iter(pairs));
         let path = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
         Self::unary(path, &request, Expected::Updated { blobs: blobs.len() })
     }
 
-    pub(super) fn batch_read(blobs: &[Blob]) -> Self {
-        let request = BatchReadBlobsRequest {
-            digests: blobs.iter().map(|blob| blob.digest.clone()).collect(),
-            ..Default::default()
-        };
+    pub(crate) fn batch_read(blobs: &[Blob]) -> Self {
+        let request = requests::batch_read(&digests(blobs));
         let expected = Expected::Batch {
             blobs: blobs.len(),
             bytes: blobs.iter().map(|blob| blob.data.len()).sum(),
@@ -109,59 +100,44 @@ impl Request {
         Self::unary(path, &request, expected)
     }
 
-    pub(super) fn find_missing(blob_digests: Vec<Digest>, missing: usize) -> Self {
-        let request = FindMissingBlobsRequest {
-            blob_digests,
-            ..Default::default()
-        };
+    /// Returns a lookup that must report `missing` of these blobs as missing.
+    pub(crate) fn find_missing(blobs: &[Digest], missing: usize) -> Self {
+        let request = requests::find_missing(blobs);
         let path = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
         Self::unary(path, &request, Expected::Missing { digests: missing })
     }
 
-    pub(super) fn update_result(action: Digest, outputs: &[Blob]) -> Self {
+    pub(crate) fn update_result(action: Digest, outputs: &[Blob]) -> Self {
         let file = |(number, blob): (usize, &Blob)| OutputFile {
             path: format!("build/{number}.o"),
-            digest: Some(blob.digest.clone()),
+            digest: Some(blob.digest.to_wire()),
             ..Default::default()
         };
-        let request = UpdateActionResultRequest {
-            action_digest: Some(action),
-            action_result: Some(ActionResult {
-                output_files: outputs.iter().enumerate().map(file).collect(),
-                stdout_raw: Bytes::from_static(b"compiled without warnings\n"),
-                ..Default::default()
-            }),
+        let result = ActionResult {
+            output_files: outputs.iter().enumerate().map(file).collect(),
+            stdout_raw: Bytes::from_static(b"compiled without warnings\n"),
             ..Default::default()
         };
+        let request = requests::update_result(action, result);
         let files = outputs.len();
         let path = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult";
         Self::unary(path, &request, Expected::Outputs { files })
     }
 
-    pub(super) fn get_result(action: Digest, files: usize) -> Self {
-        let request = GetActionResultRequest {
-            action_digest: Some(action),
-            ..Default::default()
-        };
+    pub(crate) fn get_result(action: Digest, files: usize) -> Self {
+        let request = requests::get_result(action);
         let path = "/build.bazel.remote.execution.v2.ActionCache/GetActionResult";
         Self::unary(path, &request, Expected::Outputs { files })
     }
 
-    pub(super) fn push(uri: String, blob: &Blob) -> Self {
-        let request = PushBlobRequest {
-            uris: vec![uri],
-            blob_digest: Some(blob.digest.clone()),
-            ..Default::default()
-        };
+    pub(crate) fn push(uri: String, blob: &Blob) -> Self {
+        let request = requests::push(&[uri], blob.digest);
         let path = "/build.bazel.remote.asset.v1.Push/PushBlob";
         Self::unary(path, &request, Expected::Pushed)
     }
 
-    pub(super) fn fetch(uri: String) -> Self {
-        let request = FetchBlobRequest {
-            uris: vec![uri],
-            ..Default::default()
-        };
+    pub(crate) fn fetch(uri: String) -> Self {
+        let request = requests::fetch(&[uri]);
         let path = "/build.bazel.remote.asset.v1.Fetch/FetchBlob";
         Self::unary(path, &request, Expected::Fetched)
     }
@@ -175,7 +151,8 @@ impl Request {
         }
     }
 
-    pub(super) fn messages(&self) -> impl ExactSizeIterator<Item = Chain<Bytes, Bytes>> {
+    /// Returns each message as its encoded beginning, followed by any blob data that ends it.
+    pub(crate) fn messages(&self) -> impl ExactSizeIterator<Item = Chain<Bytes, Bytes>> {
         let parts = self.messages.iter().cloned();
         parts.map(|(head, rest)| head.chain(rest))
     }
@@ -183,7 +160,7 @@ impl Request {
 
 impl Expected {
     /// Checks the only message of a response.
-    pub(super) fn check(self, message: Bytes) -> Result<()> {
+    pub(crate) fn check(self, message: Bytes) -> Result<()> {
         match self {
             Self::Committed { bytes } => {
                 let committed = WriteResponse::decode(message)?.committed_size;
@@ -221,7 +198,7 @@ impl Expected {
     }
 }
 
-pub(super) fn same(what: &str, actual: usize, expected: usize) -> Result<()> {
+pub(crate) fn same(what: &str, actual: usize, expected: usize) -> Result<()> {
     ensure!(actual == expected, "{actual} {what}, expected {expected}");
     Ok(())
 }
@@ -230,10 +207,6 @@ fn succeeded(status: &Option<Status>) -> Result<()> {
     let failure = status.as_ref().filter(|status| status.code != 0);
     ensure!(failure.is_none(), "{failure:?}");
     Ok(())
-}
-
-fn resource_name(digest: &Digest) -> String {
-    format!("blobs/{}/{}", digest.hash, digest.size_bytes)
 }
 
 /// The gRPC prefix of an uncompressed message.

@@ -1,18 +1,31 @@
 //! Markdown tables, and the medians in their cells.
 
-use std::{fmt, fs, path::Path};
+use std::{fmt, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result};
 
-pub(super) struct Table {
+pub(crate) struct Table {
     /// Headings of all columns but the first, which names the rows.
-    pub(super) columns: Vec<&'static str>,
-    pub(super) rows: Vec<(String, Vec<String>)>,
+    pub(crate) columns: Vec<&'static str>,
+    pub(crate) rows: Vec<(String, Vec<String>)>,
 }
 
 impl Table {
+    /// Returns a table with one column of medians for each heading. The first column determines the
+    /// rows.
+    pub(crate) fn of_medians(columns: &[(&'static str, Figures)]) -> Self {
+        let row = |(name, _): &(String, _)| {
+            let medians = columns.iter().map(|(_, column)| column.median(name));
+            (name.clone(), medians.map(number).collect())
+        };
+        Self {
+            columns: columns.iter().map(|(heading, _)| *heading).collect(),
+            rows: columns[0].1.0.iter().map(row).collect(),
+        }
+    }
+
     /// Replaces the table that follows the comment `<!-- measured: NAME -->` in a page.
-    pub(super) fn write(&self, name: &str, page: &Path) -> Result<()> {
+    pub(crate) fn write(&self, name: &str, page: &Path) -> Result<()> {
         let text = fs::read_to_string(page)?;
         let marker = format!("<!-- measured: {name} -->\n\n");
         let (before, rest) = text
@@ -32,7 +45,37 @@ impl fmt::Display for Table {
     }
 }
 
-pub(super) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
+/// The results of all rounds, by the name of their row. Rows are in the order of their first result.
+#[derive(Default)]
+pub(crate) struct Figures(Vec<(String, Vec<f64>)>);
+
+impl Figures {
+    pub(crate) fn add(&mut self, row: impl Into<String>, result: f64) {
+        let row = row.into();
+        match self.0.iter_mut().find(|(name, _)| *name == row) {
+            Some((_, results)) => results.push(result),
+            None => self.0.push((row, vec![result])),
+        }
+    }
+
+    pub(crate) fn results(&self, row: &str) -> &[f64] {
+        let found = self.0.iter().find(|(name, _)| name == row);
+        found.map_or(&[], |(_, results)| results)
+    }
+
+    pub(crate) fn median(&self, row: &str) -> Option<f64> {
+        median(self.results(row).iter().copied())
+    }
+}
+
+/// Returns the 99th percentile of at least one time, in milliseconds.
+pub(crate) fn p99_ms(mut times: Vec<Duration>) -> f64 {
+    times.sort();
+    times[times.len() * 99 / 100].as_secs_f64() * 1e3
+}
+
+/// Returns the middle value, or the mean of the two middle values.
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);
     let lower = values.len().checked_sub(1)? / 2;
@@ -40,7 +83,7 @@ pub(super) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
 }
 
 /// Formats a figure, or a dash if there is none.
-pub(super) fn number(value: impl Into<Option<f64>>) -> String {
+pub(crate) fn number(value: impl Into<Option<f64>>) -> String {
     match value.into() {
         None => "–".into(),
         Some(value @ ..10.0) => format!("{value:.2}"),

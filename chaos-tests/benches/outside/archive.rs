@@ -10,10 +10,9 @@ use weir_chaos_tests::{
 
 use super::{
     MIB,
-    cluster::{Cluster, Setup, TIMEOUT, pull_seconds, push_and_settle},
-    figures::Figures,
-    imported_tree::ImportedTree,
+    cluster::{Measured, Setup, TIMEOUT, pull_seconds, push_and_settle},
 };
+use crate::common::{imported_tree::ImportedTree, table::Figures};
 
 /// Measures one round. The bucket is empty before and after it.
 pub(super) fn measure(
@@ -26,12 +25,12 @@ pub(super) fn measure(
     archive(setup, storage, &proxy, "Incompressible", random, figures)?;
     clear(storage)?;
     let original = archive(setup, storage, &proxy, "Compressible", tree, figures)?;
-    let local = pull_seconds(tree, original.url())?;
+    let local = pull_seconds(tree, original.cluster.url())?;
     drop(original);
 
     let restore = [vec!["--restore".into(), storage.url()], storage.args()].concat();
     let restored = setup.restore(&Vec::from_iter(restore.iter().map(String::as_str)))?;
-    let archived = pull_seconds(tree, restored.url())?;
+    let archived = pull_seconds(tree, restored.cluster.url())?;
     figures.add("Local pull, s", local);
     figures.add("Pull from the bucket, s", archived);
     figures.add("Bucket ÷ local (target: 2)", archived / local);
@@ -50,11 +49,11 @@ fn archive(
     data: &str,
     tree: &ImportedTree,
     figures: &mut Figures,
-) -> Result<Cluster> {
-    let mut cluster = setup.start()?;
-    push_and_settle(tree, &mut cluster.fleet)?;
-    cluster.restart()?;
-    let fleet = &cluster.fleet;
+) -> Result<Measured> {
+    let mut measured = setup.start()?;
+    push_and_settle(tree, &mut measured.cluster)?;
+    measured.restart()?;
+    let fleet = &measured.cluster.fleet;
     let (url, endpoint) = (storage.url(), proxy.url());
     let credentials = storage.credentials_file().display().to_string();
     let bucket = ["--endpoint", &endpoint, "--credentials", &credentials];
@@ -89,8 +88,8 @@ fn archive(
     ] {
         figures.add(format!("{data}: {row}"), result);
     }
-    cluster.report_memory(data, figures)?;
-    Ok(cluster)
+    measured.report_memory(data, figures)?;
+    Ok(measured)
 }
 
 fn clear(storage: &ObjectStorage) -> Result<()> {

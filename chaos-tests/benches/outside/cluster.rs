@@ -1,9 +1,6 @@
 //! The clusters that are measured. Their files are deleted when they are dropped.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use weir_chaos_tests::{
@@ -13,7 +10,8 @@ use weir_chaos_tests::{
 };
 use weir_node::config::ApiConfig;
 
-use super::{MIB, figures::Figures, imported_tree::ImportedTree};
+use super::MIB;
+use crate::common::{imported_tree::ImportedTree, launcher::Cluster, table::Figures};
 
 /// Timeout of a copy or a round of archiving.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
@@ -30,20 +28,21 @@ pub(super) struct Setup<'a> {
     pub(super) memory_mib: Option<u64>,
 }
 
-pub(super) struct Cluster {
-    pub(super) fleet: Fleet,
+/// A cluster whose memory is measured.
+pub(super) struct Measured {
+    pub(super) cluster: Cluster,
     /// Resident bytes of each node after its start.
     idle_bytes: Vec<u64>,
 }
 
 impl Setup<'_> {
-    pub(super) fn start(self) -> Result<Cluster> {
-        Cluster::new(Fleet::on_loopback(self.trial, self.options())?)
+    pub(super) fn start(self) -> Result<Measured> {
+        Measured::new(Cluster::start(self.trial, self.options())?)
     }
 
     /// Starts a cluster with these arguments of `weir init`.
-    pub(super) fn restore(self, arguments: &[&str]) -> Result<Cluster> {
-        Cluster::new(Fleet::restored(self.trial, self.options(), arguments)?)
+    pub(super) fn restore(self, arguments: &[&str]) -> Result<Measured> {
+        Measured::new(Cluster::restore(self.trial, self.options(), arguments)?)
     }
 
     /// Adds a row with the value of `api.memory_bytes`.
@@ -65,31 +64,31 @@ impl Setup<'_> {
     }
 }
 
-impl Cluster {
-    fn new(fleet: Fleet) -> Result<Self> {
-        let idle_bytes = resident_bytes(&fleet)?;
-        Ok(Self { fleet, idle_bytes })
-    }
-
-    pub(super) fn url(&self) -> &str {
-        &self.fleet.node(0).client
+impl Measured {
+    fn new(cluster: Cluster) -> Result<Self> {
+        let idle_bytes = resident_bytes(&cluster.fleet)?;
+        Ok(Self {
+            cluster,
+            idle_bytes,
+        })
     }
 
     /// Restarts all nodes, so that earlier work does not count as their peak memory.
     pub(super) fn restart(&mut self) -> Result<()> {
-        let nodes = self.fleet.members();
-        self.fleet.stop_all(&nodes)?;
-        self.fleet.start_all(&nodes)?;
-        self.fleet.wait_settled()?;
-        self.idle_bytes = resident_bytes(&self.fleet)?;
+        let fleet = &mut self.cluster.fleet;
+        let nodes = fleet.members();
+        fleet.stop_all(&nodes)?;
+        fleet.start_all(&nodes)?;
+        fleet.wait_settled()?;
+        self.idle_bytes = resident_bytes(fleet)?;
         Ok(())
     }
 
     /// Adds a row with each node's peak memory above its idle memory.
     pub(super) fn report_memory(&self, work: &str, figures: &mut Figures) -> Result<()> {
         for (number, idle) in self.idle_bytes.iter().enumerate() {
-            let peak = self.fleet.usage(number)?.rss_peak_bytes;
-            let node = &self.fleet.node(number).name;
+            let peak = self.cluster.fleet.usage(number)?.rss_peak_bytes;
+            let node = &self.cluster.fleet.node(number).name;
             let row = format!("{work}: peak memory of {node} above idle, MiB");
             figures.add(row, peak.saturating_sub(*idle) as f64 / MIB);
         }
@@ -97,21 +96,10 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in self.fleet.members() {
-            self.fleet.kill(node);
-        }
-        // A failure shows when the next cluster is created.
-        let _ = fs::remove_dir_all(self.fleet.trial().dir().join(DIRECTORY).join("nodes"));
-    }
-}
-
 /// Pushes an artifact, and waits until every copy is in place and compressed.
-pub(super) fn push_and_settle(tree: &ImportedTree, fleet: &mut Fleet) -> Result<()> {
-    tree.push(&Remotes::artifacts(&fleet.node(0).client))?;
-    fleet.wait_settled()?;
-    fleet.wait_compressed()
+pub(super) fn push_and_settle(tree: &ImportedTree, cluster: &mut Cluster) -> Result<()> {
+    tree.push(&Remotes::artifacts(cluster.url()))?;
+    cluster.settle()
 }
 
 /// Seconds that BuildStream takes to pull an artifact into an empty cache, its own start included.

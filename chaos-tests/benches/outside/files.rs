@@ -6,7 +6,7 @@ use anyhow::Result;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use weir_chaos_tests::{Trial, harness::random};
 
-use super::imported_tree::ImportedTree;
+use crate::common::imported_tree::ImportedTree;
 
 /// Sizes of files, and their percentage of all bytes. Most files are small, and most bytes are in a
 /// few files that nodes store as chunks.

@@ -8,16 +8,11 @@
 
 mod archive;
 mod cluster;
-mod figures;
+#[path = "../common/mod.rs"]
+mod common;
+
 mod files;
-#[path = "../common/imported_tree.rs"]
-mod imported_tree;
 mod mirror;
-#[path = "../common/proxy.rs"]
-mod proxy;
-#[allow(dead_code, reason = "only the cluster benchmark edits a page")]
-#[path = "../common/table.rs"]
-mod table;
 
 use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 
@@ -25,7 +20,14 @@ use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use weir_chaos_tests::{Trial, harness::object_storage::ObjectStorage};
 
-use self::{cluster::Setup, figures::Figures, files::Contents, imported_tree::ImportedTree};
+use self::{
+    cluster::Setup,
+    common::{
+        imported_tree::ImportedTree,
+        table::{Figures, Table},
+    },
+    files::Contents,
+};
 
 /// A last resort: each step has its own timeout.
 const TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
@@ -118,6 +120,6 @@ fn measure(
     }
     let mib = tree.bytes()? as f64 / MIB;
     println!("\nAn artifact of {mib:.0} MiB, {nodes} node(s)\n");
-    println!("{}", figures::table(&measured));
+    println!("{}", Table::of_medians(&measured));
     Ok(())
 }

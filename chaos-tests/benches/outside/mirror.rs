@@ -10,17 +10,13 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{
-    cluster::{Setup, TIMEOUT, pull_seconds, push_and_settle},
-    figures::Figures,
-    imported_tree::ImportedTree,
-    proxy::Proxy,
-};
+use super::cluster::{Setup, TIMEOUT, pull_seconds, push_and_settle};
+use crate::common::{imported_tree::ImportedTree, launcher::Cluster, proxy::Proxy, table::Figures};
 
 /// One node that has the artifact.
 pub(super) struct Upstream<'a> {
     tree: &'a ImportedTree,
-    fleet: Fleet,
+    cluster: Cluster,
     far: Proxy,
 }
 
@@ -30,17 +26,17 @@ impl<'a> Upstream<'a> {
             folder: "upstream",
             ..one_node(false)
         };
-        let mut fleet = Fleet::on_loopback(trial, options)?;
-        push_and_settle(tree, &mut fleet)?;
-        let url = &fleet.node(0).client;
+        let mut cluster = Cluster::start(trial, options)?;
+        push_and_settle(tree, &mut cluster)?;
+        let url = cluster.url();
         // The first run of BuildStream on a machine is slower.
         pull_seconds(tree, url)?;
         let far = Proxy::to(url.trim_start_matches("http://").parse()?)?;
-        Ok(Self { tree, fleet, far })
+        Ok(Self { tree, cluster, far })
     }
 
     pub(super) fn measure_mirrors(&self, setup: Setup<'_>, figures: &mut Figures) -> Result<()> {
-        self.measure(setup, "Near", &self.fleet.node(0).client, figures)?;
+        self.measure(setup, "Near", self.cluster.url(), figures)?;
         let (far, before) = (format!("http://{}", self.far.socket), self.far.forwarded());
         self.measure(setup, "25 ms away", &far, figures)?;
         // The direct pull has sent the artifact once.
@@ -52,7 +48,8 @@ impl<'a> Upstream<'a> {
 
     fn measure(&self, setup: Setup<'_>, at: &str, url: &str, figures: &mut Figures) -> Result<()> {
         let direct = pull_seconds(self.tree, url)?;
-        let mirror = setup.start()?;
+        let measured = setup.start()?;
+        let mirror = &measured.cluster;
         ask(&mirror.fleet, 0, &["upstream", "add", "up", url])?;
         let first = pull_seconds(self.tree, mirror.url())?;
         until("the mirror to publish the ref", TIMEOUT, || {
@@ -75,7 +72,7 @@ impl<'a> Upstream<'a> {
         ] {
             figures.add(format!("{at}: {row}"), result);
         }
-        mirror.report_memory(at, figures)
+        measured.report_memory(at, figures)
     }
 }
 

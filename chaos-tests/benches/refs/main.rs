@@ -4,7 +4,7 @@
 
 #![allow(clippy::print_stdout, reason = "the table is what a benchmark is for")]
 
-#[path = "../common/pushes.rs"]
+#[path = "../common/mod.rs"]
 mod common;
 mod pushes;
 mod releases;

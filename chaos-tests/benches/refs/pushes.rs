@@ -25,11 +25,8 @@ use weir_chaos_tests::{
     },
 };
 
-use super::{
-    SNAPSHOT_ENTRIES,
-    common::{KEEP_ALL, cores, measure, print_head},
-    memory_mib, timed,
-};
+use super::{SNAPSHOT_ENTRIES, memory_mib, timed};
+use crate::common::pushes::{KEEP_ALL, cores, measure, print_head};
 
 /// Measured time of each line that has no end of its own.
 const MEASURED: Duration = Duration::from_secs(20);

@@ -19,6 +19,7 @@ use weir_chaos_tests::{
 };
 
 use super::{TIMEOUT, memory_mib, timed};
+use crate::common::table::median;
 
 /// The time of a single pin is noisy, so each figure is the median of this many consecutive pins.
 const WINDOW: usize = 21;
@@ -118,7 +119,6 @@ fn pin(fleet: &Fleet, number: usize, keys: &str) -> Result<Duration> {
 
 /// Returns the median of the first [`WINDOW`] times.
 fn median_ms<'a>(times: impl Iterator<Item = &'a Duration>) -> f64 {
-    let mut times = Vec::from_iter(times.take(WINDOW));
-    times.sort();
-    times[times.len() / 2].as_secs_f64() * 1e3
+    let times = times.take(WINDOW).map(|time| time.as_secs_f64() * 1e3);
+    median(times).expect("a release has been pinned")
 }

@@ -1,38 +1,26 @@
 //! The same calls on each protocol.
 
-use std::{
-    future::pending,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{future::pending, sync::LazyLock, time::Duration};
 
 use anyhow::{Result, bail, ensure};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use tokio::time::sleep;
-use weir_chaos_tests::{harness::random, workloads::load::content::Digest};
-use weir_proto::{
-    bytestream::{ReadRequest, WriteRequest, WriteResponse},
-    reapi::{
-        BatchUpdateBlobsRequest, BatchUpdateBlobsResponse, FindMissingBlobsRequest,
-        FindMissingBlobsResponse, batch_update_blobs_request,
-    },
-};
+use weir_chaos_tests::workloads::load::content::Digest;
 
-use super::{
+use super::wire::Http;
+use crate::common::{
     KIB, MIB,
-    wire::{Grpc, Http, Route, framed},
+    blob::Blob,
+    client::{Address, Client as Grpc},
+    requests::Request,
 };
-
-const WRITE: &str = "/google.bytestream.ByteStream/Write";
-const READ: &str = "/google.bytestream.ByteStream/Read";
-const FIND: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
-const UPDATE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
 
 /// What a slow upload announces, and what it sends each second.
 const SLOW_BYTES: usize = 64 * MIB;
 const SLOW_RATE: usize = 16 * KIB;
 
-static ZEROS: [u8; MIB] = [0; MIB];
+/// The data of all slow uploads.
+static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; SLOW_BYTES].into());
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -58,47 +46,29 @@ impl Protocol {
     }
 }
 
-#[derive(Clone)]
-pub(super) struct Blob {
-    pub(super) digest: Digest,
-    pub(super) data: Bytes,
-}
-
-impl Blob {
-    /// Incompressible, and unlike every other.
-    pub(super) fn new(length: usize) -> Self {
-        static SEED: AtomicU64 = AtomicU64::new(0);
-        let data = Bytes::from(random::bytes(SEED.fetch_add(1, Relaxed), length));
-        Self {
-            digest: Digest::of(&data),
-            data,
-        }
-    }
-}
-
 pub(super) enum Client {
     Grpc(Grpc),
     Http(Protocol, Box<Http>),
 }
 
 impl Client {
-    pub(super) async fn connect(route: &Route, protocol: Protocol) -> Result<Self> {
+    pub(super) async fn connect(address: &Address, protocol: Protocol) -> Result<Self> {
         Ok(match protocol {
-            Protocol::Grpc => Self::Grpc(Grpc::connect(route).await?),
-            _ => Self::Http(protocol, Box::new(Http::connect(route).await?)),
+            Protocol::Grpc => Self::Grpc(Grpc::connect(address).await?),
+            _ => Self::Http(protocol, Box::new(Http::connect(address).await?)),
         })
     }
 
     /// A client for another call at the same time: on the same connection, if that can carry it.
-    pub(super) fn another(&self, route: &Route) -> impl Future<Output = Result<Self>> + use<> {
-        let (route, shared) = match self {
-            Self::Grpc(grpc) => (route.clone(), Ok(grpc.clone())),
-            Self::Http(protocol, _) => (route.clone(), Err(*protocol)),
+    pub(super) fn another(&self, address: &Address) -> impl Future<Output = Result<Self>> + use<> {
+        let (address, shared) = match self {
+            Self::Grpc(grpc) => (address.clone(), Ok(grpc.clone())),
+            Self::Http(protocol, _) => (address.clone(), Err(*protocol)),
         };
         async move {
             match shared {
                 Ok(grpc) => Ok(Self::Grpc(grpc)),
-                Err(protocol) => Self::connect(&route, protocol).await,
+                Err(protocol) => Self::connect(&address, protocol).await,
             }
         }
     }
@@ -108,45 +78,24 @@ impl Client {
         let Self::Grpc(grpc) = self else {
             return self.download(digest).await;
         };
-        let blob_digests = vec![digest.to_wire()];
-        let request = FindMissingBlobsRequest {
-            blob_digests,
-            ..Default::default()
-        };
-        let found: FindMissingBlobsResponse = grpc.call(FIND, framed(&request)).await?;
-        ensure!(found.missing_blob_digests.is_empty(), "a blob is missing");
-        Ok(())
+        grpc.call(&Request::find_missing(&[digest], 0)).await
     }
 
-    pub(super) async fn upload(&mut self, Blob { digest, data }: &Blob) -> Result<()> {
+    pub(super) async fn upload(&mut self, blob: &Blob) -> Result<()> {
         match self {
             Self::Http(protocol, http) => http
-                .exchange("PUT", &protocol.path(*digest), data)
+                .exchange("PUT", &protocol.path(blob.digest), &blob.data)
                 .await
                 .map(drop),
-            Self::Grpc(grpc) => {
-                let messages = (0..data.len())
-                    .step_by(MIB)
-                    .map(|at| write_request(*digest, at, data.slice(at..data.len().min(at + MIB))));
-                let request = Vec::from_iter(messages).concat().into();
-                let written: WriteResponse = grpc.call(WRITE, request).await?;
-                ensure!(written.committed_size == data.len() as i64, "{written:?}");
-                Ok(())
-            }
+            Self::Grpc(grpc) => grpc.call(&Request::write_in_parts(blob, MIB)).await,
         }
     }
 
     pub(super) async fn download(&mut self, digest: Digest) -> Result<()> {
-        let mut length = 0;
-        match self {
-            Self::Http(protocol, http) => {
-                length = http.exchange("GET", &protocol.path(digest), &[]).await?
-            }
-            Self::Grpc(grpc) => {
-                grpc.exchange(READ, read_request(digest), |data| length += data.len())
-                    .await?
-            }
-        }
+        let length = match self {
+            Self::Http(protocol, http) => http.exchange("GET", &protocol.path(digest), &[]).await?,
+            Self::Grpc(grpc) => return grpc.call(&Request::read(digest)).await,
+        };
         ensure!(
             length as u64 >= digest.size,
             "a download ended after {length} bytes"
@@ -158,7 +107,7 @@ impl Client {
     pub(super) async fn trickle(self, begun: impl FnOnce()) -> Result<()> {
         let digest = Digest {
             size: SLOW_BYTES as u64,
-            ..Blob::new(32).digest
+            ..Blob::unique(32).digest
         };
         let second = Duration::from_secs(1);
         match self {
@@ -172,16 +121,16 @@ impl Client {
                 }
             }
             Self::Grpc(grpc) => {
-                let (_response, mut stream) = grpc.begin(WRITE).await?;
+                let data = ZEROS.clone();
+                let upload = Request::write_in_parts(&Blob { digest, data }, MIB);
+                let (_response, mut stream) = grpc.begin(&upload).await?;
                 begun();
-                for at in (0..SLOW_BYTES - MIB).step_by(MIB) {
-                    let message = write_request(digest, at, Bytes::from_static(&ZEROS));
-                    // Only its head takes memory here.
-                    let head = Bytes::copy_from_slice(&message[..message.len() - MIB]);
-                    drop(message);
-                    stream.send_data(head, false)?;
-                    for _ in 0..MIB / SLOW_RATE {
-                        stream.send_data(Bytes::from_static(&ZEROS[..SLOW_RATE]), false)?;
+                // The last message would finish the upload, so it is never sent.
+                for message in upload.messages().take(SLOW_BYTES / MIB - 1) {
+                    let (head, mut data) = message.into_inner();
+                    stream.send_data(head.chain(Bytes::new()), false)?;
+                    while !data.is_empty() {
+                        stream.send_data(data.split_to(SLOW_RATE).chain(Bytes::new()), false)?;
                         sleep(second).await;
                     }
                 }
@@ -200,8 +149,11 @@ impl Client {
                 pending().await
             }
             Self::Grpc(grpc) => {
-                let (response, mut stream) = grpc.begin(READ).await?;
-                stream.send_data(read_request(digest), true)?;
+                let download = Request::read(digest);
+                let (response, mut stream) = grpc.begin(&download).await?;
+                for message in download.messages() {
+                    stream.send_data(message, true)?;
+                }
                 let response = response.await?;
                 ensure!(
                     !response.headers().contains_key("grpc-status"),
@@ -216,42 +168,6 @@ impl Client {
 
 /// Uploads so many new blobs in one call.
 pub(super) async fn upload_batch(grpc: &Grpc, blobs: usize, length: usize) -> Result<()> {
-    let blob = |_| {
-        let Blob { digest, data } = Blob::new(length);
-        batch_update_blobs_request::Request {
-            digest: Some(digest.to_wire()),
-            data,
-            ..Default::default()
-        }
-    };
-    let requests = (0..blobs).map(blob).collect();
-    let request = framed(&BatchUpdateBlobsRequest {
-        requests,
-        ..Default::default()
-    });
-    let updated: BatchUpdateBlobsResponse = grpc.call(UPDATE, request).await?;
-    let mut statuses = updated.responses.into_iter().filter_map(|it| it.status);
-    let failure = statuses.find(|it| it.code != 0);
-    ensure!(failure.is_none(), "{failure:?}");
-    Ok(())
-}
-
-fn resource_name(digest: Digest) -> String {
-    format!("blobs/{}/{}", digest.hex(), digest.size)
-}
-
-fn read_request(digest: Digest) -> Bytes {
-    framed(&ReadRequest {
-        resource_name: resource_name(digest),
-        ..Default::default()
-    })
-}
-
-fn write_request(digest: Digest, offset: usize, data: Bytes) -> Bytes {
-    framed(&WriteRequest {
-        resource_name: format!("uploads/{:.16}/{}", digest.hex(), resource_name(digest)),
-        write_offset: offset as i64,
-        finish_write: (offset + data.len()) as u64 == digest.size,
-        data,
-    })
+    let blobs = Vec::from_iter((0..blobs).map(|_| Blob::unique(length)));
+    grpc.call(&Request::batch_update(&blobs)).await
 }

@@ -43,8 +43,8 @@ impl Crowd {
     ) -> Result<()> {
         // Spreads the uploads over the second in which each sends once.
         let (mut pace, mut beginning) = (interval(Duration::from_millis(2)), Vec::new());
-        for route in callers.map(|number| node.caller(number)) {
-            let first = match Client::connect(&route, protocol).await {
+        for address in callers.map(|number| node.caller(number)) {
+            let first = match Client::connect(&address, protocol).await {
                 Ok(first) => first,
                 Err(error) => {
                     self.failures.push(error);
@@ -53,7 +53,7 @@ impl Crowd {
             };
             for is_upload in [true, false].repeat(TRANSFERS) {
                 pace.tick().await;
-                let (client, (begun, has_begun)) = (first.another(&route), oneshot::channel());
+                let (client, (begun, has_begun)) = (first.another(&address), oneshot::channel());
                 let begun = || _ = begun.send(());
                 self.spawn(async move {
                     match is_upload {

@@ -10,13 +10,16 @@ use weir_chaos_tests::{
 };
 
 use super::{
-    KIB, MIB,
-    client::{Blob, Client, Protocol},
+    client::{Client, Protocol},
     cores::Cores,
     crowd::{CALL_TIMEOUT, Crowd, TRANSFERS},
     node::Node,
-    table::{Table, number},
-    wire::Route,
+};
+use crate::common::{
+    KIB, MIB,
+    blob::Blob,
+    client::Address,
+    table::{Table, number, p99_ms},
 };
 
 /// Between two calls whose latency is measured.
@@ -42,7 +45,7 @@ impl Work {
                 Self::Lookup(digest) => client.look_up(digest).await,
                 Self::Download(digest) => client.download(digest).await,
                 Self::Upload(length) => {
-                    let blob = Blob::new(length);
+                    let blob = Blob::unique(length);
                     start = Instant::now();
                     client.upload(&blob).await
                 }
@@ -53,9 +56,9 @@ impl Work {
     }
 }
 
-pub(super) async fn stored(route: &Route, protocol: Protocol, length: usize) -> Result<Digest> {
-    let blob = Blob::new(length);
-    Client::connect(route, protocol)
+pub(super) async fn stored(address: &Address, protocol: Protocol, length: usize) -> Result<Digest> {
+    let blob = Blob::unique(length);
+    Client::connect(address, protocol)
         .await?
         .upload(&blob)
         .await?;
@@ -68,14 +71,14 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
     let (own, mut rows) = (single_threaded()?, Vec::new());
     for protocol in Protocol::ALL {
         let node = cores.starting(|| Node::start(trial))?;
-        let route = node.caller(0);
-        let small = own.block_on(stored(&route, protocol, KIB))?;
-        let large = own.block_on(stored(&route, protocol, 32 * MIB))?;
+        let address = node.caller(0);
+        let small = own.block_on(stored(&address, protocol, KIB))?;
+        let large = own.block_on(stored(&address, protocol, 32 * MIB))?;
         let works = [
             ("lookup", Work::Lookup(small)),
             ("upload", Work::Upload(KIB)),
         ];
-        let measure = || works.map(|(_, work)| own.block_on(p99(&route, protocol, work, time)));
+        let measure = || works.map(|(_, work)| own.block_on(p99(&address, protocol, work, time)));
         let idle = measure();
         let (mut crowd, callers) = (Crowd::default(), 1..1 + 1_000 / TRANSFERS);
         runtime.block_on(crowd.add_slow(&node, protocol, callers, large))?;
@@ -94,9 +97,9 @@ pub(super) fn beside_slow(trial: &Trial, time: Duration) -> Result<Table> {
 }
 
 /// In milliseconds. Fails if a call does.
-async fn p99(route: &Route, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
+async fn p99(address: &Address, protocol: Protocol, work: Work, time: Duration) -> Result<f64> {
     let (mut client, end) = (
-        Client::connect(route, protocol).await?,
+        Client::connect(address, protocol).await?,
         Instant::now() + time,
     );
     let mut times = Vec::new();
@@ -104,8 +107,7 @@ async fn p99(route: &Route, protocol: Protocol, work: Work, time: Duration) -> R
         times.push(work.once(&mut client).await?);
         sleep(PACE).await;
     }
-    times.sort();
-    Ok(times[times.len() * 99 / 100].as_secs_f64() * 1e3)
+    Ok(p99_ms(times))
 }
 
 pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
@@ -145,13 +147,13 @@ pub(super) fn beside_greedy(trial: &Trial, time: Duration) -> Result<Table> {
 }
 
 /// Calls per second of a caller with four in flight.
-async fn rate(route: &Route, work: Work, time: Duration) -> Result<f64> {
+async fn rate(address: &Address, work: Work, time: Duration) -> Result<f64> {
     let (first, start) = (
-        Client::connect(route, Protocol::Grpc).await?,
+        Client::connect(address, Protocol::Grpc).await?,
         Instant::now(),
     );
     let calls = (0..4).map(async |_| {
-        let (mut client, mut calls) = (first.another(route).await?, 0);
+        let (mut client, mut calls) = (first.another(address).await?, 0);
         while start.elapsed() < time {
             work.once(&mut client).await?;
             calls += 1;
@@ -163,12 +165,12 @@ async fn rate(route: &Route, work: Work, time: Duration) -> Result<f64> {
 }
 
 /// A caller with 1,000 calls in flight, on ten connections.
-async fn flood(route: &Route, work: Work) -> Result<Crowd> {
+async fn flood(address: &Address, work: Work) -> Result<Crowd> {
     let mut crowd = Crowd::default();
     for _ in 0..10 {
-        let first = Client::connect(route, Protocol::Grpc).await?;
+        let first = Client::connect(address, Protocol::Grpc).await?;
         for _ in 0..100 {
-            let mut client = first.another(route).await?;
+            let mut client = first.another(address).await?;
             crowd.spawn(async move {
                 loop {
                     work.once(&mut client).await?;

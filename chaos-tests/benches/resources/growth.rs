@@ -7,12 +7,16 @@ use tokio::{runtime::Runtime, time::sleep};
 use weir_chaos_tests::Trial;
 
 use super::{
-    KIB,
-    client::{Blob, Client, Protocol, upload_batch},
+    client::{Client, Protocol, upload_batch},
     fairness::stored,
     node::Node,
+    wire::Http,
+};
+use crate::common::{
+    KIB,
+    blob::Blob,
+    client::Client as Grpc,
     table::{Table, median, number},
-    wire::{Grpc, Http},
 };
 
 /// Requests whose median time is reported.
@@ -60,9 +64,9 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime) -> Result<Table> {
 async fn connections(node: &Node, protocol: Protocol, count: usize) -> Result<Vec<Figures>> {
     let small = stored(&node.caller(0), protocol, KIB).await?;
     let mut client = Client::connect(&node.caller(0), protocol).await?;
-    let blob = Blob::new(1_024 * KIB);
+    let blob = Blob::unique(1_024 * KIB);
     let work = async |client: &mut Client| {
-        client.upload(&Blob::new(256 * KIB)).await?;
+        client.upload(&Blob::unique(256 * KIB)).await?;
         client.download(blob.digest).await
     };
     client.upload(&blob).await?;
@@ -103,7 +107,7 @@ async fn overwrites(node: &Node, count: usize) -> Result<Vec<Figures>> {
     let (before, mut figures) = (settled_memory(node).await?, Vec::new());
     for more in [count, 9 * count] {
         for _ in 0..more {
-            http.exchange("PUT", KEY, &Blob::new(32).data).await?;
+            http.exchange("PUT", KEY, &Blob::unique(32).data).await?;
         }
         let bytes = settled_memory(node).await? - before;
         let read = async || http.exchange("GET", KEY, &[]).await.map(drop);

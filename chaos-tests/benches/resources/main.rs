@@ -6,15 +6,14 @@
 
 mod cgroup;
 mod client;
+#[path = "../common/mod.rs"]
+mod common;
 mod cores;
 mod crowd;
 mod fairness;
 mod growth;
 mod node;
 mod peak;
-#[allow(dead_code, reason = "only the cluster benchmark edits a page")]
-#[path = "../common/table.rs"]
-mod table;
 mod wire;
 
 use std::time::Duration;
@@ -26,9 +25,6 @@ use weir_chaos_tests::Trial;
 
 /// A last resort: each call has its own timeout.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
-
-const KIB: usize = 1 << 10;
-const MIB: usize = 1 << 20;
 
 /// Measure one node beside slow and greedy clients. WEIR_PROGRAM selects the weir
 #[derive(Parser)]

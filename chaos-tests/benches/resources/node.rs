@@ -1,44 +1,48 @@
 //! The node that is measured, with TLS and default settings.
 
-use std::{fs, net::Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
-    harness::{
-        fleet::{Fleet, Options},
-        support::one_node,
-    },
+    harness::{fleet::Options, support::one_node},
 };
 
-use super::{cgroup::Cgroup, wire::Route};
+use super::cgroup::Cgroup;
+use crate::common::{KIB, client::Address, launcher::Cluster};
 
 /// Of the measured node; there is one at a time.
 const DIRECTORY: &str = "measured";
 
+/// Maximum number of bytes of a response that arrive before a client reads them.
+const WINDOW: u32 = 256 * KIB as u32;
+
 /// Its files are deleted when it is dropped.
 pub(super) struct Node {
-    pub(super) fleet: Fleet,
+    pub(super) cluster: Cluster,
     pub(super) cgroup: Option<Cgroup>,
-    route: Route,
+    address: Address,
 }
 
 impl Node {
     pub(super) fn start(trial: &Trial) -> Result<Self> {
-        Self::new(Fleet::on_loopback(trial, options())?, None)
+        Self::new(Cluster::start(trial, options())?, None)
     }
 
     /// In a control group with this memory limit, or else with the limit as a setting.
     pub(super) fn within(trial: &Trial, limit: usize) -> Result<Self> {
         let node = if let Ok(cgroup) = Cgroup::create(limit) {
-            let fleet = cgroup.starting(|| Fleet::on_loopback(trial, options()))??;
-            Self::new(fleet, Some(cgroup))?
+            let cluster = cgroup.starting(|| Cluster::start(trial, options()))??;
+            Self::new(cluster, Some(cgroup))?
         } else {
             let mut options = options();
             options.settings.push(format!("node.memory_limit={limit}"));
-            Self::new(Fleet::on_loopback(trial, options)?, None)?
+            Self::new(Cluster::start(trial, options)?, None)?
         };
-        let known = node.fleet.metric(0, "weir_memory_limit_bytes", "")?;
+        let known = node
+            .cluster
+            .fleet
+            .metric(0, "weir_memory_limit_bytes", "")?;
         ensure!(
             known == limit as f64,
             "the node has a limit of {known} bytes"
@@ -46,29 +50,27 @@ impl Node {
         Ok(node)
     }
 
-    fn new(fleet: Fleet, cgroup: Option<Cgroup>) -> Result<Self> {
-        let socket = fleet
-            .node(0)
-            .client
-            .trim_start_matches("https://")
-            .parse()?;
-        let route = Route::new(socket, &fleet.certificate("ca.pem"))?;
+    fn new(cluster: Cluster, cgroup: Option<Cgroup>) -> Result<Self> {
+        let mut address = cluster.address()?;
+        address.window = Some(WINDOW);
         Ok(Self {
-            fleet,
+            cluster,
             cgroup,
-            route,
+            address,
         })
     }
 
     /// Each number is another caller, with an address of its own.
-    pub(super) fn caller(&self, number: usize) -> Route {
+    pub(super) fn caller(&self, number: usize) -> Address {
         let first = Ipv4Addr::new(127, 0, 1, 1).to_bits();
-        self.route.from(Ipv4Addr::from_bits(first + number as u32))
+        let mut address = self.address.clone();
+        address.source = Some(Ipv4Addr::from_bits(first + number as u32).into());
+        address
     }
 
     /// Resident bytes of heap and stacks.
     pub(super) fn memory(&self) -> Result<f64> {
-        Ok(self.fleet.usage(0)?.anonymous_bytes as f64)
+        Ok(self.cluster.fleet.usage(0)?.anonymous_bytes as f64)
     }
 }
 
@@ -76,13 +78,5 @@ fn options() -> Options {
     Options {
         folder: DIRECTORY,
         ..one_node(true)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.fleet.kill(0);
-        // A failure shows when the next node is created.
-        let _ = fs::remove_dir_all(self.fleet.trial().dir().join(DIRECTORY));
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
+use prost::Message;
 use tokio::{runtime::Runtime, time::sleep};
 use weir_chaos_tests::{
     Trial,
@@ -23,16 +24,20 @@ use weir_chaos_tests::{
     },
     workloads::{client::BlockingClient, load::content::Digest},
 };
-use weir_proto::asset::{FetchBlobRequest, FetchBlobResponse};
+use weir_proto::asset::FetchBlobResponse;
 
 use super::{
-    KIB, MIB,
-    client::{Blob, Client, Protocol, upload_batch},
+    client::{Client, Protocol, upload_batch},
     crowd::{CALL_TIMEOUT, Crowd},
     fairness::stored,
     node::Node,
+};
+use crate::common::{
+    KIB, MIB,
+    blob::Blob,
+    client::Client as Grpc,
+    requests::Request,
     table::{Table, number},
-    wire::{Grpc, framed},
 };
 
 /// The artifacts of the upstream.
@@ -65,14 +70,14 @@ pub(super) fn measure(trial: &Trial, runtime: &Runtime, time: Duration) -> Resul
     )?;
     let (client, mut artifacts) = (BlockingClient::of(upstream.node(0))?, Vec::new());
     for number in 0..ARTIFACTS {
-        let digest = client.write(Blob::new(ARTIFACT_BYTES).data)?;
+        let digest = client.write(Blob::unique(ARTIFACT_BYTES).data)?;
         client.push(&uri(number), digest)?;
         artifacts.push(digest);
     }
     let mut rows = Vec::from(ROWS.map(|name| (name.to_owned(), Vec::new())));
     for limit in [256 * MIB, 1_024 * MIB] {
         let (node, bucket) = (Node::within(trial, limit)?, storage.with_new_prefix());
-        let fleet = &node.fleet;
+        let fleet = &node.cluster.fleet;
         ask(
             fleet,
             0,
@@ -145,15 +150,11 @@ fn uri(number: usize) -> String {
 
 /// Pulls an artifact that only the upstream has. Like a build, it tries again after a rejection.
 async fn mirror(grpc: Grpc, number: usize, digest: Digest, bytes: Arc<AtomicUsize>) -> Result<()> {
-    let request = framed(&FetchBlobRequest {
-        uris: vec![uri(number)],
-        ..Default::default()
-    });
+    let request = Request::fetch(uri(number));
     let pull = async || {
-        let path = "/build.bazel.remote.asset.v1.Fetch/FetchBlob";
-        let fetched: FetchBlobResponse = grpc.call(path, request.clone()).await?;
+        let fetched = FetchBlobResponse::decode(grpc.response(&request).await?)?;
         ensure!(fetched.blob_digest == Some(digest.to_wire()), "{fetched:?}");
-        Client::Grpc(grpc.clone()).download(digest).await
+        grpc.call(&Request::read(digest)).await
     };
     // Spreads the pulls over the measurement.
     sleep(Duration::from_secs(2 * number as u64)).await;
@@ -173,8 +174,8 @@ fn add_greedy(crowd: &mut Crowd, callers: &[Grpc], large: Digest, completed: &Ar
                 loop {
                     let outcome = match caller {
                         0 => upload_batch(&grpc, 256, 8 * KIB).await,
-                        1 => client.upload(&Blob::new(2 * MIB)).await,
-                        2 => client.upload(&Blob::new(24 * MIB)).await,
+                        1 => client.upload(&Blob::unique(2 * MIB)).await,
+                        2 => client.upload(&Blob::unique(24 * MIB)).await,
                         _ => client.download(large).await,
                     };
                     match outcome {

@@ -1,38 +1,23 @@
 //! The nodes that are measured. They begin empty, and their files are removed when they are dropped.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use anyhow::Result;
 use weir_chaos_tests::{
     Trial,
     checkers::invariants::levels::disk_bytes,
-    harness::{
-        fleet::{Fleet, Options},
-        process::processor_seconds,
-        program,
-    },
+    harness::{fleet::Options, process::processor_seconds, program, runtime::single_threaded},
 };
 
-const DIRECTORY: &str = "fleet";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
-    Baseline,
-    This,
-}
-
-impl Side {
-    /// Both sides; they take turns in being first.
-    pub(super) fn both(round: usize) -> [Self; 2] {
-        match round % 2 {
-            0 => [Self::Baseline, Self::This],
-            _ => [Self::This, Self::Baseline],
-        }
-    }
-}
+use crate::common::{
+    baseline::Side,
+    launcher::Cluster,
+    load::{connect, send_all},
+    requests::Request,
+};
 
 /// The two programs.
 pub(super) struct Sides {
@@ -53,42 +38,57 @@ impl Sides {
         self.trial.step(format!("{side:?}, {nodes} node(s)"));
         let options = Options {
             nodes,
-            folder: DIRECTORY,
+            folder: "fleet",
             program: Some(self.programs[side as usize].clone()),
             ..Options::plain()
         };
         Ok(Server {
-            fleet: Fleet::on_loopback(&self.trial, options)?,
+            cluster: Cluster::start(&self.trial, options)?,
             side,
         })
     }
 }
 
 pub(super) struct Server {
-    pub(super) fleet: Fleet,
+    cluster: Cluster,
     side: Side,
 }
 
 impl Server {
-    /// Waits until every copy is in place and compressed.
+    /// Sends these requests to the first node over one connection, and returns the elapsed seconds.
+    pub(super) fn send(&self, requests: &[Request], concurrency: usize) -> Result<f64> {
+        single_threaded()?.block_on(async {
+            let clients = connect(&self.cluster.address()?, 1).await?;
+            // Flushes the page cache, so that the writes of an earlier measurement cost nothing here.
+            rustix::fs::sync();
+            let started = Instant::now();
+            send_all(&clients, concurrency, requests).await?;
+            Ok(started.elapsed().as_secs_f64())
+        })
+    }
+
+    /// Waits until every copy is in place and compressed. The baseline may not report compression.
     pub(super) fn settle(&mut self) -> Result<()> {
-        self.fleet.wait_settled()?;
         match self.side {
-            Side::Baseline => Ok(()),
-            Side::This => self.fleet.wait_compressed(),
+            Side::Baseline => self.cluster.fleet.wait_settled(),
+            Side::This => self.cluster.settle(),
         }
     }
 
     /// Bytes that the blobs of one node take on disk by its own account, on average.
     pub(super) fn stored_bytes(&self) -> Result<f64> {
-        let nodes = self.fleet.members();
-        let stored = |node: &usize| self.fleet.metric(*node, "weir_store_bytes", "\"blobs\"");
+        let nodes = self.cluster.fleet.members();
+        let stored = |node: &usize| {
+            self.cluster
+                .fleet
+                .metric(*node, "weir_store_bytes", "\"blobs\"")
+        };
         Ok(nodes.iter().map(stored).sum::<Result<f64>>()? / nodes.len() as f64)
     }
 
     /// The same as the file system counts it, with the unused rest of the open segment (64 MiB).
     pub(super) fn allocated_bytes(&self) -> f64 {
-        let nodes = self.fleet.nodes();
+        let nodes = self.cluster.fleet.nodes();
         let stores = nodes.iter().map(|node| node.data().join("blobs"));
         stores.map(|store| disk_bytes(&store)).sum::<u64>() as f64 / nodes.len() as f64
     }
@@ -99,25 +99,15 @@ impl Server {
             return Ok(None);
         }
         let sent = |node| {
-            self.fleet
+            self.cluster
+                .fleet
                 .metric(node, "weir_peer_bytes_total", "direction=\"sent\"")
         };
-        let sum: Result<f64> = self.fleet.members().into_iter().map(sent).sum();
+        let sum: Result<f64> = self.cluster.fleet.members().into_iter().map(sent).sum();
         sum.map(Some)
     }
 
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
-        let pids = self.fleet.nodes().iter().filter_map(|node| node.pid());
-        processor_seconds(&pids.collect::<Vec<_>>())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        for node in self.fleet.members() {
-            self.fleet.kill(node);
-        }
-        // A failure shows when the next cluster is founded.
-        let _ = fs::remove_dir_all(self.fleet.trial().dir().join(DIRECTORY).join("nodes"));
+        processor_seconds(&self.cluster.fleet.pids()())
     }
 }

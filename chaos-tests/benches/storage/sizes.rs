@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     path::{Path, PathBuf},
     time::Instant,
 };
@@ -9,11 +10,12 @@ use std::{
 use anyhow::Result;
 use weir_chaos_tests::workloads::load::{connection::BATCH_BYTES, content::Digest};
 
-use super::{
+use super::server::Sides;
+use crate::common::{
     MIB,
-    calls::{Call, send_all},
-    data::{blob_of, files},
-    server::{Side, Sides},
+    baseline::{Comparison, Side},
+    blob::{Blob, files},
+    requests::Request,
     table::Table,
 };
 
@@ -22,73 +24,114 @@ const BATCHED_BYTES: u64 = 1 << 20;
 
 const NODES: usize = 3;
 
+/// The results of both builds, and the target of each row.
+#[derive(Default)]
+pub(super) struct Report {
+    results: Comparison,
+    targets: Vec<(String, &'static str)>,
+}
+
+impl Report {
+    fn add(&mut self, row: &str, target: &'static str, side: Side, result: f64) {
+        self.results.add(row, side, result);
+        if self.targets.iter().all(|(name, _)| name != row) {
+            self.targets.push((row.into(), target));
+        }
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.targets.is_empty() {
+            return writeln!(f, "skipped: no input");
+        }
+        // Ratios of sizes are repeatable, so they get one more digit than rates do elsewhere.
+        let cell = |value| match value {
+            None => String::new(),
+            Some(value @ ..1.0_f64) => format!("{value:.3}"),
+            Some(value @ ..100.0) => format!("{value:.2}"),
+            Some(value) => format!("{value:.0}"),
+        };
+        let row = |(name, target): &(String, &str)| {
+            let [old, new, ratio] = self.results.summary(name).map(cell);
+            (name.clone(), vec![old, new, ratio, (*target).into()])
+        };
+        let columns = vec!["baseline", "this", "ratio", "target"];
+        let rows = self.targets.iter().map(row).collect();
+        Table { columns, rows }.fmt(f)
+    }
+}
+
 fn mib(bytes: f64) -> f64 {
     bytes / MIB as f64
 }
 
 /// Uploads every distinct file of a corpus to one node. The whole corpus is held in memory.
-pub(super) fn corpus(sides: &Sides, dir: &Path, table: &mut Table) -> Result<()> {
-    let (mut seen, mut calls) = (BTreeSet::new(), Vec::new());
+pub(super) fn corpus(sides: &Sides, dir: &Path, report: &mut Report) -> Result<()> {
+    let (mut seen, mut uploads) = (BTreeSet::new(), Vec::new());
     let (mut batch, mut batch_bytes) = (Vec::new(), 0);
     for file in files(dir)? {
-        let (digest, data) = blob_of(&file)?;
+        let blob = Blob::read(&file)?;
+        let digest = blob.digest;
         if !seen.insert(digest) {
             continue;
         }
         if digest.size > BATCHED_BYTES {
-            calls.push(Call::write(digest, &data));
+            uploads.push(Request::write(&blob));
             continue;
         }
         if batch_bytes + digest.size > BATCH_BYTES {
-            calls.push(Call::batch_update(&std::mem::take(&mut batch)));
+            uploads.push(Request::batch_update(&std::mem::take(&mut batch)));
             batch_bytes = 0;
         }
-        batch.push((digest, data));
+        batch.push(blob);
         batch_bytes += digest.size;
     }
-    calls.push(Call::batch_update(&batch));
+    uploads.push(Request::batch_update(&batch));
     let digests: Vec<Digest> = seen.into_iter().collect();
-    let checks: Vec<_> = digests.chunks(1_000).map(Call::find_present).collect();
+    let checks = Vec::from_iter(digests.chunks(1_000).map(|it| Request::find_missing(it, 0)));
     let total = mib(digests.iter().map(|digest| digest.size).sum::<u64>() as f64);
     let name = format!("{} blobs of {total:.0} MiB: stored, MiB", digests.len());
 
     for side in Side::both(0) {
         let mut server = sides.start(side, 1)?;
-        let upload = send_all(&server, &calls, 4)?;
+        let seconds = server.send(&uploads, 4)?;
         let uploaded = Instant::now();
         server.settle()?;
         let settling = uploaded.elapsed().as_secs_f64();
-        send_all(&server, &checks, 1)?;
-        table.add(&name, "ratio ≤ 0.35", side, mib(server.stored_bytes()?));
+        server.send(&checks, 1)?;
+        report.add(&name, "ratio ≤ 0.35", side, mib(server.stored_bytes()?));
         let allocated = mib(server.allocated_bytes());
-        table.add("Allocated by the file system, MiB", "", side, allocated);
-        let rate = total / upload.seconds;
-        table.add("Upload, concurrency 4, MiB/s", "ratio ≥ 0.9", side, rate);
-        table.add("Settled after the upload, s", "", side, settling);
-        table.add("CPU time until then, s", "", side, server.cpu_seconds()?);
+        report.add("Allocated by the file system, MiB", "", side, allocated);
+        let rate = total / seconds;
+        report.add("Upload, concurrency 4, MiB/s", "ratio ≥ 0.9", side, rate);
+        report.add("Settled after the upload, s", "", side, settling);
+        report.add("CPU time until then, s", "", side, server.cpu_seconds()?);
     }
     Ok(())
 }
 
 /// Uploads the first image of each pair to three nodes, and measures what the second adds.
-pub(super) fn images(sides: &Sides, images: &[PathBuf], table: &mut Table) -> Result<()> {
+pub(super) fn images(sides: &Sides, images: &[PathBuf], report: &mut Report) -> Result<()> {
     for pair in images.chunks_exact(2) {
-        let upload =
-            |file| blob_of(file).map(|(digest, data)| (digest, Call::write(digest, &data)));
-        let ((_, first), (digest, second)) = (upload(&pair[0])?, upload(&pair[1])?);
-        let (size, name) = (digest.size as f64, pair[1].file_name().unwrap_or_default());
+        let (first, second) = (Blob::read(&pair[0])?, Blob::read(&pair[1])?);
+        let uploads = [&first, &second].map(Request::write);
+        let (size, name) = (
+            second.digest.size as f64,
+            pair[1].file_name().unwrap_or_default(),
+        );
         let name = format!("{} ({:.0} MiB)", name.display(), mib(size));
         for side in Side::both(0) {
             let mut server = sides.start(side, NODES)?;
-            send_all(&server, std::slice::from_ref(&first), 1)?;
+            server.send(&uploads[..1], 1)?;
             server.settle()?;
             let (disk, sent) = (server.stored_bytes()?, server.peer_bytes()?);
             let allocated = server.allocated_bytes();
-            let upload = send_all(&server, std::slice::from_ref(&second), 1)?;
+            let seconds = server.send(&uploads[1..], 1)?;
             server.settle()?;
 
             let mut add = |what: &str, target, result| {
-                table.add(&format!("{name}: {what}"), target, side, result);
+                report.add(&format!("{name}: {what}"), target, side, result);
             };
             let added = server.stored_bytes()? - disk;
             add("on each disk, MiB", "", mib(added));
@@ -100,7 +143,7 @@ pub(super) fn images(sides: &Sides, images: &[PathBuf], table: &mut Table) -> Re
                 add("between all nodes, MiB", "", mib(after - before));
                 add("to each other node, %", "≤ 5", 100.0 * each / size);
             }
-            add("upload, MiB/s", "", mib(size) / upload.seconds);
+            add("upload, MiB/s", "", mib(size) / seconds);
         }
     }
     Ok(())
