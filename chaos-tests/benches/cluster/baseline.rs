@@ -3,12 +3,21 @@
 //! The two take turns line by line, on new nodes in each round. A line counts as changed if every run of one
 //! is below every run of the other, which chance does once in 252 times for each direction
 //! (Mann-Whitney, five runs each), and if the medians differ by more than [`TOLERANCE`].
+//!
+//! Real data is compressed in the background, which would slow down the other build. So for those
+//! lines only one build runs at a time, and it finishes compressing before each read.
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use super::{Bench, lines::LINES, load, servers::Weir};
+use super::{
+    Bench,
+    blobs::sample_files,
+    lines::{LARGE_LOOKUP, LINES, Line, REAL_LINES, Work},
+    load,
+    servers::{Server, Weir},
+};
 use crate::common::{
     baseline::{Comparison, Side},
     table::{Table, median},
@@ -18,29 +27,57 @@ const RUNS: usize = 5;
 const TOLERANCE: f64 = 0.05;
 
 pub(super) fn compare(bench: &Bench<'_>, baseline: &Path) -> Result<()> {
-    let mut lines = LINES.to_vec();
-    lines.retain(|line| bench.selects(&line.to_string()));
-    ensure!(!lines.is_empty(), "--only selects no line");
+    let is_selected = |line: &Line| bench.selects(&line.to_string());
+    let lines = Vec::from_iter(LINES.into_iter().chain([LARGE_LOOKUP]).filter(is_selected));
+    let mut real_lines = Vec::new();
+    if let Some(tree) = &bench.arguments.tree {
+        sample_files(tree)?;
+        real_lines.extend(REAL_LINES.into_iter().filter(is_selected));
+    }
+    let all_lines = [&lines[..], &real_lines].concat();
+    ensure!(!all_lines.is_empty(), "--only selects no line");
     let old = Weir {
         program: baseline,
         directory: "baseline",
         ..bench.weir
     };
+    let start = |side: Side| [old, bench.weir][side as usize].start(bench.arguments.nodes);
     let mut rates = Comparison::default();
     for round in 0..RUNS {
         let step = format!("round {} of {RUNS}", round + 1);
         bench.weir.trial.step(&step);
-        let nodes = bench.arguments.nodes;
-        let servers = [old.start(nodes)?, bench.weir.start(nodes)?];
-        for line in &lines {
+        let mut measure = |line: Line, side, server: &Server| {
+            if let Some(figure) = bench.report(&format!("{step}: {line}"), load::run(line, server))
+            {
+                rates.add(&line.to_string(), side, figure.value);
+            }
+        };
+        if !lines.is_empty() {
+            let servers = [start(Side::Baseline)?, start(Side::This)?];
+            for &line in &lines {
+                for side in Side::both(round) {
+                    measure(line, side, &servers[side as usize]);
+                }
+            }
+        }
+        if !real_lines.is_empty() {
             for side in Side::both(round) {
-                let measured = load::run(*line, &servers[side as usize]);
-                if let Some(figure) = bench.report(&format!("{step}: {line}"), measured) {
-                    rates.add(&line.to_string(), side, figure.value);
+                let mut server = start(side)?;
+                for &line in &real_lines {
+                    if matches!(line.work, Work::Read(_)) {
+                        load::prepare(line, &server)?;
+                        server.settle()?;
+                    }
+                    measure(line, side, &server);
                 }
             }
         }
     }
+    judge(&all_lines, &rates)
+}
+
+/// Prints the table, and fails if a line has become slower.
+fn judge(lines: &[Line], rates: &Comparison) -> Result<()> {
     let (mut rows, mut slower) = (Vec::new(), Vec::new());
     for name in lines.iter().map(ToString::to_string) {
         let cells = match (rates.results(&name), rates.summary(&name)) {

@@ -21,6 +21,10 @@ const MIXED_READS: Set = Set::new(9, 64, MIB);
 const MIXED_WRITES: Set = Set::new(10, MIXED_REQUESTS / 20, MIB);
 const MIXED_UPDATES: Set = Set::new(11, MIXED_REQUESTS / 10 * MIXED_BATCH, 4 * KIB);
 
+const REAL_SMALL: Set = Set::real(12, 1_024, 128 * KIB);
+const REAL_MEDIUM: Set = Set::real(13, 128, MIB);
+const REAL_LARGE: Set = Set::real(14, 3, 64 * MIB);
+
 const BATCH: usize = 100;
 const MIXED_BATCH: usize = 20;
 const MIXED_REQUESTS: usize = 10_000;
@@ -55,6 +59,19 @@ pub(super) const LINES: [Line; 20] = [
     Line::near(Mixed, 16),
     Line::far(Write(LARGE_FAR)),
     Line::far(Read(LARGE_FAR)),
+];
+
+/// A very large lookup, which only `--baseline` measures.
+pub(super) const LARGE_LOOKUP: Line = Line::near(FindMissing(10_000), 8);
+
+/// Transfers of compressible data, which `--baseline` measures if it is given `--tree`.
+pub(super) const REAL_LINES: [Line; 6] = [
+    Line::near(Write(REAL_SMALL), 16),
+    Line::near(Write(REAL_MEDIUM), 16),
+    Line::near(Write(REAL_LARGE), 1),
+    Line::near(Read(REAL_SMALL), 4),
+    Line::near(Read(REAL_MEDIUM), 4),
+    Line::near(Read(REAL_LARGE), 4),
 ];
 
 #[derive(Clone, Copy)]
@@ -183,6 +200,8 @@ impl fmt::Display for Line {
             write!(f, "25 ms away: ")?;
         }
         match self.work {
+            Write(set) if set.is_real => write!(f, "Write {} of real data", size(set)),
+            Read(set) if set.is_real => write!(f, "Read {} of real data", size(set)),
             Write(set) => write!(f, "Write {}", size(set)),
             Read(set) => write!(f, "Read {}", size(set)),
             BatchUpdate => write!(f, "BatchUpdate {BATCH} × {}", size(BATCHED)),

@@ -75,6 +75,14 @@ pub(super) fn run(line: Line, server: &Server) -> Result<Figure> {
     })
 }
 
+/// Uploads the blobs that a line reads, unless the server has them.
+pub(super) fn prepare(line: Line, server: &Server) -> Result<()> {
+    let stored = line.plan().stored;
+    stored
+        .iter()
+        .try_for_each(|blobs| block_on(store(&server.address, blobs)))
+}
+
 /// Measures elapsed time and a server's CPU time.
 pub(super) struct Stopwatch<'a> {
     server: &'a Server,

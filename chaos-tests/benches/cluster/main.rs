@@ -68,7 +68,7 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Real files, for BuildStream to push and pull, and for the table `files`
+    /// Real files, for BuildStream to push and pull, for the table `files`, and for more lines of --baseline
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
     /// Put the tables into docs/performance.md

@@ -66,6 +66,14 @@ impl Server {
         }
     }
 
+    /// Waits until Weir has replicated and compressed all blobs. The peers have no such work.
+    pub(super) fn settle(&mut self) -> Result<()> {
+        match &mut self.processes {
+            Processes::Weir(cluster) => cluster.settle(),
+            Processes::Peer { .. } => Ok(()),
+        }
+    }
+
     /// Adds the end of the server's logs to an error.
     pub(super) fn explain(&self, error: Error) -> Error {
         let end = |log: &PathBuf| format!("\n--- {}\n{}", log.display(), tail(log, LOG_LINES));
