@@ -14,18 +14,18 @@ use weir_chaos_tests::{
         runtime::single_threaded,
         support::one_node,
     },
-    workloads::load::{connection::channel, content::Digest},
+    workloads::{
+        load::{connection::channel, content::Digest},
+        requests,
+    },
 };
 use weir_proto::reapi::{
-    FindMissingBlobsRequest, GetActionResultRequest, RequestMetadata, ToolDetails,
-    action_cache_client::ActionCacheClient,
+    RequestMetadata, ToolDetails, action_cache_client::ActionCacheClient,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
-use super::{
-    content::CALL_LIMIT,
-    table::{Table, median, number},
-};
+use super::content::CALL_LIMIT;
+use crate::common::table::{Table, median, number};
 
 /// Many short rounds, in turns, so that the noise of the machine hits both nodes alike. They also
 /// swap roles at each restart: two processes of one program differ by a few percent.
@@ -91,14 +91,11 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
         let numbers = (first..).take_while(|_| begun.elapsed() < ROUND);
         let calls = stream::iter(numbers.map(Ok)).try_for_each_concurrent(16, |number| {
             *sent += 1;
-            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()).to_wire());
+            let (channel, digest) = (channel.clone(), Digest::of(&number.to_le_bytes()));
             async move {
                 let outcome = match call {
                     Call::GetActionResult => {
-                        let message = GetActionResultRequest {
-                            action_digest: Some(digest),
-                            ..Default::default()
-                        };
+                        let message = requests::get_result(digest);
                         let mut client = ActionCacheClient::new(channel);
                         client
                             .get_action_result(as_bazel(number, message))
@@ -106,10 +103,7 @@ fn round(fleet: &Fleet, call: Call, sent: &mut u64) -> Result<(f64, f64)> {
                             .map(drop)
                     }
                     Call::FindMissingBlobs => {
-                        let message = FindMissingBlobsRequest {
-                            blob_digests: vec![digest],
-                            ..Default::default()
-                        };
+                        let message = requests::find_missing(&[digest]);
                         let mut client = ContentAddressableStorageClient::new(channel);
                         client
                             .find_missing_blobs(as_bazel(number, message))

@@ -8,20 +8,14 @@ mod alone;
 mod baseline;
 mod blobs;
 mod buildstream;
-mod client;
+#[path = "../common/mod.rs"]
+mod common;
 mod comparison;
 mod files;
-#[path = "../common/imported_tree.rs"]
-mod imported_tree;
 mod lines;
 mod load;
 mod peers;
-#[path = "../common/proxy.rs"]
-mod proxy;
-mod requests;
 mod servers;
-#[path = "../common/table.rs"]
-mod table;
 
 use std::{
     cell::RefCell, num::NonZeroUsize, path::PathBuf, process::ExitCode, sync::mpsc, time::Duration,
@@ -32,10 +26,10 @@ use clap::{Parser, ValueEnum};
 use weir_chaos_tests::{Trial, harness::program};
 
 use self::{
+    common::table::Table,
     comparison::{Comparison, Deployment},
     lines::{LINES, Line},
     servers::Weir,
-    table::Table,
 };
 
 /// A last resort: each line has its own timeout.
@@ -74,7 +68,7 @@ struct Arguments {
     /// buildbox-casd, which is measured only without TLS
     #[arg(long, value_name = "PROGRAM", requires = "plaintext")]
     casd: Option<PathBuf>,
-    /// Real files, for BuildStream to push and pull, and for the table `files`
+    /// Real files, for BuildStream to push and pull, for the table `files`, and for more lines of --baseline
     #[arg(long, value_name = "DIR")]
     tree: Option<PathBuf>,
     /// Put the tables into docs/performance.md

@@ -1,81 +1,27 @@
-//! Latency of pushes at a steady pace, as lines of a table, and processor time of nodes.
+//! Code that the benchmarks share. Each benchmark is a program of its own and includes this module.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `launcher` | starts Weir nodes, and deletes their files afterwards |
+//! | `blob`, `requests` | test data, and gRPC requests that are encoded in advance |
+//! | `client`, `load` | a gRPC client that costs little CPU time, and concurrent calls with it |
+//! | `proxy` | a network delay |
+//! | `imported_tree` | pushes and pulls by a real BuildStream |
+//! | `pushes` | the latency of pushes while something else happens |
+//! | `table`, `baseline` | medians, Markdown tables, and the comparison of two builds |
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+#![allow(dead_code, reason = "each benchmark uses only a part of this module")]
 
-use anyhow::Result;
-use weir_chaos_tests::{
-    harness::{fleet::Fleet, process::processor_seconds},
-    workloads::{client::BlockingClient, load::content::Digest},
-};
+pub(crate) mod baseline;
+pub(crate) mod blob;
+pub(crate) mod client;
+pub(crate) mod imported_tree;
+pub(crate) mod launcher;
+pub(crate) mod load;
+pub(crate) mod proxy;
+pub(crate) mod pushes;
+pub(crate) mod requests;
+pub(crate) mod table;
 
-/// Between two pushes that are measured.
-pub(super) const PACE: Duration = Duration::from_millis(10);
-
-/// Retention rules that keep every ref.
-pub(super) const KEEP_ALL: &str = "[[rule]]\nname = 'all'\nkeep = 'forever'\n";
-
-/// Prints the head of the table that [`measure`] adds lines to.
-pub(super) fn print_head() {
-    println!(
-        "{:<34} {:>9} {:>9} {:>9} {:>7} {:>7} {:>7}",
-        "pushes", "p50 ms", "p99 ms", "max ms", "count", "failed", "seconds"
-    );
-}
-
-/// Pushes with a client for as long as something else happens, prints how long pushes
-/// took, and returns the client.
-pub(super) fn measure(
-    client: BlockingClient,
-    digest: Digest,
-    what: &str,
-    happens: impl FnOnce() -> Result<()>,
-) -> Result<BlockingClient> {
-    let has_ended = Arc::new(AtomicBool::new(false));
-    let ended = Arc::clone(&has_ended);
-    let pushing = thread::spawn(move || {
-        let (mut took, mut failed) = (Vec::new(), 0);
-        while !ended.load(Ordering::Relaxed) || took.is_empty() {
-            let began = Instant::now();
-            let pushed = client.push(&format!("urn:measured:{}", took.len()), digest);
-            failed += usize::from(pushed.is_err());
-            took.push(began.elapsed());
-            thread::sleep(PACE.saturating_sub(began.elapsed()));
-        }
-        (client, took, failed)
-    });
-    let began = Instant::now();
-    let (happened, lasted) = (happens(), began.elapsed());
-    has_ended.store(true, Ordering::Relaxed);
-    let (client, mut took, failed) = pushing.join().expect("it does not panic");
-    happened?;
-    took.sort();
-    let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize].as_secs_f64() * 1e3;
-    println!(
-        "{what:<34} {:>9.1} {:>9.1} {:>9.1} {:>7} {failed:>7} {:>7.1}",
-        at(0.5),
-        at(0.99),
-        at(1.0),
-        took.len(),
-        lasted.as_secs_f64()
-    );
-    Ok(client)
-}
-
-/// Cores that all nodes together use while something happens, and how long that takes.
-pub(super) fn cores(
-    fleet: &Fleet,
-    happens: impl FnOnce() -> Result<()>,
-) -> Result<(f64, Duration)> {
-    let (began, before) = (Instant::now(), processor_seconds(&fleet.pids()())?);
-    happens()?;
-    let took = began.elapsed();
-    let used = processor_seconds(&fleet.pids()())? - before;
-    Ok((used / took.as_secs_f64(), took))
-}
+pub(crate) const KIB: usize = 1 << 10;
+pub(crate) const MIB: usize = 1 << 20;
