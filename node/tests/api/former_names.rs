@@ -16,7 +16,7 @@ use weir_cluster::{
     replication::Lacking,
     results,
     retention::{Clock, Holding, Keeper, Retention},
-    words::Shortfall,
+    words::error::Shortfall,
 };
 use weir_node::{
     access::Right,
