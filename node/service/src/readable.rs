@@ -39,7 +39,7 @@ pub(crate) struct ReadCheck {
     repairs: Arc<Semaphore>,
 }
 
-/// The result of a check.
+/// The result of a readability check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Readable {
     /// Every blob is on a write quorum of nodes.

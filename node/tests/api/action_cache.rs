@@ -1,4 +1,5 @@
-//! Protects: a result is returned as it was stored, and only while all that it names is there.
+//! Protects: a result is returned as it was stored, and only while all blobs that it references are
+//! present.
 
 use bytes::Bytes;
 use prost::Message;
@@ -117,7 +118,7 @@ async fn a_result_comes_back_while_it_is_whole() {
         ..ActionResult::default()
     };
     let answered = update(&server, action, &result).await;
-    // Buck2 insists on it.
+    // Buck2 requires this field.
     result.execution_metadata = Some(ExecutedActionMetadata::default());
     assert_eq!(answered, result);
     let found = client(&server).get_action_result(asked(action)).await;
@@ -224,7 +225,7 @@ async fn inline_contents_can_be_read_by_their_digests() {
     assert_eq!(code(rejected), Code::InvalidArgument);
 }
 
-/// Else one blob could be in an answer any number of times.
+/// Otherwise one blob could be inlined in a response any number of times.
 #[tokio::test]
 async fn files_with_the_same_path_get_no_contents_of_each_other() {
     let server = Server::start().await;

@@ -159,7 +159,7 @@ async fn what_was_pushed_is_found_under_each_uri() {
             Code::NotFound
         );
     }
-    // A later push of one URI leaves the other.
+    // A later push of one URI leaves the other unchanged.
     let newer = server.put(sample(2, 100)).await;
     pusher(&server)
         .push_blob(push(&["strong"], newer))
@@ -175,8 +175,8 @@ async fn what_was_pushed_is_found_under_each_uri() {
     );
 }
 
-/// BuildStream skips an upload that is rejected for want of room, pushes the ref
-/// all the same, and ends the build if that fails.
+/// BuildStream skips an upload that is rejected because the cache is full, still pushes the ref,
+/// and aborts the build if that push fails.
 #[tokio::test]
 async fn a_push_of_what_was_refused_is_answered_and_not_kept() {
     let server = Server::start().await;
@@ -187,7 +187,7 @@ async fn a_push_of_what_was_refused_is_answered_and_not_kept() {
         ..push(&["strong"], digest)
     };
     for request in [push(&["strong"], rejected), with_references(rejected)] {
-        // While there is room it was the client that forgot to upload.
+        // If the store has free space, the missing blob is the client's fault.
         server.store.inner.set_limit(None);
         let status = pusher(&server).push_blob(request.clone()).await;
         assert_eq!(code(status), Code::NotFound);
@@ -196,7 +196,7 @@ async fn a_push_of_what_was_refused_is_answered_and_not_kept() {
         assert!(response.metadata().contains_key("weir-not-kept"));
         assert_eq!(code(fetch(&server, &["strong"]).await), Code::NotFound);
     }
-    // What needs no room is kept.
+    // A push that needs no space is stored.
     let response = pusher(&server).push_blob(push(&["strong"], held)).await;
     assert!(!response.unwrap().metadata().contains_key("weir-not-kept"));
     fetch(&server, &["strong"]).await.unwrap();

@@ -48,7 +48,7 @@ where
 }
 
 impl Server {
-    /// Writes that consensus has applied since the cluster was founded.
+    /// Returns the number of writes that consensus has applied since the cluster was created.
     fn consensus_refs(&self) -> u64 {
         use weir_cluster::raft::Consensus;
         self.consensus.roles().last_applied - 3
@@ -138,14 +138,14 @@ async fn bad_uploads() {
         write(&server, messages).await.map(drop)
     })
     .await;
-    // No fault of a client that asked another node where to go on.
+    // This is not the fault of a client that got its offset from another node.
     let middle = vec![message(name, 500, bytes.slice(500..), true)];
     let cases = vec![("begins in the middle", middle)];
     check(&server, cases, Code::Aborted, async |messages| {
         write(&server, messages).await.map(drop)
     })
     .await;
-    // All was given up, but what might be gone on with.
+    // All uploads were dropped, except one that could still be resumed.
     until("uploads are parked", || async {
         server.store.live_uploads() <= 1
     })
@@ -241,7 +241,7 @@ async fn bad_digests() {
     .await;
 }
 
-/// The outcome of one blob as that of a call.
+/// Converts the status of one blob in a batch to the result of a call.
 fn one(status: Option<weir_proto::rpc::Status>) -> Result<(), Status> {
     let status = status.expect("each blob has a status");
     match status.code {
@@ -318,7 +318,7 @@ async fn unknown_digest_functions() {
     .await;
 }
 
-/// The first one would stay in memory without its place in the budget.
+/// Otherwise the first message would stay in memory without a permit from the budget.
 #[tokio::test]
 async fn a_second_message_in_a_unary_call() {
     let server = server().await;

@@ -32,7 +32,7 @@ pub(crate) fn message(name: &str, offset: usize, data: Bytes, finish: bool) -> W
     }
 }
 
-/// The messages of an upload from `offset` on, in pieces of `piece` bytes.
+/// Returns the messages of an upload from `offset` on, in pieces of `piece` bytes.
 pub(crate) fn messages(
     name: &str,
     bytes: &Bytes,
@@ -166,7 +166,7 @@ async fn a_present_blob_is_answered_before_it_is_sent() {
     let server = Server::start().await;
     let bytes = sample(1, 3_000_000);
     let digest = server.put(bytes.clone()).await;
-    // The stream never ends: an answer can only come early.
+    // The request stream never ends, so any response is an early one.
     let (sender, receiver) = mpsc::channel(4);
     sender
         .send(message(&upload_name(digest), 0, bytes.slice(..10), false))

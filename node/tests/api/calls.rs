@@ -1,5 +1,5 @@
-//! Protects: one identity or address cannot have calls under way without end, by any number of
-//! connections and by either protocol, and others do not notice when it tries.
+//! Protects: the number of concurrent calls of one identity or address is limited, across all
+//! connections and both protocols, and other callers are not affected when it reaches the limit.
 
 use http::{Request, header::AUTHORIZATION};
 use tonic::Code;
@@ -27,7 +27,7 @@ mod slow {
         };
         let rules = token("one") + &token("two") + "[[rule]]\nwho = 'anyone'\nmay = 'pull'\n";
         let server = Server::with_rules(config, Settings::default(), &rules).await;
-        // More than all windows and buffers hold: a download that nobody reads does not end.
+        // The blob exceeds all windows and buffers, so a download that nobody reads never finishes.
         let blob = server.put(sample(1, 32 << 20)).await;
         let read = async |bearer: Option<&str>| {
             let resource_name = format!("blobs/{blob}");

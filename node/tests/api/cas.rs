@@ -74,7 +74,8 @@ async fn find_missing_names_the_absent_each_time_it_is_asked() {
 #[tokio::test]
 async fn batches_are_stored_and_read_blob_by_blob() {
     let server = Server::start().await;
-    // Below and above what is sent to stores in batches, hashed here or elsewhere.
+    // The sizes lie on both sides of the limits for batching and for hashing on the call's own
+    // thread.
     let sizes = [0, 1, 5_000, 200_000, 1 << 20, (1 << 20) + 1, 3 << 20];
     for (seed, size) in (10..).zip(sizes) {
         let bytes = sample(seed, size);
@@ -112,7 +113,7 @@ async fn batches_are_stored_and_read_blob_by_blob() {
         let response = match response.await {
             Ok(response) => response.into_inner(),
             Err(status) => {
-                // Asked for twice 3 MiB.
+                // The batch requests 3 MiB twice.
                 assert_eq!((size, status.code()), (3 << 20, Code::InvalidArgument));
                 continue;
             }
@@ -139,7 +140,7 @@ async fn empty_batches_are_how_old_clients_probe() {
     assert!(response.await.unwrap().into_inner().responses.is_empty());
 }
 
-/// The status of each blob when one of `size` bytes is read as often as `total` bytes allow.
+/// Reads a blob of `size` bytes as often as fits into `total` bytes, and returns each status.
 async fn read_codes(server: &Server, size: usize, total: usize) -> Vec<i32> {
     let blob = server.put(sample(1, size)).await;
     let request = requests::batch_read(&vec![blob; total / size]);
@@ -222,7 +223,7 @@ mod slow {
         assert_eq!(code(rejected), Code::InvalidArgument);
     }
 
-    /// Clients that count the bytes of blobs alone fill batches up to what they are told.
+    /// Clients that count only the bytes of blobs fill batches up to the announced limit.
     #[tokio::test]
     async fn a_batch_of_the_announced_size_gets_all_its_blobs() {
         let server = Server::start().await;

@@ -135,7 +135,7 @@ async fn a_read_that_fails_once_leaves_no_files_out_of_a_closure() {
     assert_eq!(code(fetch(&server, &["artifact"]).await), Code::NotFound);
 }
 
-/// Retention may later drop the build tree by itself, but for the blobs that the files need.
+/// Retention may later drop the build tree alone, except for the blobs that the files also need.
 #[tokio::test]
 async fn a_manifest_says_which_part_of_an_artifact_a_blob_is_in() {
     let server = Server::start().await;

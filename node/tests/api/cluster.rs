@@ -73,7 +73,7 @@ impl Cluster {
         }
     }
 
-    /// Pushes an artifact that refers to these blobs; its own blob.
+    /// Pushes an artifact that references these blobs, and returns the artifact's own digest.
     pub(crate) async fn push(&self, name: &str, references: &[Digest]) -> Digest {
         let artifact = put_bytes(&self.gateway, sample(9, 300)).await.unwrap();
         let request = PushBlobRequest {
@@ -85,7 +85,7 @@ impl Cluster {
         artifact
     }
 
-    /// Has a ref look as if it had been pushed long ago.
+    /// Makes a ref look as if it had been pushed long ago.
     pub(crate) async fn age(&self, name: &str) {
         let mut value = self.applied(name).unwrap().value;
         value.pushed_at = 0;
@@ -99,7 +99,7 @@ impl Cluster {
     }
 }
 
-/// The dependencies of a node's client port.
+/// Returns the dependencies of a node's client port.
 pub(crate) fn port_of(nodes: &TestCluster, node: &TestNode, config: ApiConfig) -> ClientPortParts {
     ClientPortParts {
         outside: Default::default(),

@@ -1,5 +1,5 @@
-//! Protects: blobs that are sent and fetched compressed are those that are sent and fetched as
-//! they are, and compressed data that are not what their digest says leave nothing behind.
+//! Protects: compressed and uncompressed transfers yield the same blobs, and compressed data that
+//! does not match its digest leaves nothing behind.
 
 use std::io::Read;
 
@@ -32,7 +32,7 @@ pub(crate) async fn server() -> Server {
     Server::with(config, Settings::default()).await
 }
 
-/// Bytes of which half can be compressed.
+/// Generates bytes of which half are compressible.
 pub(crate) fn blob(seed: u64, size: usize) -> Bytes {
     let bytes = sample(seed, size);
     let halves = bytes.chunks(1_000).enumerate();
@@ -51,7 +51,7 @@ fn compressed_name(digest: Digest) -> String {
     upload_name(digest).replace("/blobs", "/compressed-blobs/zstd")
 }
 
-/// The outcome of a compressed upload in pieces of `piece` bytes.
+/// Uploads compressed input in pieces of `piece` bytes, and returns the outcome.
 async fn upload(
     server: &Server,
     digest: Digest,
@@ -72,7 +72,7 @@ fn cas(server: &Server) -> ContentAddressableStorageClient<Channel> {
     ContentAddressableStorageClient::new(server.channel.clone())
 }
 
-/// Nothing is stored, and no upload is left over.
+/// Asserts that nothing is stored and no upload is left over.
 async fn assert_untouched(server: &Server) {
     assert_eq!(server.store.inner.digests(), []);
     until("no upload is live", async || {
@@ -187,7 +187,7 @@ async fn batches_have_compressed_blobs_among_others() {
         let mut answers = response.into_inner().responses;
         assert_eq!(answers.remove(1).status.unwrap().code, 5);
         for (response, blob) in answers.into_iter().zip(&blobs) {
-            // The smallest does not become smaller.
+            // The smallest blob does not shrink.
             let is_compressed = acceptable.contains(&ZSTD) && blob.len() > 20;
             assert_eq!(response.compressor, i32::from(is_compressed) * ZSTD);
             let data = match is_compressed {
@@ -199,7 +199,8 @@ async fn batches_have_compressed_blobs_among_others() {
     }
 }
 
-/// Clients get compressed bytes if they ask for them by name, and not if they only accept them.
+/// With compression off, clients get compressed bytes if they request them explicitly, but not if
+/// they merely accept them.
 #[tokio::test]
 async fn compression_that_is_off_is_not_announced_and_works_all_the_same() {
     for is_on in [false, true] {
@@ -254,7 +255,7 @@ mod slow {
             let input = compress(&bytes);
             let committed = upload(&server, digest, &input, piece).await;
             assert_eq!(committed.unwrap(), input.len() as i64);
-            // Nobody knows how many bytes another client would have sent.
+            // The blob is already present, so its compressed size is unknown.
             assert_eq!(upload(&server, digest, &input, piece).await.unwrap(), -1);
             let known = (size as i64, true);
             assert_eq!(status(&server, &compressed_name(digest)).await, known);
@@ -353,7 +354,7 @@ mod long {
         assert_untouched(&server).await;
     }
 
-    /// Each holds memory to its end, and none waits for it half-way.
+    /// Each upload holds its memory until it ends, and none waits for memory halfway through.
     #[tokio::test]
     async fn more_uploads_than_there_is_memory_for_wait_for_each_other() {
         let config = ApiConfig {

@@ -217,7 +217,7 @@ async fn a_present_blob_ends_a_resumed_upload_although_an_owner_lacks_it() {
 mod slow {
     use super::*;
 
-    /// A hit would end the build, since the blobs cannot be pulled.
+    /// A hit would abort the build, since the blobs cannot be pulled.
     #[tokio::test]
     async fn a_node_that_is_cut_off_stops_trusting_its_earlier_checks() {
         for (ref_reads, expected) in [

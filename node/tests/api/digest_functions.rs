@@ -1,5 +1,5 @@
-//! Protects: clients of both digest functions find what they have stored, also those which never
-//! say what they use.
+//! Protects: clients of both digest functions find what they have stored, including clients that
+//! never state their function.
 
 use tonic::Code;
 use weir_cluster::{Digest, DigestFunction, Keyspace, blob::BlobStore, state::Settings};
@@ -24,7 +24,7 @@ use crate::{
 
 const RULES: &str = "[[instance]]\nname = 'buck'\ndigest_function = 'blake3'\n";
 
-/// The number of the protocol for "not said".
+/// The protocol's value for an unspecified digest function.
 const UNSET: i32 = 0;
 const BLAKE3: i32 = DigestFunction::Blake3 as i32;
 const SHA256: i32 = DigestFunction::Sha256 as i32;
@@ -50,7 +50,7 @@ async fn has(server: &Server, instance: &str, function: i32, blob: Digest) -> bo
     missing.missing_blob_digests.is_empty()
 }
 
-/// Uploads a blob in a batch; returns the status of it.
+/// Uploads a blob in a batch, and returns the blob's status.
 async fn upload(server: &Server, function: i32, digest: Digest, data: &[u8]) -> Code {
     let request = BatchUpdateBlobsRequest {
         digest_function: function,
@@ -167,7 +167,7 @@ async fn results_belong_to_their_function() {
     assert_eq!(code(missed), Code::NotFound);
 }
 
-/// A push stores a manifest of what the ref needs, which has to match its own name as well.
+/// A push stores a manifest of the ref's blobs, which has to match its own digest as well.
 #[tokio::test]
 async fn refs_keep_blobs_of_their_function() {
     let server = server().await;

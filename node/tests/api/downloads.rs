@@ -34,7 +34,8 @@ mod through_upstreams;
 const SRI: &str = "checksum.sri";
 const TOKEN: (&str, &str) = ("http_header:Authorization", "Bearer secret");
 
-/// Anonymous callers may push. Each token has the permission that it is named after.
+/// Starts a server on which anonymous callers may push. Each token has the permission that it is
+/// named after.
 async fn server(allowed: &[&Origin]) -> Server {
     let mut settings = Settings::default();
     settings.downloads.allow = allowed.iter().map(|it| it.base.clone()).collect();
@@ -456,7 +457,7 @@ async fn a_download_outlives_the_timeout_of_its_request() {
     .await;
 }
 
-/// Pushes a file under a URL and a checksum, which nothing verifies then.
+/// Pushes a file under a URL and a checksum. The checksum is not verified during the push.
 async fn push_file(server: &Server, asked: &FetchBlobRequest, file: &'static str) {
     let push = PushBlobRequest {
         uris: asked.uris.clone(),

@@ -1,5 +1,5 @@
-//! Refs whose blobs were evicted, in a cluster of several nodes of which one may
-//! be down: a miss at once, and withdrawn in the end.
+//! Tests of refs whose blobs were evicted, in a cluster in which one node may be down. Such a ref
+//! is a miss immediately, and is eventually removed.
 
 use bytes::Bytes;
 use tonic::Code;
@@ -29,13 +29,13 @@ async fn an_old_ref_without_its_blobs_is_a_miss_while_a_node_is_down() {
             store.remove(blob);
         });
     }
-    // Node 3 may have it all, and has to: it is leased.
+    // Node 3 may still have all blobs, and should, because they are leased.
     let fetched = fetch_from(&cluster.channel, &["a"]).await;
     assert_eq!(unconfirmed(fetched).as_deref(), Some("unreadable"));
     cluster.age("a").await;
     let fetched = fetch_from(&cluster.channel, &["a"]).await;
     assert_eq!(unconfirmed(fetched), None);
-    // For clients it is gone. The cluster forgets it when node 3 has lost it, too.
+    // Clients get a miss. The cluster removes the ref only when node 3 has lost the blob too.
     assert!(cluster.applied("a").is_some());
     cluster.peers.heal();
     let withdrawn = async || cluster.retention.removed_refs() == 1;
@@ -77,7 +77,7 @@ mod slow {
         let view = cluster.gateway.view();
         let mut blobs: Vec<_> = (10..100).map(|seed| sample(seed, 100)).collect();
         blobs.sort_by_key(|blob| Digest::of(blob));
-        // Looked for in order: the one in doubt comes first.
+        // Blobs are checked in order, so put the one whose presence is unknown first.
         let owned = |blob: &&Bytes| view.owns(away, Digest::of(blob));
         let doubted = blobs.iter().find(owned).unwrap().clone();
         let gone = blobs.iter().rfind(|blob| !owned(blob)).unwrap().clone();
@@ -91,12 +91,13 @@ mod slow {
         cluster.evict(gone);
         let fetched = fetch_from(&cluster.channel, &["a"]).await;
         assert_eq!(unconfirmed(fetched), None);
-        // Target and manifest are there still: the fetch itself has told of it.
+        // The target and the manifest are still present, so only the fetch can have reported the
+        // loss.
         cluster.peers.heal();
         let refetched = async || {
             let fetched = fetch_from(&cluster.channel, &["a"]).await;
             assert_eq!(code(fetched), Code::NotFound);
-            // Polling without a pause would slow down retention, which then rests longer.
+            // Polling without a pause would slow down retention, which would then pause for longer.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             cluster.applied("a").is_none()
         };

@@ -1,4 +1,4 @@
-//! Protects: a listener that offers gzip compresses downloads, and they stay what they were.
+//! Protects: a listener that offers gzip compresses downloads without changing their content.
 
 use std::io::Read;
 

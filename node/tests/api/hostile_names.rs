@@ -18,7 +18,7 @@ use crate::{
     support::sample,
 };
 
-/// Instance names that must be rejected everywhere.
+/// Returns instance names that must be rejected everywhere.
 fn hostile_instances() -> Vec<String> {
     let mut names = Vec::new();
     let reserved = [
@@ -159,7 +159,7 @@ mod slow {
             client(&server).query_write_status(request).await.map(drop)
         })
         .await;
-        // And still the server serves.
+        // The server still works afterwards.
         assert_eq!(
             read(&server, &format!("main/blobs/{digest}"), 0, 0)
                 .await

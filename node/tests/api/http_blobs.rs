@@ -1,5 +1,5 @@
-//! Protects: blobs over HTTP are those of gRPC, come with all headers that clients and caches
-//! need, and every rejection has its status and says why.
+//! Protects: HTTP serves the same blobs as gRPC, with all headers that clients and caches need, and
+//! every rejection has the right status and an explanation.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -33,7 +33,7 @@ fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {
     value.map_or("", |value| value.to_str().unwrap())
 }
 
-/// The status of an answer, whose text is not empty.
+/// Returns the status of an error response, after checking that it has an explanation.
 fn refusal(response: &Response<Bytes>) -> u16 {
     assert!(response.body().len() > 10, "{response:?} says nothing");
     response.status().as_u16()
@@ -62,7 +62,7 @@ async fn blobs_go_in_and_out_by_either_protocol() {
             let missed = server.http(Request::head(&path), "").await;
             assert_eq!(missed.status(), 404);
         }
-        // The second time it is there already, which is as good.
+        // The second upload finds the blob already present, and also succeeds.
         for _ in 0..2 {
             let stored = server.http(Request::put(&path), bytes.clone()).await;
             assert_eq!(stored.status(), 200, "{stored:?}");
@@ -97,7 +97,7 @@ async fn parts_and_caches_get_what_they_ask_for() {
         ("bytes=2000000-", Some(2_000_000..size)),
         ("bytes=-7", Some(size - 7..size)),
         ("bytes=7-99999999", Some(7..size)),
-        // The whole is always right.
+        // Sending the whole blob is always a valid response.
         ("bytes=0-1,5-6", None),
         ("bytes=9-1", None),
         ("pages=1-2", None),
@@ -171,7 +171,8 @@ async fn what_cannot_be_stored_is_refused_with_the_reason() {
     assert_eq!(put(bytes).await.status(), 200);
 }
 
-/// Bytes that are sent after an answer would destroy it, since HTTP/1.1 ends the connection.
+/// Bytes that are sent after the response would destroy it, since HTTP/1.1 then closes the
+/// connection.
 #[tokio::test]
 async fn a_client_that_asks_first_sends_nothing_in_vain() {
     let server = Server::start().await;
@@ -241,7 +242,7 @@ async fn other_requests_are_told_what_there_is() {
     let text = str::from_utf8(welcome.body()).unwrap();
     assert!(text.contains("--remote_cache=grpc://127.0.0.1:"), "{text}");
     assert!(text.contains("\n  remote_storage = http://"), "{text}");
-    // With such an address ccache would compile nothing.
+    // With a TLS address, ccache would fail every compilation.
     let by_tls = Request::get("/").header("x-forwarded-proto", "https");
     let welcome = server.http(by_tls, "").await;
     let text = str::from_utf8(welcome.body()).unwrap();
@@ -256,7 +257,7 @@ async fn other_requests_are_told_what_there_is() {
     assert_eq!(code(response), Code::Unimplemented);
 }
 
-/// A blob that clients are told of stays for a lease.
+/// A blob that is reported as present stays for the duration of a lease.
 #[tokio::test]
 async fn head_renews_the_lease() {
     let server = Server::start().await;
@@ -321,7 +322,7 @@ mod slow {
                 (sized(put("zstd")), &input, 200),
                 (put("identity"), &bytes, 200),
             ] {
-                // The empty blob is there, whatever is sent.
+                // The empty blob is always present, whatever is sent.
                 let is_there = size == 0 && expected == 400;
                 let response = server.http(request, body.clone()).await;
                 let expected = if is_there { 200 } else { expected };

@@ -1,5 +1,5 @@
-//! Protects: a result that one protocol has stored is found by the other, as Protobuf and as
-//! JSON, and only while its blobs are there.
+//! Protects: a result that one protocol has stored is found by the other, as Protobuf and as JSON,
+//! and only while its blobs are present.
 
 use bytes::Bytes;
 use http::Request;
@@ -92,7 +92,7 @@ async fn results_go_in_and_out_by_either_protocol() {
     assert_eq!(stored.status(), 200, "{stored:?}");
     assert_eq!(by_grpc(&server, action).await, result(output, 3));
 
-    // A client of HTTP does not know the size, so nobody's matters.
+    // HTTP clients do not know the action's size, so it is ignored for all clients.
     let other = Digest { size: 7, ..action };
     assert_eq!(by_grpc(&server, other).await, result(output, 3));
     let head = server.http(Request::head(&path), "").await;

@@ -1,7 +1,7 @@
-//! Refs of blobs that other servers keep (the setting `refs.index_only`).
+//! Tests of refs whose blobs other servers store (the setting `refs.index_only`).
 //!
-//! Protects: an index takes refs whose blobs are elsewhere, and every other instance
-//! goes on showing complete refs only.
+//! Protects: an index accepts refs whose blobs are elsewhere, and every other instance still serves
+//! only complete refs.
 
 use tonic::{Code, Status};
 use weir_cluster::{
@@ -62,8 +62,8 @@ async fn an_index_takes_refs_whose_blobs_are_elsewhere() {
     }
 }
 
-/// A ref of an index has no list of what it needs: that its own blob is here says
-/// nothing of the rest.
+/// A ref of an index has no manifest, so the presence of its target says nothing about its other
+/// blobs.
 #[tokio::test]
 async fn refs_of_an_index_are_hidden_where_it_is_none_any_more() {
     let settings = Settings {

@@ -1,5 +1,5 @@
-//! Protects: an isolated instance shares no blob with others, and lets them know of none: not by
-//! reading, by asking what is missing, by an upload that is skipped, or by refs.
+//! Protects: an isolated instance shares no blob with other instances, and reveals none to them
+//! through reads, FindMissingBlobs, skipped uploads or refs.
 
 use bytes::Bytes;
 use http::Request;
@@ -39,7 +39,7 @@ async fn server() -> Server {
     Server::with_rules(ApiConfig::default(), Settings::default(), RULES).await
 }
 
-/// Ways to ask for a blob; each is `true` if it is there.
+/// The ways to request a blob, each of which reveals whether it is present.
 const WAYS: [&str; 6] = [
     "FindMissingBlobs",
     "BatchReadBlobs",
@@ -122,7 +122,7 @@ async fn upload(server: &Server, instance: &str, data: Bytes) -> Digest {
 async fn a_blob_is_seen_in_its_own_namespace_alone() {
     let server = server().await;
     for (number, (writer, own)) in (0_u8..).zip(INSTANCES) {
-        // A directory, so that it can be asked for in every way.
+        // Use a directory, so that it can be requested in every way.
         let file = Digest::of(&[number]);
         let root = upload(&server, writer, directory(&[file], &[])).await;
         for (reader, other) in INSTANCES {
@@ -135,7 +135,7 @@ async fn a_blob_is_seen_in_its_own_namespace_alone() {
     }
 }
 
-/// A node that skipped the bytes would tell that another instance has them.
+/// A node that skipped the upload would reveal that another instance has the blob.
 #[tokio::test]
 async fn an_upload_is_skipped_for_nothing_that_others_have() {
     let server = server().await;
@@ -149,7 +149,7 @@ async fn an_upload_is_skipped_for_nothing_that_others_have() {
             digest.hash_hex(),
             digest.size
         );
-        // Nothing but the first half: it is enough if the blob is there already.
+        // Send only the first half, which is enough if the blob is already present.
         let first = WriteRequest {
             resource_name: name.clone(),
             data: half.clone(),

@@ -20,7 +20,7 @@ use crate::{
 
 const RECEIVED_BYTES: usize = 64 << 20;
 
-/// With the defaults of a node that has no cgroup limit.
+/// Starts a server with the defaults of a node that has no cgroup limit.
 async fn start(change: impl FnOnce(&mut ApiConfig)) -> Server {
     let mut config = ApiConfig {
         max_result_bytes: 16 << 20,
@@ -57,7 +57,7 @@ async fn get(server: &Server) -> Option<ActionResult> {
     found.ok().map(tonic::Response::into_inner)
 }
 
-/// A result with files of about 100 bytes each.
+/// Returns a result with `count` output files, each of which takes about 100 bytes.
 fn with_files(count: usize, blob: Digest) -> ActionResult {
     let digest = Some(wire(blob));
     let file = |index| OutputFile {
@@ -72,7 +72,7 @@ fn with_files(count: usize, blob: Digest) -> ActionResult {
     }
 }
 
-/// A directory of about so many KiB, whose files have long names.
+/// Returns a directory of about `kib` KiB, whose files have long names.
 fn wide_directory(kib: usize, blob: Digest) -> Directory {
     let padding = "x".repeat(940);
     let file = |index| FileNode {
@@ -158,7 +158,7 @@ mod slow {
         };
         let tree = server.put(tree.encode_to_vec()).await;
         assert!(tree.size > 32 << 20);
-        // The second waits for the memory of the first.
+        // The second update waits for the memory of the first.
         let result = with_tree(tree);
         tokio::try_join!(update(&server, &result), update(&server, &result)).unwrap();
         assert!(get(&server).await.is_some());
@@ -198,7 +198,7 @@ mod slow {
 
     #[tokio::test]
     async fn an_unread_large_directory_counts_against_the_memory_budget() {
-        // Two calls take 32 MiB, which leaves room for one such directory.
+        // Two calls take 32 MiB, which leaves memory for one such directory.
         let server = start(|config| config.memory_bytes = 48 << 20).await;
         let root = put_wide(&server, 5_000).await;
         let mut idle = CasClient::new(server.narrow_channel().await);

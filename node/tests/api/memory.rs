@@ -1,5 +1,5 @@
-//! Protects: clients that do not read their responses or do not finish their uploads cannot keep
-//! memory from others.
+//! Protects: clients that do not read their responses or do not finish their uploads cannot starve
+//! other clients of memory.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn unread_responses_leave_the_budget_to_others_and_still_arrive() {
     };
     results.update_action_result(update(large)).await.unwrap();
     let get = requests::get_result(Digest::of(b"action"));
-    // Each needs the whole budget.
+    // Each call needs the whole budget.
     let root = server.put(directory(&[Digest::of(b"file")], &[])).await;
     let tree = requests::get_tree(root);
     let (mut idle, mut unread) = (CasClient::new(server.narrow_channel().await), Vec::new());
@@ -99,7 +99,7 @@ async fn unfinished_uploads_leave_the_budget_to_others() {
 async fn a_client_that_waits_to_continue_is_rejected_before_it_sends_the_body() {
     let server = Server::start().await;
     server.store.lose_quorum(true);
-    // A value is acknowledged and dropped, so that its client goes on using the cache.
+    // A value is acknowledged and dropped, so that its client keeps using the cache.
     for (path, status) in upload_paths(0).iter().zip(["HTTP/1.1 503", "HTTP/1.1 202"]) {
         assert_eq!(announce(&server, path).await.1, status, "{path}");
     }

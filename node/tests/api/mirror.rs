@@ -1,5 +1,5 @@
-//! Protects: what an upstream has is served at once, published only when it is complete, and then
-//! independent of the upstream; a local push, a pin and a purge take precedence.
+//! Protects: an upstream's entries are served immediately, published only when they are complete,
+//! and then independent of the upstream. A local push, a pin and a purge take precedence.
 
 mod refresh;
 
@@ -27,11 +27,11 @@ use crate::{
     upstream_client::{read, set_upstream},
 };
 
-/// An upstream, and a cluster that mirrors it.
+/// Starts an upstream, and a cluster that mirrors it.
 async fn pair(edit: impl FnOnce(&mut Upstream)) -> (Server, Server) {
     let (origin, mirror) = (Server::start().await, Server::start().await);
     let mut upstream = Upstream {
-        // Beyond the delays of a busy machine.
+        // The timeout exceeds the delays of a busy machine.
         timeout_ms: 15_000,
         ..Upstream::new(origin.endpoint.uri().to_string())
     };

@@ -1,5 +1,5 @@
-//! Protects: every method needs its right, in the instance that is named; whoever lacks it
-//! changes nothing. A new method has to be in the table.
+//! Protects: every method requires its permission in the named instance, and a caller without it
+//! changes nothing. Every new method has to be added to the table.
 
 use std::collections::BTreeMap;
 
@@ -40,10 +40,10 @@ use crate::{
     support::{Server, directory, sample, wire},
 };
 
-/// Rights in their order. Each caller has the token that is named after its right.
+/// Permissions in ascending order. Each caller has the token that is named after its permission.
 const RIGHTS: [&str; 5] = ["nothing", "pull", "store", "push", "admin"];
 
-/// Every method, with the right that it needs.
+/// Every method, with the permission that it requires.
 const NEEDED: [(&str, &str); 19] = [
     ("GetCapabilities", "nothing"),
     ("FindMissingBlobs", "pull"),
@@ -82,7 +82,7 @@ impl Interceptor for Bearer {
 
 type Client = InterceptedService<Channel, Bearer>;
 
-/// Rules that give each token its right in the instance `own`, and nobody anything else.
+/// Returns rules that give each token its permission in the instance `own`, and grant nothing else.
 fn rules() -> String {
     let entry = |right: &str| {
         let hash = Digest::of(right.as_bytes()).hash_hex();
@@ -98,7 +98,7 @@ async fn server() -> Server {
     Server::with_rules(ApiConfig::default(), Settings::default(), &rules()).await
 }
 
-/// Calls a method with good arguments, which name this instance.
+/// Calls a method with valid arguments for this instance.
 async fn call(client: Client, method: &str, instance: &str, blob: Digest) -> Result<(), Status> {
     let (instance_name, name) = (instance.to_owned(), wire(blob));
     let uris = vec!["urn:test".to_owned()];
@@ -291,7 +291,7 @@ async fn every_method_needs_its_right_in_the_instance_that_is_named() {
                 let is_denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
                 let cell = format!("{method} in {instance} by {token:?}: {response:?}");
                 assert_eq!(is_denied, !may, "{cell}");
-                // Whoever has proven who it is needs no other credentials.
+                // An authenticated caller is not prompted for other credentials.
                 if is_denied {
                     let is_known = RIGHTS.contains(&token);
                     assert_eq!(code == Code::PermissionDenied, is_known, "{cell}");
@@ -302,7 +302,7 @@ async fn every_method_needs_its_right_in_the_instance_that_is_named() {
     }
 }
 
-/// Methods of all services that are served, as reflection lists them.
+/// The table must list the methods of all services that reflection reports.
 #[tokio::test]
 async fn the_table_has_every_method() {
     let server = server().await;

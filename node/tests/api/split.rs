@@ -115,7 +115,7 @@ impl Gateway {
         Ok(chunks.map(|chunk| chunk.within(blob.space)).collect())
     }
 
-    /// The concatenation of these blobs.
+    /// Reads these blobs, and returns their concatenation.
     async fn read(&self, blobs: &[Digest]) -> Vec<u8> {
         let mut data = Vec::new();
         for blob in blobs {
@@ -135,7 +135,8 @@ impl Gateway {
         self.consensus.propose(purge).await.unwrap();
     }
 
-    /// The announced parameters. Both calls are announced with them, or neither.
+    /// Returns the announced chunking parameters. Both calls are announced together with them, or
+    /// neither is.
     async fn announced(&self) -> Option<FastCdc2020Params> {
         let mut client = CapabilitiesClient::new(self.channel.clone());
         let response = client.get_capabilities(GetCapabilitiesRequest::default());
@@ -403,7 +404,7 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_long_splice_holds_its_memory_only_until_its_client_leaves() {
-        // Enough for one splice.
+        // The budget is enough for one splice.
         let config = ApiConfig {
             memory_bytes: 16 << 20,
             overload_patience_seconds: 1,
@@ -419,7 +420,7 @@ mod slow {
         let long = splice_request(Digest { size, ..chunk }, &vec![chunk; 8_192]);
         let mut cas = gateway.cas();
         let long = tokio::spawn(async move { cas.splice_blob(long).await });
-        // As large, but it fails as soon as it has its memory.
+        // This splice is just as large, but fails as soon as it has its memory.
         let absent = Digest {
             size: chunk.size,
             ..Digest::of(b"absent")

@@ -18,7 +18,8 @@ use crate::{
     support::{Server, code, sample, wire},
 };
 
-/// Frames that the gateway would not make itself: it cuts elsewhere, and adds no checksum.
+/// Returns frames that the gateway would not produce itself, since it cuts at other offsets and
+/// adds no checksum.
 fn marked_frames(bytes: &Bytes, frame_bytes: usize) -> Vec<Frame> {
     let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
     compressor.include_checksum(true).unwrap();

@@ -1,4 +1,4 @@
-//! A server over stores and a consensus in memory, and what tests send to it.
+//! A test server with in-memory stores and consensus, and helpers to send requests to it.
 
 use std::{
     future::{Future, ready},
@@ -62,7 +62,7 @@ impl Server {
         Self::with_rules(config, settings, "").await
     }
 
-    /// With access rules.
+    /// Starts a server with access rules.
     pub(crate) async fn with_rules(config: ApiConfig, settings: Settings, rules: &str) -> Self {
         let consensus = Arc::new(new_cluster(settings).await);
         let store = ProbedStore::default();
@@ -90,24 +90,25 @@ impl Server {
         }
     }
 
-    /// Another connection.
+    /// Opens another connection to the server.
     pub(crate) async fn another_channel(&self) -> Channel {
         self.endpoint.connect().await.expect("the server listens")
     }
 
-    /// A connection that takes one byte of each answer that is not read.
+    /// Opens a connection whose flow control window lets only one byte of each unread response
+    /// through.
     pub(crate) async fn narrow_channel(&self) -> Channel {
         let endpoint = self.endpoint.clone().initial_stream_window_size(1_u32);
         endpoint.connect().await.expect("the server listens")
     }
 
-    /// Sends a request of HTTP/1.1, and reads the whole answer.
+    /// Sends an HTTP/1.1 request, and reads the whole response.
     pub(crate) async fn http(&self, request: Builder, body: impl Into<Bytes>) -> Response<Bytes> {
         let body = Full::new(body.into());
         self.send(request.body(body).expect("a good request")).await
     }
 
-    /// As [`Self::http`], for a body of any kind.
+    /// Sends a request like [`Self::http`], with a body of any type.
     pub(crate) async fn send<B>(&self, request: Request<B>) -> Response<Bytes>
     where
         B: http_body::Body<Data: Send, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -115,7 +116,7 @@ impl Server {
         send(&self.endpoint, request).await
     }
 
-    /// Puts a blob into the store, past the services.
+    /// Puts a blob directly into the store, bypassing the services.
     pub(crate) async fn put(&self, bytes: impl Into<Bytes>) -> Digest {
         put_bytes(&self.store.inner, bytes.into())
             .await
@@ -123,7 +124,8 @@ impl Server {
     }
 }
 
-/// A cluster of one node with an id of its own: a cluster does not mirror one with the same id.
+/// Creates a one-node cluster with a unique id, because a cluster does not mirror one with the same
+/// id.
 async fn new_cluster(settings: Settings) -> MemoryConsensus {
     static CLUSTERS: AtomicUsize = AtomicUsize::new(1);
     let cluster = ClusterId(CLUSTERS.fetch_add(1, Ordering::Relaxed) as u128);
@@ -142,7 +144,7 @@ async fn new_cluster(settings: Settings) -> MemoryConsensus {
     consensus
 }
 
-/// Sends a request of HTTP/1.1, and reads the whole answer.
+/// Sends an HTTP/1.1 request, and reads the whole response.
 pub(crate) async fn send<B>(server: &Endpoint, mut request: Request<B>) -> Response<Bytes>
 where
     B: http_body::Body<Data: Send, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -161,21 +163,21 @@ where
     Response::from_parts(head, body.to_bytes())
 }
 
-/// Serves a client port; a connection to it.
+/// Serves a client port, and returns its endpoint and a connection to it.
 pub(crate) async fn serve(parts: ClientPortParts, access: Access) -> (Endpoint, Channel) {
     let port = ClientPort::new(parts).await.expect("descriptors are whole");
     port.health.set(ServingStatus::Serving).await;
     let settings = PortSettings::client(([127, 0, 0, 1], 0).into()).with_gzip(true);
     let listener = Listener::bind(settings).await.expect("a port is free");
     let address = listener.address().expect("it is bound");
-    // It ends with the runtime of the test.
+    // The server stops when the test's runtime does.
     listener.serve(port.routes, AccessSource::fixed(access));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("a good URL");
     let channel = endpoint.connect().await.expect("the server listens");
     (endpoint, channel)
 }
 
-/// A store that can lose its quorum, and counts.
+/// A store that can simulate a lost quorum, and that counts calls and open uploads.
 #[derive(Clone, Default)]
 pub(crate) struct ProbedStore {
     pub(crate) inner: MemoryStore,
@@ -190,17 +192,17 @@ impl ProbedStore {
         self.quorum_lost.store(lost, Ordering::SeqCst);
     }
 
-    /// Lets the next read of a batch reach no node.
+    /// Makes the next batch read fail as if no node were reachable.
     pub(crate) fn fail_next_read(&self) {
         self.read_fails.store(true, Ordering::SeqCst);
     }
 
-    /// Number of FindMissing calls.
+    /// Returns the number of FindMissing calls.
     pub(crate) fn questions(&self) -> usize {
         self.questions.load(Ordering::SeqCst)
     }
 
-    /// Uploads that are neither finished nor given up.
+    /// Returns the number of uploads that are neither finished nor dropped.
     pub(crate) fn live_uploads(&self) -> usize {
         self.live_uploads.load(Ordering::SeqCst)
     }
@@ -299,7 +301,7 @@ impl Upload for ProbedUpload {
 }
 
 /// Waits until a condition holds. The timeout only catches a hang: on a busy machine, retention
-/// rests for up to ten seconds between two steps.
+/// pauses for up to ten seconds between two steps.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
     let poll = async {
         while !holds().await {
@@ -310,14 +312,15 @@ pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl 
     assert!(waited.is_ok(), "waited in vain until {what}");
 }
 
-/// The code of a call that must fail.
+/// Returns the status code of a call that must have failed.
 pub(crate) fn code<T: std::fmt::Debug>(outcome: Result<T, Status>) -> Code {
     let status = outcome.expect_err("must be refused");
     assert!(!status.message().is_empty(), "{status:?} says nothing");
     status.code()
 }
 
-/// The reason why a lookup, which must be a miss, is unconfirmed; none if the miss is certain.
+/// Returns the reason why a lookup, which must be a miss, is unconfirmed, or `None` if the miss is
+/// confirmed.
 pub(crate) fn unconfirmed<T: std::fmt::Debug>(outcome: Result<T, Status>) -> Option<String> {
     let status = outcome.expect_err("must be a miss");
     assert_eq!(status.code(), Code::NotFound, "{status:?}");
@@ -332,7 +335,7 @@ pub(crate) fn wire(digest: Digest) -> reapi::Digest {
     }
 }
 
-/// A Directory message that names files and directories.
+/// Encodes a Directory message with these files and subdirectories.
 pub(crate) fn directory(files: &[Digest], directories: &[Digest]) -> Bytes {
     use prost::Message;
     let file = |(index, digest): (usize, &Digest)| reapi::FileNode {

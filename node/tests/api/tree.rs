@@ -32,7 +32,7 @@ fn digests(pages: &[GetTreeResponse]) -> Vec<Digest> {
         .collect()
 }
 
-/// A tree of 1 + 10 + 10 * 5 directories, of which some are the same.
+/// Stores a tree of 1 + 10 + 10 * 5 directories, some of which are identical.
 async fn plant(server: &Server) -> (Digest, BTreeSet<Digest>) {
     let mut all = BTreeSet::new();
     let mut middle = Vec::new();
@@ -171,7 +171,7 @@ async fn what_is_no_directory_is_refused() {
 
 #[tokio::test]
 async fn answers_that_one_caller_does_not_read_leave_memory_to_others() {
-    // Enough for five trees.
+    // The budget is enough for five trees.
     let config = ApiConfig {
         memory_bytes: 80 << 20,
         overload_patience_seconds: 0,

@@ -256,7 +256,7 @@ async fn an_interrupted_read_resumes_at_its_offset() {
     assert!(read(&server, Digest::of(&bytes)).await.unwrap() == bytes);
 }
 
-/// The capabilities of an upstream with zstd and SplitBlob.
+/// Returns the capabilities of an upstream that supports zstd and SplitBlob.
 fn capable() -> Reply {
     let cache = CacheCapabilities {
         supported_compressors: vec![Compressor::Zstd.into()],
@@ -304,7 +304,7 @@ async fn a_compressed_stream_that_is_not_the_blob_is_never_served() {
     }
 }
 
-/// It rejects the compression that it announces, and lists a chunk that it does not have.
+/// The upstream rejects the compression that it announces, and lists a chunk that it does not have.
 #[tokio::test]
 async fn a_blob_is_read_whole_and_plain_if_nothing_else_works() {
     let bytes = sample(1, 17 << 20);

@@ -41,7 +41,7 @@ struct Scan {
     writer: IdentityPattern,
     lifts: bool,
     after: Option<RecordKey>,
-    /// Whether the history has an entry for this lift.
+    /// `true` once the history has an entry for this lifting of blocks.
     is_recorded: bool,
 }
 

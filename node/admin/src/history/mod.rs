@@ -28,7 +28,7 @@ use crate::{
 /// Maximum number of concurrent requests for a page of the history. Further requests wait.
 const MAX_CONCURRENT_LISTS: usize = 2;
 
-/// The gRPC service. It is cheap to clone.
+/// The gRPC History service. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct HistoryService {
     cluster: ClusterHandle,

@@ -134,7 +134,7 @@ impl Run<'_> {
             result.detail = "the outcome of its build cannot be read".into();
         }
         if result.detail.is_empty() {
-            // Commands of earlier releases do not know `miss`, and must not report success.
+            // The CLI of earlier releases does not know `miss`, and must not report success.
             result.detail.clone_from(&result.miss);
         }
         result.missing = lost.len() as u64;

@@ -32,7 +32,8 @@ impl Memory {
         blob
     }
 
-    /// A tree from paths and contents. A content that starts with `->` makes a symlink.
+    /// Stores a tree given as paths and contents, and returns its root. Content that starts with
+    /// `->` creates a symlink.
     pub(crate) fn tree(&mut self, files: &[(&str, &str)]) -> Digest {
         let (mut directory, mut below) = (Directory::default(), BTreeMap::<_, Vec<_>>::new());
         for &(path, content) in files {
@@ -58,7 +59,7 @@ impl Memory {
         self.put(directory.encode_to_vec())
     }
 
-    /// The artifact `os/ELEMENT/KEY`, built on these elements and keys.
+    /// Stores the artifact `os/ELEMENT/KEY`, with dependencies given as pairs of element and key.
     pub fn artifact(
         &mut self,
         (element, key): (&str, &str),
@@ -115,8 +116,8 @@ impl Source for Memory {
     }
 }
 
-/// The message of an artifact that has this strong and weak key, and no files. `detail` tells
-/// builds of the same key apart.
+/// Encodes an artifact message with the given strong and weak key and no files. `detail`
+/// distinguishes builds of the same key.
 pub fn artifact_message([strong, weak]: [&str; 2], succeeded: bool, detail: &str) -> Bytes {
     let message = ArtifactMessage {
         build_success: succeeded,

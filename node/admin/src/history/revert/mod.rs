@@ -60,7 +60,7 @@ const MAX_CONCURRENT_CHECKS: usize = 16;
 /// Maximum number of times that a ref is planned. A ref that others keep changing is then skipped.
 const MAX_ATTEMPTS: usize = 3;
 
-/// The lanes that hold the previous values and pins.
+/// The history lanes that hold previous values and pins.
 const NEEDED_LANES: [Lane; 4] = [
     Lane::Operators,
     Lane::ClientPins,
@@ -68,7 +68,8 @@ const NEEDED_LANES: [Lane; 4] = [
     Lane::Pushes,
 ];
 
-/// Starts a revert, or only its plan. It stops when the stream is dropped.
+/// Starts a revert, or only plans it unless `is_confirmed` is set. The work stops when the stream
+/// is dropped.
 pub(super) fn start(
     job: HistoryService,
     pattern: IdentityPattern,
@@ -164,7 +165,8 @@ impl Run<'_> {
         self.flush().await
     }
 
-    /// Scans all refs, because the first push of a ref has no history entry.
+    /// Reverts the refs that exist now. This scans all refs, because the first push of a ref has no
+    /// history entry.
     async fn revert_present_refs(&mut self) -> Result<(), Status> {
         let (consensus, mut after) = (&self.job.cluster.consensus, None);
         loop {
