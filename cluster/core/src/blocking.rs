@@ -101,7 +101,7 @@ impl Throttle {
     }
 
     /// Sleeps for as long as the current work slice has lasted, once it has reached `MIN_SLICE`.
-    pub fn rest(&mut self) {
+    pub fn pause(&mut self) {
         #[cfg(feature = "testing")]
         if entropy::simulated::is_on() {
             return;

@@ -226,7 +226,7 @@ async fn register(
             }
             Err(failed) => failed,
         };
-        if let JoinError::Refused(reason) = error {
+        if let JoinError::Rejected(reason) = error {
             anyhow::bail!("{address} rejected this node: {reason}");
         }
         match wait {
@@ -257,7 +257,7 @@ async fn query_all(
     while let Some(response) = requests.next().await {
         match response {
             Ok(joined) => return Ok(Ok(joined)),
-            Err(rejected @ (_, JoinError::Refused(_))) => failed = Some(rejected),
+            Err(rejected @ (_, JoinError::Rejected(_))) => failed = Some(rejected),
             Err(unavailable) => failed = failed.or(Some(unavailable)),
         }
     }

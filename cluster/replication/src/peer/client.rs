@@ -107,7 +107,7 @@ impl Peers for GrpcPeers {
         filter: &ResultFilter,
         after: Option<ActionKey>,
     ) -> Result<ResultPage, Error> {
-        let message = action_records::codec::question(filter, after);
+        let message = action_records::codec::encode_request(filter, after);
         let call = self.lookup_call(to, message, |mut client, request| async move {
             client.find_results(request).await
         });

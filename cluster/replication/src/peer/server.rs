@@ -377,7 +377,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<FindResultsResponse>, Status> {
         let request = self.authorize(request)?;
         let found = async {
-            let (filter, after) = action_records::codec::asked(request)?;
+            let (filter, after) = action_records::codec::decode_request(request)?;
             action_records::find(&*self.local, &filter, after).await
         };
         let page = found.await.map_err(|error| status_of(&error))?;

@@ -114,7 +114,7 @@ impl Base {
     pub(super) fn verify(&self) -> io::Result<()> {
         let mut throttle = Throttle::start();
         self.scan(&[], |_, _| {
-            throttle.rest();
+            throttle.pause();
             Ok(true)
         })
     }

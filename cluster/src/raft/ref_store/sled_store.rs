@@ -228,7 +228,7 @@ impl SledRefStore {
                 };
                 self.while_open(|| Ok(remove()?.is_ok()))?;
             }
-            throttle.rest();
+            throttle.pause();
         }
         Ok(())
     }
@@ -329,13 +329,13 @@ impl RowStore for SledRefStore {
         let mut writer = BaseWriter::create(&self.directory.path())?;
         for frame in refs {
             self.while_open(|| writer.extend(&frame?))?;
-            throttle.rest();
+            throttle.pause();
         }
         let new = Arc::new(self.while_open(|| writer.finish(head))?);
         let old = loop {
             match self.base.try_write_for(SWAP_TIMEOUT) {
                 Some(mut base) => break mem::replace(&mut *base, new),
-                None => throttle.rest(),
+                None => throttle.pause(),
             }
         };
         // Drop the old base outside the lock, because the file system now frees the whole file.

@@ -78,7 +78,7 @@ impl MachineState {
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             self.write_page(start, page, writer)?;
-            throttle.rest();
+            throttle.pause();
         }
         let images = self
             .end_before_images(start.id)

@@ -238,7 +238,7 @@ impl Drop for TemporarySnapshot {
 fn while_some<T>(mut next: impl FnMut() -> io::Result<Option<T>>) -> io::Result<()> {
     let mut throttle = Throttle::start();
     while next()?.is_some() {
-        throttle.rest();
+        throttle.pause();
     }
     Ok(())
 }

@@ -72,7 +72,7 @@ impl Receiving {
                 self.head = Some(reader.head()?);
             } else if let Some(refs) = reader.next() {
                 self.rows.fill(refs?)?;
-                throttle.rest();
+                throttle.pause();
             } else if !reader.is_whole(written) {
                 return Err(damaged("it has trailing data"));
             }

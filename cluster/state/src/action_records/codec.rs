@@ -42,7 +42,7 @@ pub fn filter_of(message: FilterMessage) -> Result<ResultFilter, Error> {
 }
 
 #[doc(hidden)]
-pub fn question(filter: &ResultFilter, after: Option<ActionKey>) -> FindResultsRequest {
+pub fn encode_request(filter: &ResultFilter, after: Option<ActionKey>) -> FindResultsRequest {
     let actions = filter.actions.iter();
     FindResultsRequest {
         filter: Some(FilterMessage {
@@ -57,9 +57,11 @@ pub fn question(filter: &ResultFilter, after: Option<ActionKey>) -> FindResultsR
 }
 
 #[doc(hidden)]
-pub fn asked(question: FindResultsRequest) -> Result<(ResultFilter, Option<ActionKey>), Error> {
-    let filter = filter_of(question.filter.unwrap_or_default())?;
-    Ok((filter, optional_key(&question.after)?))
+pub fn decode_request(
+    request: FindResultsRequest,
+) -> Result<(ResultFilter, Option<ActionKey>), Error> {
+    let filter = filter_of(request.filter.unwrap_or_default())?;
+    Ok((filter, optional_key(&request.after)?))
 }
 
 #[doc(hidden)]

@@ -162,7 +162,7 @@ mod tests {
             join(&address, secret, request).await.err().unwrap()
         };
         let stranger = request_join("b:1", &JoinSecret::mint()).await;
-        assert!(matches!(stranger, JoinError::Refused(_)), "{stranger}");
+        assert!(matches!(stranger, JoinError::Rejected(_)), "{stranger}");
         for name in ["b:1", "b:1", "d:1"] {
             let wait = request_join(name, &secret).await;
             assert!(matches!(wait, JoinError::Unavailable(_)), "{wait}");

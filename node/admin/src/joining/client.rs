@@ -47,7 +47,7 @@ pub enum JoinError {
     #[error("{0:#}")]
     Unavailable(anyhow::Error),
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// Requests to join the cluster through the node at this peer address.
@@ -69,12 +69,12 @@ pub async fn join(
     proof.map_err(|_| {
         let reason =
             "it does not know the join token: another program is responding at its address";
-        JoinError::Refused(reason.to_owned())
+        JoinError::Rejected(reason.to_owned())
     })?;
     let cluster = response.cluster_id.parse();
     Ok(Joined {
         cluster: cluster
-            .map_err(|_| JoinError::Refused("its response has no valid cluster id".into()))?,
+            .map_err(|_| JoinError::Rejected("its response has no valid cluster id".into()))?,
         ca: ClusterCa::from_pem(response.ca),
     })
 }
@@ -84,7 +84,7 @@ fn join_error(status: Status) -> JoinError {
         Code::Unavailable | Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => {
             JoinError::Unavailable(anyhow::anyhow!("{}", status.message()))
         }
-        _ => JoinError::Refused(status.message().to_owned()),
+        _ => JoinError::Rejected(status.message().to_owned()),
     }
 }
 

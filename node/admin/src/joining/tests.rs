@@ -103,7 +103,7 @@ impl Scene {
         };
         match join(&address.to_string(), secret, request).await {
             Ok(joined) => Ok(joined),
-            Err(JoinError::Refused(why)) => Err(why),
+            Err(JoinError::Rejected(why)) => Err(why),
             Err(other) => panic!("{other}"),
         }
     }

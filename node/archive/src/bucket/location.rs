@@ -26,7 +26,7 @@ pub struct Location {
 
 impl Location {
     /// Returns `true` if a text starts with `s3://`, and so refers to a bucket rather than a file.
-    pub fn is_meant(text: &str) -> bool {
+    pub fn is_bucket_url(text: &str) -> bool {
         without_scheme(text).is_some()
     }
 

@@ -57,7 +57,10 @@ impl<'a> Source<'a> {
         options: &BucketArgs,
         fingerprint: Option<Fingerprint>,
     ) -> anyhow::Result<Self> {
-        let place = match argument.to_str().filter(|text| Location::is_meant(text)) {
+        let place = match argument
+            .to_str()
+            .filter(|text| Location::is_bucket_url(text))
+        {
             None if options.is_empty() => Place::File(argument),
             None => bail!("the options of a bucket need s3://BUCKET/PREFIX as the backup"),
             Some(url) => {

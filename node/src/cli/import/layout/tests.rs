@@ -17,7 +17,7 @@ fn files_of_each_server_are_known_by_their_paths() {
     ];
     for directory in ["cas/objects/ac", "cas.v2/ac", "ac/ac"] {
         assert_eq!(
-            is_other(Path::new(directory)),
+            is_skipped(Path::new(directory)),
             directory == "ac/ac",
             "{directory}"
         );
@@ -65,10 +65,10 @@ fn files_of_each_server_are_known_by_their_paths() {
 #[test]
 fn projects_and_elements_may_have_any_name() {
     let dir = tempfile::tempdir().unwrap();
-    for name in OTHERS {
+    for name in SKIPPED_DIRECTORIES {
         let element = dir.path().join("cas/refs/heads").join(name).join(name);
         fs::create_dir_all(&element).unwrap();
         fs::write(element.join("0a1b"), b"a digest").unwrap();
     }
-    assert_eq!(Walk::below(dir.path()).count(), OTHERS.len());
+    assert_eq!(Walk::below(dir.path()).count(), SKIPPED_DIRECTORIES.len());
 }
