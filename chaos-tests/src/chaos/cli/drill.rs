@@ -73,7 +73,10 @@ pub(super) fn run(args: &DrillArgs) -> Result<bool> {
         outcomes.iter().map(verdict).collect()
     } else {
         let outcomes = cases.into_iter().map(|case| {
-            repeat_while_inconclusive(drill::run(case), Outcome::verdict, || drill::run(case))
+            repeat_while_inconclusive(drill::run(case), Outcome::verdict, |last| {
+                say(format!("repeating: {last}"));
+                drill::run(case)
+            })
         });
         let outcomes: Vec<Outcome> = outcomes.inspect(|outcome| say(outcome)).collect();
         say(format!("\n{}", Table(&outcomes)));

@@ -2,7 +2,6 @@
 
 use std::{
     env,
-    fmt::Display,
     fs::{self, File},
     process::{Command, Stdio},
     thread,
@@ -66,7 +65,10 @@ pub(super) fn run_all(
     let mut is_overloaded = false;
     for (task, mut report) in inconclusive.into_inner() {
         if !is_overloaded {
-            report = repeat_while_inconclusive(report, Report::verdict, || run(task, |_| ()));
+            report = repeat_while_inconclusive(report, Report::verdict, |last| {
+                say(format!("repeating: {last}"));
+                run(task, |_| ())
+            });
             is_overloaded = report.verdict() == Verdict::Inconclusive;
         }
         told(report);
@@ -74,17 +76,16 @@ pub(super) fn run_all(
 }
 
 /// Replaces an inconclusive outcome with that of another run, at most [`MAX_REPEATS`] times.
-pub(super) fn repeat_while_inconclusive<T: Display>(
+pub(super) fn repeat_while_inconclusive<T>(
     mut outcome: T,
     verdict: impl Fn(&T) -> Verdict,
-    mut run: impl FnMut() -> T,
+    mut repeat: impl FnMut(&T) -> T,
 ) -> T {
     for _ in 0..MAX_REPEATS {
         if verdict(&outcome) != Verdict::Inconclusive {
             break;
         }
-        say(format!("{outcome}\n  running it again"));
-        outcome = run();
+        outcome = repeat(&outcome);
     }
     outcome
 }
@@ -145,7 +146,7 @@ mod tests {
         let last = |verdicts: &[Verdict]| {
             let mut runs = verdicts.iter().copied();
             let mut run = || runs.next().unwrap();
-            repeat_while_inconclusive(run(), |verdict| *verdict, run)
+            repeat_while_inconclusive(run(), |verdict| *verdict, |_| run())
         };
         assert_eq!(last(&[Failed, Passed]), Failed);
         assert_eq!(last(&[Inconclusive, Failed, Passed]), Failed);

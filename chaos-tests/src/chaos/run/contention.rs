@@ -91,7 +91,7 @@ fn peak_slowdown(samples: &[f64], start: usize) -> f64 {
 }
 
 /// Returns the total weight of the runnable threads, except those of the process `own` and its
-/// descendants. A thread of normal priority weighs 1.
+/// descendants. A thread of normal or higher priority weighs 1.
 fn competing_threads(proc: &Path, own: u32) -> f64 {
     let processes: HashMap<u32, Stat> = Stat::of_all_in(proc).collect();
     let is_own = |pid: u32| {
