@@ -3,10 +3,11 @@
 //! Frames are independent of each other. A range read therefore needs only the frames that it
 //! overlaps, and concatenated zstd frames form a valid zstd stream.
 
-use std::{cell::RefCell, pin::Pin};
+use std::{pin::Pin, sync::LazyLock, thread};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
+use parking_lot::Mutex;
 use zstd::zstd_safe::{CCtx, DCtx, find_frame_compressed_size, get_frame_content_size};
 
 use super::BlobStream;
@@ -30,10 +31,40 @@ pub enum Frame {
     },
 }
 
-thread_local! {
-    /// zstd contexts are reused, because creating one costs more than compressing a small blob.
-    static ENCODER: RefCell<CCtx<'static>> = RefCell::new(CCtx::create());
-    static DECODER: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
+static ENCODERS: ContextPool<CCtx<'static>> = ContextPool::new(CCtx::create);
+static DECODERS: ContextPool<DCtx<'static>> = ContextPool::new(DCtx::create);
+
+/// Maximum number of idle contexts in a pool. More are in use only while threads wait for a core.
+static MAX_IDLE_CONTEXTS: LazyLock<usize> =
+    LazyLock::new(|| 2 * thread::available_parallelism().map_or(1, usize::from));
+
+/// Idle zstd contexts, because creating one costs more than compressing a small blob.
+///
+/// Thread-local contexts would need no lock. But work rotates through all of Tokio's blocking
+/// threads, of which an overloaded machine has many, and each would end up with its own.
+struct ContextPool<T> {
+    // A blocking mutex: held to take or return a context.
+    idle: Mutex<Vec<T>>,
+    create: fn() -> T,
+}
+
+impl<T> ContextPool<T> {
+    const fn new(create: fn() -> T) -> Self {
+        let idle = Mutex::new(Vec::new());
+        Self { idle, create }
+    }
+
+    /// Runs `work` with the most recently used context, or with a new one if none is idle.
+    fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
+        let context = self.idle.lock().pop();
+        let mut context = context.unwrap_or_else(self.create);
+        let result = work(&mut context);
+        let mut idle = self.idle.lock();
+        if idle.len() < *MAX_IDLE_CONTEXTS {
+            idle.push(context);
+        }
+        result
+    }
 }
 
 impl Frame {
@@ -43,7 +74,7 @@ impl Frame {
     pub fn compress(plain: Bytes, level: i32) -> Self {
         debug_assert!(plain.len() <= FRAME_BYTES);
         let mut bytes = Vec::with_capacity(zstd::zstd_safe::compress_bound(plain.len()));
-        let outcome = ENCODER.with_borrow_mut(|it| it.compress(&mut bytes, &plain, level));
+        let outcome = ENCODERS.with(|it| it.compress(&mut bytes, &plain, level));
         if outcome.is_err() || bytes.len() * 10 > plain.len() * 9 {
             return Self::Plain(plain);
         }
@@ -110,7 +141,7 @@ impl Frame {
             Self::Zstd { bytes, len } => (bytes, len as usize),
         };
         let mut plain = Vec::with_capacity(len);
-        let written = DECODER.with_borrow_mut(|it| it.decompress(&mut plain, &bytes));
+        let written = DECODERS.with(|it| it.decompress(&mut plain, &bytes));
         (written == Ok(len)).then(|| plain.into())
     }
 
@@ -180,6 +211,22 @@ mod tests {
         assert!(frame.encoded().len() < 100 && frame.plain_len() == text.len());
         assert_eq!(frame.decompress(), Some(text));
         assert_eq!(Frame::compress(noise.clone(), 3), Frame::Plain(noise));
+    }
+
+    #[test]
+    fn threads_share_contexts_and_only_a_few_stay_idle() {
+        fn use_nested(pool: &ContextPool<u32>, count: usize) {
+            if count > 0 {
+                pool.with(|_| use_nested(pool, count - 1));
+            }
+        }
+        let pool = ContextPool::new(|| 0);
+        for _ in 0..5 {
+            thread::scope(|scope| drop(scope.spawn(|| pool.with(|uses| *uses += 1))));
+        }
+        assert_eq!(*pool.idle.lock(), [5]);
+        use_nested(&pool, *MAX_IDLE_CONTEXTS + 3);
+        assert_eq!(pool.idle.lock().len(), *MAX_IDLE_CONTEXTS);
     }
 
     #[test]
