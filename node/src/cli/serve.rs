@@ -20,6 +20,11 @@ const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(2);
 /// small requests.
 const TASKS_BETWEEN_POLLS: u32 = 7;
 
+/// Time after which an idle blocking thread exits. Tokio wakes its idle threads in turn, so with
+/// its default of 10 s, a few calls per second keep every thread of the largest burst alive, each
+/// with its stack and its pages in the allocator.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Run a node until Ctrl-C or SIGTERM
 ///
 /// Create its data directory first, with `weir init --secure` or `weir join`. In a container,
@@ -61,6 +66,7 @@ impl Serve {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .event_interval(TASKS_BETWEEN_POLLS)
+            .thread_keep_alive(IDLE_THREAD_TIMEOUT)
             .thread_name("weir")
             .build()?;
         let telemetry = {
