@@ -18,7 +18,7 @@ use weir_cluster::{
 use weir_node::{access::Access, assemble::ClientPortParts, config::ApiConfig, http::Usage};
 use weir_proto::asset::push_client::PushClient;
 use weir_proto::reapi::{
-    self, ActionResult, OutputDirectory, OutputFile,
+    ActionResult, OutputDirectory, OutputFile,
     content_addressable_storage_client::ContentAddressableStorageClient,
 };
 
