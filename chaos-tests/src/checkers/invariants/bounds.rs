@@ -208,8 +208,10 @@ fn excess_growth(trends: &[Trend], limits: Limits) -> Option<String> {
         .then(|| format!("grew by {rate:.3} of its memory an hour"))
 }
 
+/// Returns the median of the anonymous memory. File-backed pages are left out, because the kernel
+/// can drop them, which would hide a leak.
 fn median(samples: &[(Duration, Sample)]) -> Option<f64> {
-    let mut bytes: Vec<u64> = samples.iter().map(|(_, s)| s.rss_bytes).collect();
+    let mut bytes: Vec<u64> = samples.iter().map(|(_, s)| s.anonymous_bytes).collect();
     bytes.sort_unstable();
     bytes.get(bytes.len() / 2).map(|bytes| *bytes as f64)
 }
@@ -229,7 +231,7 @@ mod tests {
     fn grown(processes: u32, minutes: u32, share: fn(f64) -> f64) -> Series {
         let samples = (0..=minutes).map(|minute| {
             let sample = Sample {
-                rss_bytes: (1e8 * (1.0 + share(f64::from(minute) / 60.0))) as u64,
+                anonymous_bytes: (1e8 * (1.0 + share(f64::from(minute) / 60.0))) as u64,
                 ..Sample::default()
             };
             (Duration::from_secs(60) * minute, sample)
