@@ -95,8 +95,8 @@ impl RaftConfig {
             // A returning node must not depose a leader that the others still follow.
             enable_pre_vote: Some(true),
             // The heartbeats of a leader without a majority would prevent the nodes that receive
-            // them from electing a new one. So it periodically suspends them for the duration of a
-            // lease plus an election.
+            // them from electing a new one. So it periodically suspends heartbeats, entries and
+            // snapshots for the duration of a lease plus an election.
             quorum_loss_probe_interval: Some(2 * self.election_max_ms),
             // A node whose log has shrunk only passes the check-in if no leader could detect that.
             // The leader then resends the missing entries. The alternative, stopping the leader,

@@ -55,6 +55,16 @@ use crate::raft::{
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(super) shared: Arc<NetworkState>,
+    lane: Lane,
+}
+
+/// Selects one of the two connections to a node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Lane {
+    Messages,
+    /// Heartbeats must not queue behind a snapshot. If the leader needs the receiver for its
+    /// majority, it would lose its lease, and openraft would restart the transfer every time.
+    Snapshots,
 }
 
 /// The dependencies from which a [`Network`] is built.
@@ -75,7 +85,7 @@ pub(super) struct NetworkState {
     pub(super) nodes: NetworkParts,
     /// The connection to each node. A blocking mutex, held only for map operations and never across
     /// an await.
-    links: Mutex<HashMap<u64, Arc<Link>>>,
+    links: Mutex<HashMap<(u64, Lane), Arc<Link>>>,
     /// Raft's metrics, which are set once Raft is running.
     pub(super) metrics: OnceLock<Metrics>,
     pub(super) pacing: Pacing,
@@ -93,6 +103,15 @@ impl Network {
         };
         Self {
             shared: Arc::new(shared),
+            lane: Lane::Messages,
+        }
+    }
+
+    /// Returns a handle whose calls use the connections for snapshots.
+    pub(super) fn for_snapshots(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            lane: Lane::Snapshots,
         }
     }
 
@@ -215,13 +234,13 @@ impl Network {
             }
         };
         let mut links = self.shared.links.lock();
-        if let Some(link) = links.get(&to)
+        if let Some(link) = links.get(&(to, self.lane))
             && link.address() == address
         {
             return Ok(Arc::clone(link));
         }
         let link = Arc::new(Link::new(node, address.to_owned()));
-        links.insert(to, Arc::clone(&link));
+        links.insert((to, self.lane), Arc::clone(&link));
         Ok(link)
     }
 

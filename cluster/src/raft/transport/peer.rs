@@ -40,6 +40,10 @@ use crate::raft::{
 /// would be sent again forever.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 
+/// Timeout of a heartbeat, in heartbeat intervals. A late response still renews the leader's lease,
+/// without which openraft suspends replication. No election timeout is shorter than this.
+const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 3;
+
 /// The Raft client for one other node.
 pub(crate) struct Peer {
     pub(super) network: Network,
@@ -138,7 +142,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let metrics = self.network.shared.metrics.get();
         // openraft sends no further heartbeat to this node until the current one has returned.
         let deadline = match self.next_heartbeat {
-            Some(_) => option.hard_ttl(),
+            Some(_) => HEARTBEAT_TIMEOUT_INTERVALS * option.hard_ttl(),
             None => APPEND_DEADLINE,
         };
         let call = self.call(&request, deadline, |mut peer, mut message| {

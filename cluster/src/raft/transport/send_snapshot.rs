@@ -60,8 +60,9 @@ impl Peer {
             vote,
             meta: snapshot.meta,
         });
+        let network = self.network.for_snapshots();
         // The call has no overall deadline. Each block has its own timeout instead.
-        let sending = self.network.send_raft(
+        let sending = network.send_raft(
             self.to,
             &self.first_address,
             Duration::MAX,

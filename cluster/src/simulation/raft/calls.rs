@@ -139,6 +139,20 @@ mod long {
     }
 
     #[test]
+    fn a_leader_stays_when_responses_take_longer_than_a_heartbeat_interval() {
+        check(|cluster| async move {
+            cluster.begin(3).await;
+            let leading = raft_of(&cluster, leader(&cluster));
+            until("all vote", async || leading.roles().voters.len() == 3).await;
+            let term = leading.roles().term;
+            cluster.network.set_latency(70);
+            sleep(Duration::from_secs(20)).await;
+            leading.barrier().await.unwrap();
+            assert_eq!(leading.roles().term, term);
+        });
+    }
+
+    #[test]
     fn a_node_that_joins_late_catches_up_by_snapshot() {
         check(|cluster| async move {
             cluster.begin(1).await;
