@@ -358,7 +358,7 @@ async fn too_few_owners_are_not_drained_further() {
     let cluster = Cluster::of(3, 3, 2);
     let said = cluster.admin.members.drain("n3", false).await.unwrap();
     assert!(
-        said.contains("only 2 nodes are left to hold copies, and each blob needs 3"),
+        said.contains("each blob needs 3 copies, but the remaining nodes can hold only 2"),
         "{said}"
     );
     let rejection = cluster.admin.members.drain("n2", false).await;

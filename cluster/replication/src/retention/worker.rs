@@ -246,7 +246,10 @@ impl Worker {
         }
         match self.consensus.propose(pass.end(now)).await {
             Ok(Response::Done { .. }) => tracing::info!("a retention pass has ended"),
-            outcome => tracing::info!(?outcome, "the result of a retention pass was not committed"),
+            outcome => tracing::info!(
+                ?outcome,
+                "the result of a retention pass was rejected or not confirmed"
+            ),
         }
     }
 

@@ -131,7 +131,7 @@ impl Members {
         let others = owners(&state, id);
         if others < state.settings.replicas as usize {
             message += &format!(
-                "; only {others} nodes are left to hold copies, and each blob needs {}",
+                "; each blob needs {} copies, but the remaining nodes can hold only {others}",
                 state.settings.replicas
             );
         }

@@ -23,8 +23,8 @@ pub(crate) struct CandidateList {
     /// New candidates that have not been added to `order` yet. The list is bounded by what fits on
     /// the volume. The blocking mutex is held only to add or take entries.
     arrived: Mutex<Vec<(Rank, u32)>>,
-    /// The eviction order. This blocking mutex is held during a whole eviction. No thread that an
-    /// eviction waits for ever takes it.
+    /// The eviction order. This blocking mutex is held during a whole eviction. An eviction never
+    /// waits for a thread that takes it.
     order: Mutex<EvictionOrder>,
     /// `true` if a retention pass has ended since `order` was last locked.
     is_released: AtomicBool,

@@ -35,7 +35,7 @@ use crate::{
 
 /// Interval between rounds; short, so that tests end soon.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
-/// Longest (paused) time that anything may take to settle.
+/// Timeout for the cluster to settle, in paused time.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(900);
 
 pub(super) fn id(number: u64) -> NodeId {
