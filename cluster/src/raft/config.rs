@@ -102,8 +102,8 @@ impl RaftConfig {
             // The leader then resends the missing entries. The alternative, stopping the leader,
             // would harm the other nodes too.
             allow_log_reversion: Some(true),
-            // A restarted leader may have lost entries that other nodes hold. If it resumed its old
-            // term, it would reuse their log ids for different entries.
+            // Otherwise a restarted leader would campaign immediately, despite `enable_elect` and
+            // before it has checked in.
             enable_leader_restore: Some(false),
             // Snapshot transfers are bounded by the deadlines in `super::transport` instead.
             install_snapshot_timeout: 600_000,
