@@ -1,7 +1,7 @@
 //! A cluster that mixes this version with the real program of the last release.
 //!
-//! Protects: each version is elected by the other, replicates pushes to it, sends it a snapshot and
-//! hands leadership over to it. Nodes return to the last release with the log that this version wrote.
+//! Protects: each version is elected by the other, replicates pushes to it and sends it a snapshot.
+//! Nodes return to the last release with the log that this version wrote.
 
 use std::{fs, ops::Range, path::Path, time::Duration};
 
@@ -67,7 +67,7 @@ fn run_with(fleet: &mut Fleet, programs: [&Path; 3]) -> Result<()> {
     Ok(())
 }
 
-/// Takes [`LEADER`] through an election, pushes, a snapshot and a handover. The refs that it pushes
+/// Takes [`LEADER`] through an election, pushes, a snapshot and a restart. The refs that it pushes
 /// are numbered from `first`. Returns the next unused number.
 fn lead(fleet: &mut Fleet, first: u64) -> Result<u64> {
     // The voter misses a push, so it cannot win the election between the two nodes that remain.
