@@ -132,7 +132,14 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Fills the buffer from the page cache without waiting for the disk. Returns `false` if some
     /// bytes are not cached or that cannot be determined; the caller must then use
     /// [`Self::read_at`].
+    ///
+    /// On a miss, Linux starts the read, and that blocks while the device's queue is full.
     fn read_cached(&self, buffer: &mut [u8], offset: u64) -> bool;
+
+    /// Starts reading these bytes into the page cache. The device gets all requests together, so it
+    /// does not seek to other readers' data between them.
+    #[doc(hidden)]
+    fn prefetch(&self, _offset: u64, _len: u64) {}
 
     /// Writes all of `data`, growing the file if need be.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
@@ -384,6 +391,16 @@ impl DiskFile for RealFile {
         let parts = &mut [io::IoSliceMut::new(buffer)];
         let read = rustix::io::preadv2(&self.0, parts, offset, ReadWriteFlags::NOWAIT);
         read == Ok(len)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        // Linux limits each call to the read-ahead size of the device, which by default is this.
+        const STEP_BYTES: u64 = 128 << 10;
+        let end = offset + len;
+        for start in (offset..end).step_by(STEP_BYTES as usize) {
+            let len = std::num::NonZeroU64::new(STEP_BYTES.min(end - start));
+            let _ = rustix::fs::fadvise(&self.0, start, len, Advice::WillNeed);
+        }
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {

@@ -15,6 +15,7 @@ pub mod disk;
 pub mod entropy;
 pub mod journal;
 pub mod memory;
+pub mod progress;
 pub mod report;
 pub mod shortage;
 pub mod sized_lru;

@@ -11,7 +11,7 @@ use weir_core::{
 };
 
 use super::LocalStore;
-use crate::{error::closed, index::Touch, lease_state::Source};
+use crate::{error::closed, index::Touch, lease_state::Source, read::pool::Lane};
 
 /// The cost of one index lookup, expressed as the number of bytes that cost about as much to read.
 const LOOKUP_BYTES: u64 = 512;
@@ -64,7 +64,7 @@ impl BlobStore for LocalStore {
 
     async fn get_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
         self.touch_all_for_read(digests);
-        self.reader.read_all_frames(digests).await
+        self.reader.read_all_frames(digests, Lane::Bulk).await
     }
 
     async fn put(&self, digest: Digest) -> Result<Put, Error> {

@@ -36,6 +36,7 @@ use crate::{
     layout::checkpoint::SHARDS,
     lease_state::{Moment, Source},
     maintenance_queue::MaintenanceQueue,
+    read::pool::Lane,
     volume::Volume,
 };
 
@@ -127,7 +128,7 @@ impl Inventory for LocalStore {
     }
 
     async fn read_frames_batch(&self, digests: &[Digest]) -> Vec<Result<Vec<Frame>, Error>> {
-        self.reader.read_all_frames(digests).await
+        self.reader.read_all_frames(digests, Lane::Background).await
     }
 
     async fn verify(&self, digest: Digest) -> Result<VerifySteps, Error> {

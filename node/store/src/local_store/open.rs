@@ -13,7 +13,7 @@ use weir_state::action_records::ResultEvents;
 use super::LocalStore;
 use crate::{
     admission::Admission,
-    blocking::{ReadPool, threads},
+    blocking::threads,
     checkpoint::Checkpointer,
     compressor::Compressor,
     compressor_control::CompressorControl,
@@ -30,7 +30,9 @@ use crate::{
     maintenance_queue::MaintenanceQueue,
     purge::Eraser,
     purged::Purged,
-    read::{Reader, buffers::Buffers, decoded::DecodedCache},
+    read::{
+        Reader, buffers::Buffers, decoded::DecodedCache, page_cache::PageCache, pool::ReadPool,
+    },
     recovery::{Recovered, recover},
     scrub::{Replicas, Scrub},
     segments::queue::Queue,
@@ -116,6 +118,7 @@ impl LocalStore {
             segments: segments.clone(),
             quarantine: quarantine.clone(),
             open_files: open_files.clone(),
+            page_cache: PageCache::new(),
             pool: reads.clone(),
         });
         let scrub = Arc::new(Scrub::new(Replicas {

@@ -3,7 +3,7 @@
 //! A replica whose checksum does not match, or that the disk cannot read, is quarantined, so that
 //! the blob counts as missing on this node and repair fetches it again.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
@@ -17,7 +17,7 @@ use weir_core::{
     disk::{DiskFile, is_process_limit, read_exact_at},
 };
 
-use super::Reader;
+use super::{Reader, pool::Lane};
 use crate::{
     files,
     layout::trailer::{self, Trailer},
@@ -101,12 +101,23 @@ impl OpenFile {
         decode(&self.trailer, stored.into(), part).ok_or_else(|| self.quarantine(&Defect::CHECKSUM))
     }
 
+    /// Reads a block of a stream, and records whether it was in the page cache. Blocks.
+    fn read_block<T>(&self, block: &Range<u64>, decode: Decode<T>) -> Result<T, Error> {
+        let range = self.trailer.stored_range(block);
+        let stored = self
+            .reader
+            .read_range(&*self.file, range, &mut Duration::default());
+        let decoded = stored.and_then(|stored| decode(&self.trailer, stored, block));
+        decoded.map_or_else(|| self.read_as(block, decode), Ok)
+    }
+
     /// Reads a part from the page cache without waiting for the disk. Returns `None` if it is not
     /// cached or is damaged. [`Self::read_as`] then handles the damage.
     fn read_cached<T>(&self, part: &Range<u64>, decode: Decode<T>) -> Option<T> {
         let Range { start, end } = self.trailer.stored_range(part);
         let read = |bytes: &mut [u8]| self.file.read_cached(bytes, start);
-        let stored = self.reader.buffers.read((end - start) as usize, read)?;
+        let read = || self.reader.buffers.read((end - start) as usize, read);
+        let stored = self.reader.page_cache.read_if_warm(read)?;
         decode(&self.trailer, stored, part)
     }
 
@@ -135,7 +146,7 @@ impl OpenFile {
         self.blocks(
             0..size,
             |this, block| this.read_cached(block, Trailer::frame),
-            |this, block| this.read_as(block, Trailer::frame),
+            |this, block| this.read_block(block, Trailer::frame),
         )
     }
 
@@ -157,7 +168,7 @@ impl OpenFile {
     fn read_and_cache(&self, part: &Range<u64>) -> Result<Bytes, Error> {
         let (block, within) = self.block_around(part);
         let (cache, key) = (&self.reader.decoded, (self.trailer.digest, block.start));
-        let bytes = self.read(block)?;
+        let bytes = self.read_block(&block, Trailer::decode)?;
         if self.trailer.is_compressed(part) && cache.is_wanted(key) {
             cache.insert(key, &bytes);
         }
@@ -192,7 +203,10 @@ impl OpenFile {
                     return Ok(decoded);
                 }
                 let reader = open.reader.clone();
-                reader.pool.run(move || read(&open, &part)).await?
+                reader
+                    .pool
+                    .run(Lane::Bulk, move || read(&open, &part))
+                    .await?
             }
         });
         let read = parts.buffered(PARTS_AHEAD);

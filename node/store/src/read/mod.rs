@@ -1,8 +1,11 @@
 //! Reads of stored blobs. Every byte is checked against its checksum before it is returned.
 
+mod batch;
 pub(crate) mod buffers;
 pub(crate) mod decoded;
 pub(crate) mod large;
+pub(crate) mod page_cache;
+pub(crate) mod pool;
 mod small;
 pub(crate) mod verify;
 
@@ -15,10 +18,17 @@ use weir_core::{
     blob::{BlobStream, Frame, FrameStream, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, collect},
 };
 
-use self::{buffers::Buffers, decoded::DecodedCache, large::OpenFile};
+use self::{
+    batch::Wanted,
+    buffers::Buffers,
+    decoded::DecodedCache,
+    large::OpenFile,
+    page_cache::PageCache,
+    pool::{Lane, ReadPool},
+};
 use crate::{
-    blocking::ReadPool, files::OpenFileLimit, index::Index, layout::Body, quarantine::Quarantine,
-    segments::Segments, volume::Volume,
+    files::OpenFileLimit, index::Index, layout::Body, quarantine::Quarantine, segments::Segments,
+    volume::Volume,
 };
 
 /// Maximum size of a batch that is copied from the page cache on the async thread, which takes
@@ -40,6 +50,16 @@ enum Form {
     },
 }
 
+impl Form {
+    /// Returns this form for use on a blocking thread, where decompression has no budget.
+    fn unlimited(self) -> Self {
+        match self {
+            Self::Stored => Self::Stored,
+            Self::Plain { .. } => Self::Plain { budget: u64::MAX },
+        }
+    }
+}
+
 const PLAIN: Form = Form::Plain {
     budget: DECOMPRESS_IN_PLACE_BYTES,
 };
@@ -51,6 +71,7 @@ pub(crate) struct Reader {
     pub(crate) segments: Arc<Segments>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) pool: ReadPool,
+    pub(crate) page_cache: PageCache,
     pub(crate) buffers: Buffers,
     pub(crate) decoded: Arc<DecodedCache>,
     pub(crate) open_files: OpenFileLimit,
@@ -90,7 +111,7 @@ impl Reader {
         self: &Arc<Self>,
         digests: &[Digest],
     ) -> Vec<Result<Bytes, Error>> {
-        let small = self.read_all_small(digests, PLAIN, Body::into_bytes);
+        let small = self.read_all_small(digests, Lane::Bulk, PLAIN, Body::into_bytes);
         let mut results = small.await;
         for (digest, result) in digests.iter().zip(&mut results) {
             if digest.size > SMALL_BLOB_BYTES {
@@ -107,8 +128,11 @@ impl Reader {
     pub(crate) async fn read_all_frames(
         self: &Arc<Self>,
         digests: &[Digest],
+        lane: Lane,
     ) -> Vec<Result<Vec<Frame>, Error>> {
-        let mut results = self.read_all_small(digests, Form::Stored, as_frames).await;
+        let mut results = self
+            .read_all_small(digests, lane, Form::Stored, as_frames)
+            .await;
         for (digest, result) in digests.iter().zip(&mut results) {
             if digest.size > SMALL_BLOB_BYTES {
                 *result = match self.frames(*digest).await {
@@ -123,7 +147,7 @@ impl Reader {
     async fn open(self: &Arc<Self>, digest: Digest) -> Result<OpenFile, Error> {
         let reader = self.clone();
         self.pool
-            .run(move || OpenFile::open(reader, &digest))
+            .run(Lane::Small, move || OpenFile::open(reader, &digest))
             .await?
     }
 
@@ -133,15 +157,15 @@ impl Reader {
         self: &Arc<Self>,
         digest: Digest,
         mut form: Form,
-        decode: impl Fn(Body) -> Option<T> + Send + 'static,
+        decode: impl Fn(Body) -> Option<T> + Send + Sync + 'static,
     ) -> Result<T, Error> {
         if let Some(decoded) = self.read_cached(&digest, &mut form).and_then(&decode) {
             return Ok(decoded);
         }
-        let reader = self.clone();
-        self.pool
-            .run(move || reader.read_small(&digest, form, decode))
-            .await?
+        let wanted = vec![self.locate(0, digest)?];
+        let read = self.read_on_pool(wanted, Lane::of_blob(digest.size), form, decode);
+        let (_, result) = Box::pin(read).await?.remove(0);
+        result
     }
 
     /// Reads the small blobs of a batch, which share one decompression budget. The results for
@@ -149,39 +173,54 @@ impl Reader {
     async fn read_all_small<T: Clone + Default + Send + 'static>(
         self: &Arc<Self>,
         digests: &[Digest],
+        lane: Lane,
         mut form: Form,
         decode: fn(Body) -> Option<T>,
     ) -> Vec<Result<T, Error>> {
         let mut results = vec![Ok(T::default()); digests.len()];
-        let mut small = self.in_disk_order(digests);
-        small.retain(|index| {
-            let digest = digests[*index];
-            !digest.is_empty_blob() && digest.size <= SMALL_BLOB_BYTES
-        });
-        let bytes: u64 = small.iter().map(|index| digests[*index].size).sum();
-        if bytes <= READ_IN_PLACE_BYTES {
-            small.retain(|index| {
-                let cached = self.read_cached(&digests[*index], &mut form);
-                let decoded = cached.and_then(decode);
-                decoded.map(|it| results[*index] = Ok(it)).is_none()
-            });
-        }
-        if !small.is_empty() {
-            let reader = self.clone();
-            let wanted: Vec<_> = small.iter().map(|index| digests[*index]).collect();
-            let read = move || {
-                wanted
-                    .iter()
-                    .map(|it| reader.read_small(it, form, decode))
-                    .collect()
-            };
-            let read: Result<Vec<_>, _> = self.pool.run(read).await;
-            let read = read.unwrap_or_else(|error| vec![Err(error); small.len()]);
-            for (index, result) in small.into_iter().zip(read) {
-                results[index] = result;
+        let mut wanted = Vec::with_capacity(digests.len());
+        for (position, digest) in digests.iter().enumerate() {
+            if !digest.is_empty_blob() && digest.size <= SMALL_BLOB_BYTES {
+                match self.locate(position, *digest) {
+                    Ok(located) => wanted.push(located),
+                    Err(error) => results[position] = Err(error),
+                }
             }
         }
+        wanted.sort_unstable_by_key(|blob| blob.extent.location);
+        let bytes: u64 = wanted.iter().map(|blob| blob.digest.size).sum();
+        if bytes <= READ_IN_PLACE_BYTES {
+            wanted.retain(|blob| {
+                let decoded = self.read_cached(&blob.digest, &mut form).and_then(decode);
+                decoded.map(|it| results[blob.position] = Ok(it)).is_none()
+            });
+        }
+        let lane = match &wanted[..] {
+            [] => return results,
+            [only] => Lane::of_blob(only.digest.size),
+            _ => lane,
+        };
+        let positions = Vec::from_iter(wanted.iter().map(|blob| blob.position));
+        let failed = |error: Error| {
+            positions
+                .iter()
+                .map(|it| (*it, Err(error.clone())))
+                .collect()
+        };
+        let read = Box::pin(self.read_on_pool(wanted, lane, form, decode)).await;
+        for (position, result) in read.unwrap_or_else(failed) {
+            results[position] = result;
+        }
         results
+    }
+
+    fn locate(&self, position: usize, digest: Digest) -> Result<Wanted, Error> {
+        let extent = self.index.extent(&digest).ok_or(Error::NotFound(digest))?;
+        Ok(Wanted {
+            position,
+            digest,
+            extent,
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use weir_core::{Digest, Error};
 
 use super::{Form, Reader};
 use crate::{
-    layout::{Body, Encoding, Extent, Location, record},
+    layout::{Body, Encoding, Extent, record},
     quarantine::Defect,
 };
 
@@ -26,7 +26,8 @@ impl Reader {
         }
         let segment = self.segments.get(extent.location.segment)?;
         let read = |bytes: &mut [u8]| segment.read_cached(bytes, extent.location.byte_offset());
-        let stored = self.buffers.read(extent.stored_len() as usize, read)?;
+        let read = || self.buffers.read(extent.stored_len() as usize, read);
+        let stored = self.page_cache.read_if_warm(read)?;
         self.cache_decoded(digest, record::decode(stored, digest).ok()??, *form)
     }
 
@@ -42,7 +43,7 @@ impl Reader {
 
     /// Decompresses a blob and adds it to the cache, if the cache admits it. Returns `None` if a
     /// frame is damaged.
-    fn cache_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
+    pub(super) fn cache_decoded(&self, digest: &Digest, body: Body, form: Form) -> Option<Body> {
         let is_decoded = matches!((&body, form), (Body::Frames(_), Form::Plain { .. }));
         if !is_decoded || !self.decoded.is_wanted((*digest, 0)) {
             return Some(body);
@@ -86,16 +87,5 @@ impl Reader {
         Err(Error::Internal(format!(
             "{digest} is in a segment that no longer exists"
         )))
-    }
-
-    /// Returns the indices of `digests`, sorted by the blobs' locations on disk.
-    pub(super) fn in_disk_order(&self, digests: &[Digest]) -> Vec<usize> {
-        let mut order: Vec<(Option<Location>, usize)> = digests
-            .iter()
-            .map(|digest| self.index.locate(digest))
-            .zip(0..)
-            .collect();
-        order.sort_unstable();
-        order.into_iter().map(|(_, index)| index).collect()
     }
 }

@@ -14,7 +14,7 @@ use weir_core::{
     types::hasher::Hasher,
 };
 
-use super::{Reader, large::OpenFile, small::LOOKUPS_MAX};
+use super::{Reader, large::OpenFile, pool::Lane, small::LOOKUPS_MAX};
 use crate::{
     files,
     layout::{Extent, record},
@@ -36,15 +36,17 @@ impl Reader {
         if digest.size <= SMALL_BLOB_BYTES {
             if !digest.is_empty_blob() {
                 self.pool
-                    .run(move || reader.verify_small(&digest))
+                    .run(Lane::Bulk, move || reader.verify_small(&digest))
                     .await??;
             }
             return Ok(stream::empty().boxed());
         }
-        let opened = self.pool.run(move || FileCheck::open(reader, digest));
+        let opened = self
+            .pool
+            .run(Lane::Bulk, move || FileCheck::open(reader, digest));
         let start = (Arc::clone(self), opened.await??);
         let steps = stream::try_unfold(start, |(reader, check)| async move {
-            let rest = reader.pool.run(move || check.step()).await??;
+            let rest = reader.pool.run(Lane::Bulk, move || check.step()).await??;
             Ok(rest.map(|check| ((), (reader, check))))
         });
         Ok(steps.boxed())

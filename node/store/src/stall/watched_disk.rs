@@ -91,6 +91,10 @@ impl DiskFile for WatchedFile {
         self.file.read_cached(buffer, offset)
     }
 
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.file.prefetch(offset, len);
+    }
+
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.detector.write(|| self.file.write_at(data, offset))
     }

@@ -28,8 +28,14 @@ use weir_core::{
 
 use super::file::{FIRST_STEP_BYTES, FilePublisher, FileWriter, NewFile};
 use crate::{
-    admission::Admission, blocking::ReadPool, error::closed, files::OpenFileLimit, index::Index,
-    layout::FileExtent, lease_state::Source, volume::Volume,
+    admission::Admission,
+    error::closed,
+    files::OpenFileLimit,
+    index::Index,
+    layout::FileExtent,
+    lease_state::Source,
+    read::pool::{Lane, ReadPool},
+    volume::Volume,
 };
 
 /// Maximum number of concurrent writes of large uploads. Further writes wait. Each takes one of
@@ -75,7 +81,9 @@ impl LargeWriter {
         // Even this call blocks on a network mount that hangs.
         let writer = self.clone();
         let refresh = move || writer.volume.refresh_limit(writer.index.checkpoint_len());
-        self.volume.unless_stalled(self.reads.run(refresh)).await?;
+        self.volume
+            .unless_stalled(self.reads.run(Lane::Small, refresh))
+            .await?;
         let len = extent.stored_len();
         if len > self.volume.limit() {
             return Err(self.admission.no_space(len));

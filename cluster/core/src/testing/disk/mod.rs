@@ -23,6 +23,8 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
+    time::Duration,
 };
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -69,6 +71,10 @@ struct State {
     /// Number of further opens of a file or directory that will succeed.
     handles: u64,
     bytes_read: u64,
+    /// Number of reads from files that have started, not counting cache-only reads.
+    reads: u64,
+    /// Number of further reads that may finish, if they are limited.
+    allowed_reads: Option<u64>,
     /// `true` if the last cache-only read was a simulated cache hit.
     is_cached: bool,
 }
@@ -103,6 +109,8 @@ impl SimDisk {
             full: false,
             handles: u64::MAX,
             bytes_read: 0,
+            reads: 0,
+            allowed_reads: None,
             is_cached: false,
         };
         Self {
@@ -121,6 +129,21 @@ impl SimDisk {
     #[must_use]
     pub fn bytes_read(&self) -> u64 {
         self.state.lock().bytes_read
+    }
+
+    /// Returns the number of reads from files that have started since the disk was created.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads(&self) -> u64 {
+        self.state.lock().reads
+    }
+
+    /// Simulates a slow disk with nothing cached: `count` more reads finish, each after a
+    /// millisecond, and later ones block until the next call.
+    #[doc(hidden)]
+    pub fn allow_reads(&self, count: u64) {
+        self.state.lock().allowed_reads = Some(count);
+        self.thawed.notify_all();
     }
 
     /// Returns a one-line description of each operation, for printing when a test fails.
@@ -434,13 +457,20 @@ impl DiskFile for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = self.disk.state.lock();
         state.bytes_read += buffer.len() as u64;
+        state.reads += 1;
+        let is_blocked = |state: &mut State| state.allowed_reads == Some(0);
+        self.disk.thawed.wait_while(&mut state, is_blocked);
+        if let Some(allowed) = &mut state.allowed_reads {
+            *allowed -= 1;
+            MutexGuard::unlocked(&mut state, || thread::sleep(Duration::from_millis(1)));
+        }
         state.read(self.file, buffer, offset)
     }
 
     /// Simulates a cache hit on every other call, so that tests cover both paths.
     fn read_cached(&self, buffer: &mut [u8], offset: u64) -> bool {
         let mut state = self.disk.state.lock();
-        state.is_cached = !state.is_cached;
+        state.is_cached = !state.is_cached && state.allowed_reads.is_none();
         let read = state.read(self.file, buffer, offset);
         state.is_cached && read.is_ok_and(|read| read == buffer.len())
     }

@@ -1,0 +1,131 @@
+//! Protects: a store whose data is not cached makes few requests to its disk, overlaps them, and
+//! delays only the callers that wait for them.
+
+use std::{
+    sync::{Arc, mpsc},
+    task::Poll,
+    time::Duration,
+};
+
+use futures::{FutureExt, future::poll_fn};
+use weir_core::{
+    Digest,
+    blob::{BlobStore, Verified},
+    progress,
+    testing::{SimDisk, sample},
+};
+
+use super::{small, stall::until};
+use crate::{LocalStore, StoreConfig, read::pool::Lane, segments};
+
+/// A store with blobs of 1,000 bytes, on a disk that has cached nothing.
+struct Cold {
+    disk: SimDisk,
+    store: Arc<LocalStore>,
+    blobs: Vec<Digest>,
+}
+
+impl Cold {
+    /// Stores `count` blobs, with another blob of `gap` bytes after each.
+    async fn new(count: u64, gap: usize) -> Self {
+        let disk = SimDisk::new();
+        let config = StoreConfig {
+            segment_bytes: 4 << 20,
+            ..small()
+        };
+        let store = LocalStore::open(config, Arc::new(disk.clone())).unwrap();
+        let pair = |seed| [1_000, gap].map(|len| Verified::of(sample(seed, len)));
+        let all = Vec::from_iter((0..count).flat_map(pair));
+        let blobs = all.iter().step_by(2).map(Verified::digest).collect();
+        assert!(store.put_batch(all).await.iter().all(Result::is_ok));
+        disk.allow_reads(u64::MAX);
+        Self { disk, store, blobs }
+    }
+
+    /// Reads a batch, and returns whether each blob arrived with the right bytes.
+    async fn read(&self, blobs: &[Digest]) -> Vec<bool> {
+        let read = self.store.get_batch(blobs).await.into_iter().zip(blobs);
+        read.map(|(bytes, digest)| bytes.is_ok_and(|bytes| digest.is_of(&bytes)))
+            .collect()
+    }
+}
+
+impl Drop for Cold {
+    fn drop(&mut self) {
+        self.disk.allow_reads(u64::MAX);
+    }
+}
+
+#[tokio::test]
+async fn close_blobs_are_read_together_in_any_order_and_distant_ones_are_not() {
+    for (gap, expected_reads) in [(10_000, 1), (40_000, 20)] {
+        let cold = Cold::new(20, gap).await;
+        let mut blobs = cold.blobs.repeat(2);
+        blobs.sort_unstable();
+        let before = cold.disk.reads();
+        assert_eq!(cold.read(&blobs).await, [true; 40]);
+        assert_eq!(cold.disk.reads() - before, expected_reads, "gap {gap}");
+    }
+}
+
+#[tokio::test]
+async fn damage_within_a_run_costs_only_the_blobs_that_it_touches() {
+    let cold = Cold::new(4, 100).await;
+    let offset = |index: usize| {
+        cold.store
+            .index
+            .locate(&cold.blobs[index])
+            .unwrap()
+            .byte_offset()
+    };
+    let path = segments::path(1);
+    cold.disk.flip_bits(&path, offset(1) + 500, 1).unwrap();
+    assert_eq!(cold.read(&cold.blobs).await, [true, false, true, true]);
+    cold.disk.fail_reads(&path, offset(3)).unwrap();
+    assert_eq!(cold.read(&cold.blobs).await, [true, false, true, false]);
+    assert_eq!(cold.store.quarantined(), [cold.blobs[1], cold.blobs[3]]);
+}
+
+#[tokio::test]
+async fn a_batch_overlaps_its_reads_and_stops_when_it_is_abandoned() {
+    let cold = Cold::new(90, 33_000).await;
+    let (before, holders) = (cold.disk.reads(), Arc::strong_count(&cold.store.reader));
+    cold.disk.allow_reads(1);
+    tokio::select! {
+        _ = cold.read(&cold.blobs) => panic!("the disk is blocked"),
+        () = until(|| cold.disk.reads() - before >= 16) => {}
+    }
+    cold.disk.allow_reads(u64::MAX);
+    until(|| Arc::strong_count(&cold.store.reader) == holders).await;
+    let reads = cold.disk.reads() - before;
+    assert!(reads <= 65, "{reads} reads");
+}
+
+#[tokio::test]
+async fn a_full_queue_of_batches_delays_no_lookup_and_reports_only_real_progress() {
+    let cold = Cold::new(2, 100).await;
+    let pool = &cold.store.reader.pool;
+    // Each of these reads runs until its sender is dropped. One more than fit is queued.
+    let occupy = |_| {
+        let (sender, receiver) = mpsc::channel::<()>();
+        (sender, pool.run(Lane::Bulk, move || receiver.recv()))
+    };
+    let threads = 0..=pool.free_threads(Lane::Bulk);
+    let (mut senders, _never_polled): (Vec<_>, Vec<_>) = threads.map(occupy).unzip();
+    let mut batch = cold.read(&cold.blobs).boxed();
+    let timeout = Duration::from_millis(100);
+    assert_eq!(progress::timeout(timeout, &mut batch).await, None);
+    assert_eq!(cold.read(&cold.blobs[..1]).await, [true]);
+
+    // One read finishes, and its thread goes to the read ahead of the batch.
+    senders.remove(0);
+    let reported = poll_fn(
+        |context| match progress::observe(|| batch.poll_unpin(context)) {
+            (Poll::Pending, false) => Poll::Pending,
+            (polled, _) => Poll::Ready(polled.is_pending()),
+        },
+    );
+    assert!(tokio::time::timeout(600 * timeout, reported).await.unwrap());
+    senders.pop();
+    assert_eq!(batch.await, [true; 2]);
+}
