@@ -1,6 +1,6 @@
 //! An in-memory blob store, for testing the layers above the store.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -14,6 +14,7 @@ use crate::{
         Put, STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
         plain_frames_batch,
     },
+    progress,
     types::key::ActionKey,
 };
 
@@ -41,6 +42,8 @@ struct Content {
     passes: BTreeMap<Digest, u32>,
     /// `true` if batch reads never return. See [`MemoryStore::hang_batch_reads`].
     batch_reads_hang: bool,
+    /// Time that each read takes. See [`MemoryStore::set_busy`].
+    read_time: Duration,
     /// `true` if the compressed frames of uploads are stored. See [`MemoryStore::keep_frames`].
     keeps_frames: bool,
 }
@@ -90,6 +93,21 @@ impl MemoryStore {
     /// Makes [`BlobStore::get_batch`] never return, like a disk that hangs.
     pub fn hang_batch_reads(&self) {
         self.content.lock().batch_reads_hang = true;
+    }
+
+    /// Makes each read take this long while it reports progress, like a disk with a long queue.
+    #[doc(hidden)]
+    pub fn set_busy(&self, read_time: Duration) {
+        self.content.lock().read_time = read_time;
+    }
+
+    async fn wait_for_disk(&self) {
+        const STEP: Duration = Duration::from_millis(40);
+        let steps = self.content.lock().read_time.as_millis() / STEP.as_millis();
+        for _ in 0..steps {
+            tokio::time::sleep(STEP).await;
+            progress::report();
+        }
     }
 
     /// Sets whether the compressed frames of uploads are stored, as in a store with compression.
@@ -208,6 +226,7 @@ impl BlobStore for MemoryStore {
 
     async fn get(&self, digest: Digest, range: ByteRange) -> Result<BlobStream, Error> {
         let bytes = self.bytes(digest)?;
+        self.wait_for_disk().await;
         let range = range.bytes_of(digest)?;
         let mut rest = bytes.slice(range.start as usize..range.end as usize);
         Ok(Box::pin(stream::iter(std::iter::from_fn(move || {
@@ -219,6 +238,7 @@ impl BlobStore for MemoryStore {
         if self.content.lock().batch_reads_hang {
             return std::future::pending().await;
         }
+        self.wait_for_disk().await;
         digests.iter().map(|digest| self.bytes(*digest)).collect()
     }
 

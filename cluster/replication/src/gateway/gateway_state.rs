@@ -13,7 +13,9 @@ use weir_state::placement::{
     view::{self, View},
 };
 
-use super::{MissingReplica, Spares, latency::Latencies, liveness::Liveness, put_batch};
+use super::{
+    MissingReplica, Spares, hedging::Hedging, latency::Latencies, liveness::Liveness, put_batch,
+};
 use crate::peer::{EpochFenced, Foreground, Peers};
 
 /// Maximum time that a request waits for the first view on a node that has just started.
@@ -25,6 +27,7 @@ pub(super) struct GatewayState {
     pub(super) local: Arc<dyn Inventory>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) hedging: Hedging,
     pub(super) latencies: Latencies,
     pub(super) liveness: Liveness,
     pub(super) spares: Arc<Spares>,

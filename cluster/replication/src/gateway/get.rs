@@ -1,7 +1,7 @@
 //! Cluster-wide `get` and `get_frames`, which stream one blob from the first node that responds.
 //!
-//! Candidates are queried one at a time, in read order. If a node does not respond within its hedge
-//! delay, the next is queried concurrently, and the first buffer to arrive wins. A stream that
+//! Candidates are queried one at a time, in read order. If a node makes no progress (see
+//! `hedging`), the next is queried concurrently, and the first buffer to arrive wins. A stream that
 //! fails or stalls is transparently resumed from another candidate at the current offset. Only the
 //! winning buffer is held in memory.
 //!
@@ -10,24 +10,21 @@
 //!   left, and NOT_FOUND only when [`absence`] allows it.
 //! - On cancellation: dropping the stream cancels all calls in flight.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, pin::pin, sync::Arc};
 
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep_until, timeout};
-use weir_core::{Digest, Error, NodeId, blob::ByteRange};
+use tokio::{sync::Notify, time::Instant};
+use weir_core::{Digest, Error, NodeId, blob::ByteRange, progress};
 use weir_state::placement::view::{Holders, View};
 
 use super::{
     GatewayState,
     candidates::absence,
     epoch_retry::{EpochRetry, newer_epoch},
+    hedging::STALL_TIMEOUT,
     read_form::{Piece, Pieces},
     read_order::read_order,
 };
-
-/// How long a stream may stall before the read is resumed from another node, or from the same node
-/// if that responds first.
-const BUFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of fallback replicas that are queried concurrently. Most do not have the blob, so
 /// querying them one by one would make a miss take one round trip per node.
@@ -148,7 +145,7 @@ impl<P: Piece> Reader<P> {
             return None;
         }
         let (node, mut stream) = self.source.take()?;
-        let Ok(next) = timeout(BUFFER_TIMEOUT, next_of(&mut stream)).await else {
+        let Some(next) = progress::timeout(STALL_TIMEOUT, next_of(&mut stream)).await else {
             drop(stream);
             tracing::debug!(%node, digest = ?self.digest, offset = self.offset, "a read has stalled");
             self.gateway.latencies.failed(node);
@@ -176,9 +173,9 @@ impl<P: Piece> Reader<P> {
 
     /// Finds a node that can serve the bytes from `offset` onwards, and returns its first buffer.
     async fn open(&mut self) -> Result<Option<P>, Error> {
-        let mut calls: FuturesUnordered<BoxFuture<'static, Response<P>>> = FuturesUnordered::new();
+        let hedge = Notify::new();
+        let mut calls: FuturesUnordered<BoxFuture<'_, Response<P>>> = FuturesUnordered::new();
         let mut in_flight: Vec<NodeId> = Vec::new();
-        let mut hedge_at = Instant::now();
         let mut exhausted = false;
         loop {
             while !exhausted && calls.len() < self.candidates.width() {
@@ -187,9 +184,8 @@ impl<P: Piece> Reader<P> {
                     exhausted = true;
                     break;
                 };
-                hedge_at = Instant::now() + self.gateway.latencies.hedge_delay(&self.view, node);
                 in_flight.push(node);
-                calls.push(Box::pin(self.open_on(node)));
+                calls.push(Box::pin(self.open_on(node, &hedge)));
             }
             if calls.is_empty() {
                 self.restart_with_newer_view().await?;
@@ -211,16 +207,15 @@ impl<P: Piece> Reader<P> {
                         Err(error) => return Err(error),
                     }
                 }
-                () = sleep_until(hedge_at), if !exhausted => {
+                () = hedge.notified(), if !exhausted => {
                     let next = self.candidates.next(&self.gateway, &self.view, self.digest);
                     let Some(node) = next else {
                         exhausted = true;
                         continue;
                     };
                     tracing::debug!(%node, digest = ?self.digest, "slow response: trying another node");
-                    hedge_at = Instant::now() + self.gateway.latencies.hedge_delay(&self.view, node);
-                    in_flight.push(node);
-                    calls.push(Box::pin(self.open_on(node)));
+                                        in_flight.push(node);
+                    calls.push(Box::pin(self.open_on(node, &hedge)));
                 }
             }
         }
@@ -238,7 +233,14 @@ impl<P: Piece> Reader<P> {
         Ok(())
     }
 
-    fn open_on(&self, node: NodeId) -> impl Future<Output = Response<P>> + use<P> {
+    /// Requests the remaining bytes from `node`, and notifies `hedge` if another node should be
+    /// queried too.
+    fn open_on<'a>(
+        &self,
+        node: NodeId,
+        hedge: &'a Notify,
+    ) -> impl Future<Output = Response<P>> + use<'a, P> {
+        let delay = self.gateway.latencies.hedge_delay(&self.view, node);
         let gateway = Arc::clone(&self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let digest = self.digest;
@@ -253,7 +255,11 @@ impl<P: Piece> Reader<P> {
                 let first = next_of(&mut stream).await?;
                 Ok((first, stream))
             };
-            let opened = gateway.read_from_node(node, opened).await;
+            let opened = pin!(gateway.read_from_node(node, opened));
+            let opened = gateway
+                .hedging
+                .watch(delay, opened, || hedge.notify_one())
+                .await;
             if opened.is_ok() && node != gateway.me {
                 gateway.latencies.observe(node, since.elapsed());
             }

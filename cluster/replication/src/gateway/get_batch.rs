@@ -8,15 +8,16 @@
 //! regardless of the cluster's size.
 //!
 //! - Stragglers: dropped once every digest is decided.
-//! - On failure, or after [`HEDGE`] without a response: the next candidates are queried.
+//! - On failure, or without progress (see `hedging`): the next candidates are queried.
 //! - On cancellation: all calls are dropped.
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::OptionFuture;
 use tokio::{
+    sync::{Notify, mpsc},
     task::JoinSet,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 use tracing::Instrument;
 use weir_core::{Digest, Epoch, Error, NodeId};
@@ -26,17 +27,15 @@ use super::{
     GatewayState, MESSAGE_BYTES,
     candidates::absence,
     epoch_retry::{EpochRetry, newer_epoch},
+    hedging::STALL_TIMEOUT,
     read_form::WholeBlob,
 };
 
 /// Maximum number of digests in one message, which bounds the per-item overhead of the response.
 const MESSAGE_DIGESTS: usize = 10_000;
 
-/// Time without a response after which the next candidates are also queried.
+/// Time without progress after which the next candidates are also queried.
 const HEDGE: Duration = Duration::from_millis(500);
-/// Time without a response from the local store after which other nodes are also queried. It is
-/// longer than for peers, or a disk that is merely busy would double the reads.
-const OWN_HEDGE: Duration = Duration::from_secs(2);
 /// Hedge delay for the local store after it has recently been slower than the other nodes, which
 /// suggests a hung disk.
 const SLOW_OWN_HEDGE: Duration = Duration::from_millis(50);
@@ -73,27 +72,33 @@ async fn read_with<B: WholeBlob>(
         return (B::get_batch(&*gateway.local, digests).await, None);
     }
     let own = async { Ok(B::get_batch(&*gateway.local, digests).await) };
+    let own = pin!(gateway.call_node(gateway.me, own));
+    let has_hung = gateway.latencies.distance(view, gateway.me).recently_failed;
+    let delay = if has_hung {
+        SLOW_OWN_HEDGE
+    } else {
+        STALL_TIMEOUT
+    };
+    let hedge = Notify::new();
     let own = tokio::select! {
         biased;
-        own = gateway.call_node(gateway.me, own) => own,
-        Some(responses) = hedge_local_read(gateway, view, digests) => return (responses, None),
+        own = gateway.hedging.watch(delay, own, || hedge.notify_one()) => own,
+        Some(responses) = hedge_local_read(gateway, view, digests, &hedge) => return (responses, None),
     };
     let mut responses = own.unwrap_or_else(|error| vec![Err(error); digests.len()]);
     let newer = read_from_peers(gateway, view, digests, &mut responses).await;
     (responses, newer)
 }
 
-/// Waits for the hedge delay, and then reads all blobs from other nodes. Returns `None` unless all
-/// were found.
+/// Waits for `hedge`, and then reads all blobs from other nodes. Returns `None` unless all were
+/// found.
 async fn hedge_local_read<B: WholeBlob>(
     gateway: &Arc<GatewayState>,
     view: &View,
     digests: &[Digest],
+    hedge: &Notify,
 ) -> Option<Vec<Result<B, Error>>> {
-    sleep(SLOW_OWN_HEDGE).await;
-    if !gateway.latencies.distance(view, gateway.me).recently_failed {
-        sleep(OWN_HEDGE - SLOW_OWN_HEDGE).await;
-    }
+    hedge.notified().await;
     let (node, cause) = (gateway.me, "its disk does not respond".to_owned());
     let mut responses = vec![Err(Error::Unreachable { node, cause }); digests.len()];
     read_from_peers(gateway, view, digests, &mut responses).await;
@@ -112,7 +117,12 @@ async fn read_from_peers<B: WholeBlob>(
     digests: &[Digest],
     responses: &mut [Result<B, Error>],
 ) -> Option<Epoch> {
+    if responses.iter().all(Result::is_ok) {
+        return None;
+    }
+    let (hedges, due_hedges) = mpsc::unbounded_channel();
     let mut batch = Batch {
+        hedges,
         gateway,
         view,
         digests,
@@ -139,11 +149,8 @@ async fn read_from_peers<B: WholeBlob>(
         }
         batch.reads.push(read);
     }
-    if wanted.is_empty() {
-        return None;
-    }
     batch.query_next(wanted);
-    batch.run().await;
+    batch.run(due_hedges).await;
     for (response, read) in responses.iter_mut().zip(batch.reads) {
         let left = || Err(Error::Internal("a read was left undecided".into()));
         *response = read.decided.unwrap_or_else(left);
@@ -185,13 +192,6 @@ impl<B> Read<B> {
     }
 }
 
-/// A batch read request to one node.
-struct Message {
-    digests: Vec<u32>,
-    /// The time at which the next candidates are also queried, or `None` if that has happened.
-    hedge_at: Option<Instant>,
-}
-
 struct NodeResponse<B> {
     message: usize,
     node: NodeId,
@@ -204,8 +204,10 @@ struct Batch<'a, B> {
     digests: &'a [Digest],
     reads: Vec<Read<B>>,
     undecided: usize,
-    /// The messages in flight, by number.
-    messages: BTreeMap<usize, Message>,
+    /// The indices of the digests in each message in flight, by its number.
+    messages: BTreeMap<usize, Vec<u32>>,
+    /// Takes the numbers of the messages to hedge, each at most once.
+    hedges: mpsc::UnboundedSender<usize>,
     /// Indices of the digests that will be requested from their next candidates at `next_round_at`.
     next_round: Vec<u32>,
     next_round_at: Option<Instant>,
@@ -217,10 +219,8 @@ struct Batch<'a, B> {
 }
 
 impl<B: WholeBlob> Batch<'_, B> {
-    async fn run(&mut self) {
+    async fn run(&mut self, mut due_hedges: mpsc::UnboundedReceiver<usize>) {
         while self.undecided > 0 {
-            let hedge_at = self.messages.values().filter_map(|m| m.hedge_at).min();
-            let silence: OptionFuture<_> = hedge_at.map(sleep_until).into();
             let gathered: OptionFuture<_> = self.next_round_at.map(sleep_until).into();
             tokio::select! {
                 Some(()) = gathered => self.start_next_round(),
@@ -230,25 +230,20 @@ impl<B: WholeBlob> Batch<'_, B> {
                     Some(Err(_)) => {}
                     None => return,
                 },
-                Some(()) = silence => self.hedge(Instant::now()),
+                Some(message) = due_hedges.recv() => self.hedge(message),
             }
         }
     }
 
-    fn hedge(&mut self, now: Instant) {
-        let mut silent = Vec::new();
-        for message in self.messages.values_mut() {
-            if message.hedge_at.is_some_and(|at| at <= now) {
-                message.hedge_at = None;
-                silent.extend_from_slice(&message.digests);
-            }
+    fn hedge(&mut self, message: usize) {
+        if let Some(digests) = self.messages.get(&message) {
+            self.query_next(digests.clone());
         }
-        self.query_next(silent);
     }
 
     fn take(&mut self, response: NodeResponse<B>) {
         let node = response.node;
-        let Some(Message { digests, .. }) = self.messages.remove(&response.message) else {
+        let Some(digests) = self.messages.remove(&response.message) else {
             return;
         };
         let results = response.outcome.unwrap_or_else(|error| {
@@ -353,8 +348,8 @@ impl<B: WholeBlob> Batch<'_, B> {
         let message = self.sent;
         self.sent += 1;
         let wanted: Vec<_> = digests.iter().map(|i| self.digests[*i as usize]).collect();
-        let hedge_at = Some(Instant::now() + HEDGE);
-        self.messages.insert(message, Message { digests, hedge_at });
+        self.messages.insert(message, digests);
+        let hedges = self.hedges.clone();
         let gateway = Arc::clone(self.gateway);
         let store = gateway.store(node, self.view.epoch());
         let call = async move {
@@ -365,7 +360,9 @@ impl<B: WholeBlob> Batch<'_, B> {
                     _ => Ok(blobs),
                 }
             };
-            let outcome = gateway.read_from_node(node, read).await;
+            let read = pin!(gateway.read_from_node(node, read));
+            let hedge = || _ = hedges.send(message);
+            let outcome = gateway.hedging.watch(HEDGE, read, hedge).await;
             NodeResponse {
                 message,
                 node,

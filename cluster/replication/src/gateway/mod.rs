@@ -48,6 +48,7 @@ mod framing;
 mod gateway_state;
 mod get;
 mod get_batch;
+mod hedging;
 mod inventory_search;
 mod latency;
 mod liveness;
@@ -140,6 +141,7 @@ impl Replicated {
                 local,
                 peers,
                 view,
+                hedging: hedging::Hedging::default(),
                 latencies: Latencies::default(),
                 liveness: Liveness::default(),
                 spares: Arc::default(),

@@ -12,6 +12,7 @@ use tonic::{Request, Status, Streaming};
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId,
     blob::{Frame, FrameStream, Lease, Verified},
+    progress,
     types::digest::pack,
 };
 use weir_proto::cluster::{
@@ -296,6 +297,7 @@ pub(super) async fn next_of<T>(
     responses: &mut Streaming<T>,
 ) -> Result<Option<T>, Error> {
     let next = responses.message().await;
+    progress::report();
     next.map_err(|status| error_of(node, &status))
 }
 

@@ -4,11 +4,12 @@
 //! an error in time. Callers may give up earlier, but never later: a read tries another node, and a
 //! status query omits the node. Replication also applies [`STEP_DEADLINE`] to the local disk, which
 //! may hang.
+//!
+//! A deadline starts again whenever the call reports [`progress`], so a busy disk fails no read.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, pin::pin, time::Duration};
 
-use tokio::time::timeout;
-use weir_core::{Error, NodeId};
+use weir_core::{Error, NodeId, progress};
 
 /// Deadline of a call that is served from memory. A live but CPU-starved node has been seen to need
 /// several seconds, and clients would perceive a longer wait as a hang.
@@ -20,14 +21,17 @@ pub(crate) const STEP_DEADLINE: Duration = Duration::from_secs(30);
 /// Deadline of each step of repair, which can use other sources or retry later.
 pub(crate) const REPAIR_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Runs a call to `node`, and fails with [`Error::Unreachable`] if it exceeds `deadline`.
+/// Runs a call to `node`, and fails with [`Error::Unreachable`] if it has neither finished nor made
+/// progress for `deadline`.
 pub(crate) async fn with_deadline<T>(
     deadline: Duration,
     node: NodeId,
     call: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    timeout(deadline, call).await.unwrap_or_else(|_| {
-        let cause = format!("no response for {deadline:?}");
-        Err(Error::Unreachable { node, cause })
-    })
+    progress::timeout(deadline, pin!(call))
+        .await
+        .unwrap_or_else(|| {
+            let cause = format!("no response for {deadline:?}");
+            Err(Error::Unreachable { node, cause })
+        })
 }

@@ -17,6 +17,7 @@ pub(crate) mod deadline;
 pub mod dial;
 mod epoch_fence;
 mod foreground;
+mod heartbeats;
 pub mod identity;
 #[doc(hidden)]
 pub mod link;

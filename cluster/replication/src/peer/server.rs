@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 use weir_core::{
     ClusterId, Digest, Epoch, Error, NodeId,
     blob::{
-        BlobStore, ByteRange, CheckedFrame, Frame, Inventory, Lease, Put, Upload, batch_outcome,
-        plain_frames,
+        BlobStore, ByteRange, CheckedFrame, Frame, FrameStream, Inventory, Lease, Put, Upload,
+        batch_outcome, plain_frames,
     },
 };
 use weir_proto::cluster::{
@@ -47,7 +47,7 @@ use super::{
         frame::{frame_fields, frame_of, frames_of},
         report::report_message,
     },
-    identity,
+    heartbeats, identity,
     repair_service::pages_of,
     results,
 };
@@ -90,7 +90,7 @@ pub struct PeerParts {
 /// The gRPC service that this node offers to its peers. Clones share all state.
 #[derive(Clone)]
 pub struct PeerService {
-    parts: PeerParts,
+    parts: Arc<PeerParts>,
 }
 
 impl Deref for PeerService {
@@ -104,7 +104,9 @@ impl Deref for PeerService {
 impl PeerService {
     #[must_use]
     pub fn new(parts: PeerParts) -> Self {
-        Self { parts }
+        Self {
+            parts: Arc::new(parts),
+        }
     }
 
     /// Wraps the service in a gRPC server with its message size limits, ready to be added to a
@@ -196,6 +198,28 @@ impl PeerService {
         Ok(responses)
     }
 
+    async fn read(&self, request: GetRequest) -> Result<FrameStream, Error> {
+        let digest = codec::digest(&request.digest)?;
+        if request.verify {
+            let steps = self.local.verify(digest).await?;
+            return Ok(steps.map_ok(|()| Frame::Plain(Bytes::new())).boxed());
+        }
+        let range = ByteRange {
+            offset: request.offset,
+            length: request.length,
+        };
+        if !request.repair {
+            self.foreground.bump();
+        }
+        let fenced = self.store(request.epoch);
+        match (request.repair, request.frames) {
+            (true, true) => self.local.read_frames(digest).await,
+            (true, false) => self.local.read(digest).await.map(plain_frames),
+            (false, true) => fenced.get_frames(digest).await,
+            (false, false) => fenced.get(digest, range).await.map(plain_frames),
+        }
+    }
+
     async fn read_batch(&self, request: GetBatchRequest) -> Result<Vec<GetBatchResponse>, Error> {
         let digests = codec::digests(&request.digests)?;
         check_batch_size(&digests)?;
@@ -279,46 +303,28 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<Self::GetStream>, Status> {
-        let request = self.authorize(request)?;
-        let opened = async {
-            let digest = codec::digest(&request.digest)?;
-            if request.verify {
-                let steps = self.local.verify(digest).await?;
-                return Ok(steps.map_ok(|()| Frame::Plain(Bytes::new())).boxed());
-            }
-            let range = ByteRange {
-                offset: request.offset,
-                length: request.length,
-            };
-            if !request.repair {
-                self.foreground.bump();
-            }
-            let fenced = self.store(request.epoch);
-            match (request.repair, request.frames) {
-                (true, true) => self.local.read_frames(digest).await,
-                (true, false) => self.local.read(digest).await.map(plain_frames),
-                (false, true) => fenced.get_frames(digest).await,
-                (false, false) => fenced.get(digest, range).await.map(plain_frames),
-            }
-        };
-        let frames = opened.await.map_err(|error| status_of(&error))?;
-        let responses = frames.map(|frame| match frame.map(frame_fields) {
-            Ok((data, uncompressed_bytes)) => Ok(GetResponse {
+        let (this, request) = (self.clone(), self.authorize(request)?);
+        heartbeats::respond(async move {
+            let frames = this.read(request).await?.map_ok(frame_fields);
+            let message = |(data, uncompressed_bytes)| GetResponse {
                 data,
                 uncompressed_bytes,
-            }),
-            Err(error) => Err(status_of(&error)),
-        });
-        Ok(Response::new(responses.boxed()))
+            };
+            Ok(frames.map_ok(message).boxed())
+        })
+        .await
     }
 
     async fn get_batch(
         &self,
         request: Request<GetBatchRequest>,
     ) -> Result<Response<Self::GetBatchStream>, Status> {
-        let read = self.read_batch(self.authorize(request)?).await;
-        let messages = read.map_err(|error| status_of(&error))?;
-        Ok(Response::new(stream::iter(messages).map(Ok).boxed()))
+        let (this, request) = (self.clone(), self.authorize(request)?);
+        heartbeats::respond(async move {
+            let messages = this.read_batch(request).await?;
+            Ok(stream::iter(messages).map(Ok).boxed())
+        })
+        .await
     }
 
     async fn put(

@@ -1,5 +1,6 @@
 //! Tests of the protocol between nodes, over real loopback connections.
 
+mod cold_disks;
 mod frames;
 mod small_calls;
 

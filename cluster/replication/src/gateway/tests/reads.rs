@@ -414,6 +414,19 @@ async fn an_own_disk_that_hangs_holds_up_no_batch() {
     assert!(took < Duration::from_secs(5), "{took:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_busy_disk_neither_fails_a_read_nor_makes_another_node_repeat_it() {
+    let (network, digest, bytes) = away(1000).await;
+    network.stores[&node(2)].set_busy(Duration::from_secs(40));
+    for id in [1, 2] {
+        let gateway = network.gateway(id);
+        assert!(gateway.get_batch(&[digest]).await.remove(0).unwrap() == bytes);
+        assert!(read(gateway, digest).await.unwrap() == bytes);
+        let repeated = [Verb::GetBatch, Verb::Get].map(|verb| network.peers.calls(node(3), verb));
+        assert_eq!(repeated, [0, 0], "through node {id}");
+    }
+}
+
 mod long {
     use super::*;
 
