@@ -26,17 +26,15 @@
 //!
 //! | operation | stragglers | on failure | on cancellation |
 //! |---|---|---|---|
-//! | `put` | finish after the response; dropped when too far behind | a fallback replica takes over
-//! if everything sent is still buffered | uploads are aborted | | `put_batch` | finish after the
-//! response | a fallback replica is sent the blobs | the batch continues | | `find_missing` |
-//! finish after the response (they renew leases) | the spare owners, and the next node in ring
-//! order, are queried | as stragglers | | `find_copies` | as `find_missing`, but not waited for
-//! once each blob was seen | as `find_missing` | as stragglers | | `size_of` | dropped | all other
-//! possible holders are queried | all are dropped | | `get`, `get_batch`, also of frames | dropped
-//! | the next candidate is queried, from the current offset | all are dropped | | `mark` | awaited
-//! | the node is reported as unreached | all are dropped; marks stay | | `presence`, `locate`,
-//! `check_copies` | awaited | the node's blobs are indeterminate | all are dropped | | `peek`,
-//! `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
+//! | `put` | finish after the response; dropped when too far behind | a fallback replica takes over if everything sent is still buffered | uploads are aborted |
+//! | `put_batch` | finish after the response | a fallback replica is sent the blobs | the batch continues |
+//! | `find_missing` | finish after the response (they renew leases) | the spare owners, and the next node in ring order, are queried | as stragglers |
+//! | `find_copies` | as `find_missing`, but not waited for once each blob was seen | as `find_missing` | as stragglers |
+//! | `size_of` | dropped | all other possible holders are queried | all are dropped |
+//! | `get`, `get_batch`, also of frames | dropped | the next candidate is queried, from the current offset | all are dropped |
+//! | `mark` | awaited | the node is reported as unreached | all are dropped; marks stay |
+//! | `presence`, `locate`, `check_copies` | awaited | the node's blobs are indeterminate | all are dropped |
+//! | `peek`, `peek_whole`, `peek_batch` | none: one node at a time | the next node is queried | dropped |
 
 mod calls;
 pub mod candidates;
