@@ -143,6 +143,14 @@ impl Recovery<'_> {
         let found = self.find_segments()?;
         let head = self.load_checkpoint(&found, &mut findings)?;
         let newest = found.keys().next_back().copied();
+        // Formats change over time, so the first and the last of the segments that the checkpoint
+        // covers stand for those between them.
+        let uncovered = head.as_ref().map_or(0, |head| head.position.segment);
+        let mut covered = found.range(..uncovered);
+        let ends = [covered.next(), covered.next_back()].into_iter().flatten();
+        for (number, _) in ends.chain(found.range(uncovered..)) {
+            self.check_version(*number)?;
+        }
         clean_stop::remove(&*self.volume.disk)
             .map_err(OpenError::io("cannot mark the store as open"))?;
         for (number, len) in found {
@@ -213,11 +221,8 @@ impl Recovery<'_> {
                 tracing::warn!(name = entry.name, "ignoring an unknown file in the store");
                 continue;
             };
-            let file = disk
-                .open(&segments::path(number))
-                .map_err(OpenError::io("cannot open a segment"))?;
-            check_version(number, &*file)?;
             if number == segment::GUARD {
+                self.check_version(number)?;
                 continue;
             }
             self.segments.skip_to(number.saturating_add(1));
@@ -444,16 +449,18 @@ impl Recovery<'_> {
         }
         Ok(())
     }
-}
 
-/// Rejects segments of an unknown format version; damage is left to the scan.
-fn check_version(number: u32, file: &dyn DiskFile) -> Result<(), OpenError> {
-    let mut header = [0; SEGMENT_HEADER as usize];
-    match file.read_at(&mut header, 0) {
-        Ok(len) => Ok(segment::check_version(number, &header[..len])?),
-        Err(error) => {
-            tracing::error!(%error, "cannot read the header of a segment");
-            Ok(())
+    /// Rejects a segment of an unknown format version; damage is left to the scan.
+    fn check_version(&self, number: u32) -> Result<(), OpenError> {
+        let file = self.volume.disk.open(&segments::path(number));
+        let file = file.map_err(OpenError::io("cannot open a segment"))?;
+        let mut header = [0; SEGMENT_HEADER as usize];
+        match file.read_at(&mut header, 0) {
+            Ok(len) => Ok(segment::check_version(number, &header[..len])?),
+            Err(error) => {
+                tracing::error!(%error, "cannot read the header of a segment");
+                Ok(())
+            }
         }
     }
 }

@@ -6,8 +6,9 @@
 //! ```
 //!
 //! Segment 0 is the *format guard*: only a header, of version 5. It is written before the first
-//! compressed blob. Every release checks the versions of all segments before it reads a blob, so
-//! one that would mistake compressed files for damage rejects the store instead.
+//! compressed blob. Every release checks its version before it reads a blob, so one that would
+//! mistake compressed files for damage rejects the store instead. A start reads only a few other
+//! headers, so a new format must also raise the guard's version.
 
 use super::u32_at;
 use crate::error::UnknownFormat;

@@ -2,6 +2,7 @@
 //! delays only the callers that wait for them.
 
 use std::{
+    path::Path,
     sync::{Arc, mpsc},
     task::Poll,
     time::Duration,
@@ -11,12 +12,18 @@ use futures::{FutureExt, future::poll_fn};
 use weir_core::{
     Digest,
     blob::{BlobStore, Verified},
+    disk::Disk,
     progress,
     testing::{SimDisk, sample},
 };
 
 use super::{small, stall::until};
-use crate::{LocalStore, StoreConfig, read::pool::Lane, segments};
+use crate::{
+    LocalStore, OpenError, StoreConfig,
+    layout::{checkpoint, segment},
+    read::pool::Lane,
+    segments,
+};
 
 /// A store with blobs of 1,000 bytes, on a disk that has cached nothing.
 struct Cold {
@@ -128,4 +135,23 @@ async fn a_full_queue_of_batches_delays_no_lookup_and_reports_only_real_progress
     assert!(tokio::time::timeout(600 * timeout, reported).await.unwrap());
     senders.pop();
     assert_eq!(batch.await, [true; 2]);
+}
+
+#[tokio::test]
+async fn a_start_does_not_read_the_segments_that_its_checkpoint_covers() {
+    let disk = SimDisk::new();
+    let open = || LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
+    let store = open();
+    let blobs = (0..5).map(|seed| Verified::of(sample(seed, 40_000)));
+    store.put_batch(blobs.collect()).await;
+    store.close();
+    // Reading this header would reject the store, since only the guard may have its version.
+    let middle = disk.open(&segments::path(3)).unwrap();
+    middle
+        .write_at(&segment::header(segment::GUARD), 0)
+        .unwrap();
+    assert_eq!(open().report().blobs, 5);
+    disk.remove(Path::new(checkpoint::PATH)).unwrap();
+    let reopened = LocalStore::open(small(), Arc::new(disk));
+    assert!(matches!(reopened, Err(OpenError::Unknown(_))));
 }
