@@ -74,7 +74,7 @@ impl Contents {
     }
 
     /// Encodes the table of contents with its footer and checksum.
-    pub(crate) fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.len_with(0) as usize);
         out.extend_from_slice(&Keyspace::SHARED.pack());
         out.extend_from_slice(&[0; 2]);

@@ -4,9 +4,10 @@
 use std::{path::Path, sync::Arc};
 
 use weir_core::{
-    blob::{Lease, put_bytes},
+    Error,
+    blob::{BlobStore, Lease, put_bytes},
     disk::Disk,
-    testing::{SimDisk, sample},
+    testing::{Keep, SimDisk, sample},
 };
 
 use super::small;
@@ -77,4 +78,32 @@ async fn a_full_store_says_when_a_shorter_lease_takes_effect() {
     assert!(reason.contains("the next ends in 2h 2"), "{reason}");
     store.clock.advance(2 * 3_600 + 1_800);
     put_bytes(&*store, sample(2_000, 20_000)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_disk_that_is_too_full_to_truncate_only_rejects_uploads() {
+    // The first size fits into the active segment, and the second needs it sealed.
+    for len in [9_000, 60_000] {
+        let disk = SimDisk::new();
+        disk.copy_on_write();
+        let store = LocalStore::open(small(), Arc::new(disk.clone())).unwrap();
+        let mut stored = vec![put_bytes(&*store, sample(1, 20_000)).await.unwrap()];
+        disk.set_full(true);
+        for seed in [2, 3] {
+            let rejected = put_bytes(&*store, sample(seed, len)).await;
+            assert!(matches!(rejected, Err(Error::Exhausted(_))), "{rejected:?}");
+        }
+        let crash = || disk.after_power_cut(disk.operations(), Keep::Everything);
+        let while_full = crash();
+        disk.set_full(false);
+        for len in [100, 60_000] {
+            stored.push(put_bytes(&*store, sample(4, len)).await.unwrap());
+        }
+        for (disk, stored) in [(while_full, &stored[..1]), (crash(), &stored[..])] {
+            let store = LocalStore::open(small(), Arc::new(disk)).unwrap();
+            assert!(store.get_batch(stored).await.iter().all(Result::is_ok));
+            assert_eq!(store.report().blobs, stored.len() as u64);
+            assert_eq!(store.scrub_report().damaged, 0);
+        }
+    }
 }

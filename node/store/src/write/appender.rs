@@ -70,6 +70,8 @@ pub(crate) struct Tail {
     end: u64,
     /// The offset up to which zeros were written ahead in the active segment.
     zeroed: u64,
+    /// `true` if a failed write may have left bytes after `end` that are not truncated yet.
+    has_debris: bool,
     /// Table of contents of the active segment.
     contents: Contents,
 }
@@ -88,7 +90,11 @@ impl Appender {
         while let Some(group) = self.queue.take() {
             self.commit(group);
         }
-        self.seal();
+        // Without a seal, a final checkpoint would count the unused end of the segment as records.
+        if let Err(error) = self.seal() {
+            self.volume
+                .fence("cannot close the store", &io::Error::other(error));
+        }
     }
 
     fn commit(&mut self, mut jobs: Vec<Job>) {
@@ -129,8 +135,7 @@ impl Appender {
                     takes_number,
                     response,
                 } => {
-                    self.seal();
-                    let sealed = self.volume.check_writable();
+                    let sealed = self.seal().and_then(|()| self.volume.check_writable());
                     let _ = response.send(sealed.and_then(|()| match takes_number {
                         true => self.take_number(),
                         false => Ok(self.segments.next()),
@@ -197,12 +202,12 @@ impl Appender {
         let bytes: u64 = items.iter().map(|item| item.record.len()).sum();
         let end = self.tail.end + bytes;
         let written = active.file.write_parts_at(&parts, self.tail.end);
-        written.map_err(|error| self.append_failed(&active, &error))?;
+        written.map_err(|error| self.append_failed(&error))?;
         let is_small = self.durability == Durability::Fsync && bytes <= SMALL_GROUP_BYTES;
         if is_small && end > self.tail.zeroed {
             let ahead = ZEROS_AHEAD_BYTES.min(active.segment.allocated - end);
             let zeroed = write_zeros(&*active.file, end, ahead);
-            zeroed.map_err(|error| self.append_failed(&active, &error))?;
+            zeroed.map_err(|error| self.append_failed(&error))?;
             self.tail.zeroed = end + ahead;
         }
         let records = items.iter().map(|PendingRecord { record, from, job }| {
@@ -229,29 +234,36 @@ impl Appender {
     /// preallocate it. The end of the segment has not moved, so rejecting the records loses
     /// nothing. Their partially written bytes are truncated, so that recovery after a crash cannot
     /// find them.
-    fn append_failed(&mut self, active: &ActiveSegment, error: &io::Error) -> Error {
+    fn append_failed(&mut self, error: &io::Error) -> Error {
         self.pipeline.drain();
-        let doing = "cannot write to a segment";
-        if is_shortage(error) {
-            let cut = active.file.set_len(self.tail.end);
-            if let Err(error) = cut.and_then(|()| active.file.set_len(active.segment.allocated)) {
-                return self.volume.fence(doing, &error);
-            }
+        self.tail.has_debris = is_shortage(error);
+        let rejected = self.volume.failed("cannot write to a segment", error);
+        self.truncate_debris().err().unwrap_or(rejected)
+    }
+
+    /// Removes the bytes of a failed write. On a copy-on-write file system, that needs space too.
+    /// Until it succeeds, nothing is appended and no other segment begins, so that recovery would
+    /// treat those bytes like a torn write.
+    fn truncate_debris(&mut self) -> Result<(), Error> {
+        if let (true, Some(active)) = (self.tail.has_debris, &self.tail.active) {
+            let truncated = active.file.set_len(self.tail.end);
+            truncated
+                .and_then(|()| active.file.set_len(active.segment.allocated))
+                .map_err(|error| self.volume.failed("cannot write to a segment", &error))?;
         }
-        self.volume.failed(doing, error)
+        self.tail.has_debris = false;
+        Ok(())
     }
 
     /// Returns the active segment if it has space for `len` bytes, else a new one.
     fn segment_for(&mut self, len: u64) -> Result<ActiveSegment, Error> {
+        self.truncate_debris()?;
         if let Some(active) = &self.tail.active
             && self.fits(&active.segment, self.tail.end + len, 1)
         {
             return Ok(active.clone());
         }
-        self.seal();
-        if let Some(reason) = self.volume.fenced() {
-            return Err(Error::Fenced(reason.to_owned()));
-        }
+        self.seal()?;
         self.volume.check_root()?;
         self.volume.refresh_limit(self.index.checkpoint_len());
         let number = self.take_number()?;
@@ -281,38 +293,39 @@ impl Appender {
     }
 
     /// Seals the active segment with its table of contents, and releases the space
-    /// that it did not need.
-    fn seal(&mut self) {
+    /// that it did not need. If the disk is too full for that, the segment stays active.
+    fn seal(&mut self) -> Result<(), Error> {
         self.pipeline.drain();
+        if let Some(reason) = self.volume.fenced() {
+            return Err(Error::Fenced(reason.to_owned()));
+        }
         let Some(ActiveSegment {
             segment: active,
             file,
-        }) = self.tail.active.take()
+        }) = self.tail.active.clone()
         else {
-            return;
+            return Ok(());
         };
-        let contents = std::mem::take(&mut self.tail.contents).finish();
-        if self.volume.fenced().is_some() {
-            return;
-        }
+        let contents = self.tail.contents.finish();
         let mut end = active.end();
         let written = match file.write_at(&contents, end) {
             // A segment is valid without its table of contents.
             Err(error) if is_shortage(&error) => Ok(()),
             written => written.map(|()| end += contents.len() as u64),
         };
-        // Sync before another segment begins, because only the newest may end in a torn write.
-        let sealed = written
-            .and_then(|()| file.set_len(end))
-            .and_then(|()| file.sync());
-        if let Err(error) = sealed {
-            self.volume.fence("cannot seal a segment", &error);
-            return;
+        if let Err(error) = written.and_then(|()| file.set_len(end)) {
+            self.tail.has_debris = true;
+            return Err(self.volume.failed("cannot seal a segment", &error));
         }
+        // Sync before another segment begins, because only the newest may end in a torn write.
+        file.sync()
+            .map_err(|error| self.volume.fence("cannot seal a segment", &error))?;
+        self.tail = Tail::default();
         self.volume.add(end - active.end());
         active.set_end(end);
         active.set_active(false);
         self.candidates.add_segment(active.number);
+        Ok(())
     }
 
     fn durable_position(&self) -> Result<Location, Error> {

@@ -68,6 +68,8 @@ struct State {
     frozen: bool,
     /// `true` while every write fails as on a full disk.
     full: bool,
+    /// `true` if length changes also fail while the disk is full.
+    copies_on_write: bool,
     /// Number of further opens of a file or directory that will succeed.
     handles: u64,
     bytes_read: u64,
@@ -107,6 +109,7 @@ impl SimDisk {
             read_only: false,
             frozen: false,
             full: false,
+            copies_on_write: false,
             handles: u64::MAX,
             bytes_read: 0,
             reads: 0,
@@ -207,6 +210,12 @@ impl SimDisk {
     /// This simulates a full disk on a file system that cannot preallocate.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
+    }
+
+    /// Makes truncations need space too, as on btrfs, so that [`Self::set_full`] fails them.
+    #[doc(hidden)]
+    pub fn copy_on_write(&self) {
+        self.state.lock().copies_on_write = true;
     }
 
     /// Rejects all further modifications, like a file system that was remounted read-only after an
@@ -321,6 +330,9 @@ impl State {
     fn set_len(&mut self, file: Inode, len: u64) -> io::Result<()> {
         self.need_writable()?;
         self.need_space(file, len)?;
+        if self.full && self.copies_on_write {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         count_down(&mut self.write_fails_in)?;
         self.perform(Operation::SetLen { file, len });
         Ok(())
