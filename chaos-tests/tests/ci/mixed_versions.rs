@@ -1,7 +1,7 @@
 //! A cluster that mixes this version with the real program of the last release.
 //!
 //! Protects: each version is elected by the other, replicates pushes to it and sends it a snapshot.
-//! Nodes return to the last release with the log that this version wrote.
+//! Repair works between them. Nodes return to the last release with the log that this version wrote.
 
 use std::{fs, ops::Range, path::Path, time::Duration};
 
@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use weir_chaos_tests::{
     Trial,
     harness::{
-        fleet::{Fleet, Options},
+        fleet::{Fleet, Options, row},
         last_release, program,
         support::sample,
         wait::{eventually, until},
@@ -85,6 +85,12 @@ fn lead(fleet: &mut Fleet, first: u64) -> Result<u64> {
     fleet.start_all(&[LAGGING])?;
     until("a snapshot to be installed", STEP_TIMEOUT, || {
         Ok((snapshots(fleet)? > before).then_some(()))
+    })?;
+    // Each push has a blob, so the node has missed enough of them to start a refill.
+    let names = [LAGGING, LEADER].map(|node| &fleet.node(node).name);
+    fleet.wait_status(LAGGING, "its blobs repaired", |status| {
+        let [own, leaders] = names.map(|name| row(status, name)["blobs"].as_u64());
+        own >= Some(end) && own == leaders
     })?;
     pull(fleet, LAGGING, 0..end)?;
 

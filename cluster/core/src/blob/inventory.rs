@@ -17,7 +17,7 @@ use super::{
     plain_frames_batch, verify_stream,
 };
 use crate::{
-    Digest, Error, Keyspace, Slot,
+    Digest, Error, Keyspace, Slot, SlotSet,
     types::{
         ids::SLOTS,
         key::{ActionKey, BlobKind},
@@ -63,6 +63,15 @@ pub struct Held {
     pub pass: u32,
 }
 
+/// A page of a store's small blobs, in an order in which its disk can read them sequentially.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ScanPage {
+    pub blobs: Vec<Held>,
+    /// The position of the next page, which is greater than that of this one. `None` at the end.
+    pub next: Option<u64>,
+}
+
 /// An owner's response when another node offers it a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OfferVerdict {
@@ -91,6 +100,13 @@ pub trait Inventory: BlobStore {
 
     /// Lists the blobs in the given slots, in no particular order.
     async fn list(&self, slots: &[Slot]) -> Result<Vec<Held>, Error>;
+
+    /// Lists a page of the small blobs in `slots` in disk order, roughly the newest first. The
+    /// first page has position 0. Unlike [`Self::list`], a scan may omit or repeat blobs.
+    #[doc(hidden)]
+    async fn scan(&self, _slots: &SlotSet, _position: u64) -> Result<ScanPage, Error> {
+        Ok(ScanPage::default())
+    }
 
     /// Returns the seconds since each blob was last used, or `None` for a missing blob. Does not
     /// count as a use.

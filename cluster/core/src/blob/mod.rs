@@ -44,6 +44,8 @@ pub use copy_stream::copy_frames;
 pub use copy_stream::{CopyError, copy_stream};
 pub use frame::{FRAME_BYTES, Frame, FrameStream};
 pub use gather::Gathered;
+#[doc(hidden)]
+pub use inventory::ScanPage;
 pub use inventory::{Held, Inventory, OfferVerdict, Summaries, Summary, Version};
 pub use listing::{Listing, SlotQuery};
 pub use stage::{BufferedStage, Stage, Staged, Verified, VerifiedPieces};

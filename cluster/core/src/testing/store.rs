@@ -8,15 +8,18 @@ use futures::stream;
 use parking_lot::Mutex;
 
 use crate::{
-    BlobHash, Digest, Error, Keyspace, Slot,
+    BlobHash, Digest, Error, Keyspace, Slot, SlotSet,
     blob::{
         BlobStore, BlobStream, ByteRange, CheckedFrame, Frame, FrameStream, Held, Inventory, Lease,
-        Put, STREAM_BUFFER_BYTES, Stage, Summaries, Upload, Verified, Version, plain_frames,
-        plain_frames_batch,
+        Put, SMALL_BLOB_BYTES, STREAM_BUFFER_BYTES, ScanPage, Stage, Summaries, Upload, Verified,
+        Version, plain_frames, plain_frames_batch,
     },
     progress,
     types::key::ActionKey,
 };
+
+/// Number of writes that one page of a scan covers.
+const SCAN_PAGE_BLOBS: usize = 500;
 
 /// An in-memory store without eviction or leases. Clones share their content.
 #[derive(Clone, Default)]
@@ -30,6 +33,8 @@ struct Content {
     blobs: BTreeMap<Digest, Bytes>,
     /// Compressed frames to return for each blob. See [`MemoryStore::set_frames`].
     frames: BTreeMap<Digest, Vec<Frame>>,
+    /// Every blob that was ever stored, in the order of the writes.
+    written: Vec<Digest>,
     changes: u64,
     bytes: u64,
     /// Total size beyond which uploads are rejected. See [`MemoryStore::set_limit`].
@@ -55,6 +60,7 @@ impl Content {
         }
         self.check_capacity(digest)?;
         self.blobs.insert(digest, bytes);
+        self.written.push(digest);
         self.bytes += digest.size;
         self.changes += 1;
         Ok(())
@@ -63,6 +69,15 @@ impl Content {
     fn insert_frames(&mut self, digest: Digest, frames: Vec<Frame>) {
         if self.keeps_frames && frames.iter().any(Frame::is_compressed) {
             self.frames.insert(digest, frames);
+        }
+    }
+
+    fn held(&self, digest: &Digest) -> Held {
+        Held {
+            digest: *digest,
+            idle_seconds: self.idle_seconds,
+            lease_seconds: 0,
+            pass: self.passes.get(digest).copied().unwrap_or(0),
         }
     }
 
@@ -125,6 +140,13 @@ impl MemoryStore {
     #[must_use]
     pub fn digests(&self) -> Vec<Digest> {
         self.content.lock().blobs.keys().copied().collect()
+    }
+
+    /// Returns every blob that was ever stored, in the order of the writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn written(&self) -> Vec<Digest> {
+        self.content.lock().written.clone()
     }
 
     #[must_use]
@@ -311,13 +333,21 @@ impl Inventory for MemoryStore {
         let digests = content.blobs.keys();
         Ok(digests
             .filter(|digest| slots.contains(&digest.slot()))
-            .map(|digest| Held {
-                digest: *digest,
-                idle_seconds: content.idle_seconds,
-                lease_seconds: 0,
-                pass: content.passes.get(digest).copied().unwrap_or(0),
-            })
+            .map(|digest| content.held(digest))
             .collect())
+    }
+
+    async fn scan(&self, slots: &SlotSet, position: u64) -> Result<ScanPage, Error> {
+        let content = self.content.lock();
+        let mut pages = content.written.chunks(SCAN_PAGE_BLOBS);
+        let page = pages.nth(position as usize).unwrap_or_default().iter();
+        let blobs = page
+            .filter(|digest| digest.size <= SMALL_BLOB_BYTES && slots.contains(digest.slot()))
+            .filter(|digest| content.blobs.contains_key(digest));
+        Ok(ScanPage {
+            blobs: blobs.map(|digest| content.held(digest)).collect(),
+            next: pages.next().map(|_| position + 1),
+        })
     }
 
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {

@@ -19,8 +19,8 @@ pub use super::{
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
-        Summaries, Verified, Version, verify_stream,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, ScanPage,
+        SlotQuery, Summaries, Verified, Version, verify_stream,
     },
     types::{digest::pack, key::ActionKey},
 };
@@ -31,7 +31,7 @@ use weir_state::{
 
 use super::{
     Peers, Report,
-    call::{Traffic, miscounted, next_of},
+    call::{Traffic, cut_short, miscounted, next_of},
     codec::{
         inventory::{
             idle_of, pack_held, pack_slots, slot_queries_message, unpack_each, unpack_held,
@@ -169,6 +169,7 @@ impl Peers for GrpcPeers {
         let message = ListRequest {
             epoch: epoch.0,
             slots: slot_queries_message(slots),
+            ..ListRequest::default()
         };
         let listed = async {
             let opened = self.call(
@@ -190,6 +191,27 @@ impl Peers for GrpcPeers {
             return Err(miscounted(to, listing.summaries.len(), slots.len()));
         }
         Ok(listing)
+    }
+
+    async fn scan(&self, to: NodeId, slots: &SlotSet, position: u64) -> Result<ScanPage, Error> {
+        let message = ListRequest {
+            scan_position: Some(position),
+            scan_slots: pack_slots(slots),
+            ..ListRequest::default()
+        };
+        let opened = self.call(
+            to,
+            Traffic::Bulk,
+            message,
+            |mut client, request| async move { client.list(request).await },
+        );
+        let first = async { next_of(to, &mut opened.await?).await };
+        let page = with_deadline(REPAIR_DEADLINE, to, first).await?;
+        let page = page.ok_or_else(|| cut_short(to))?;
+        Ok(ScanPage {
+            blobs: unpack_held(page.held.as_ref())?,
+            next: page.next_scan_position.filter(|next| *next > position),
+        })
     }
 
     async fn offer(

@@ -42,8 +42,8 @@ use bytes::Bytes;
 use weir_core::{
     Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
-        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, SlotQuery,
-        Summaries, Verified, Version, plain_frames, plain_frames_batch, verify_stream,
+        BlobStore, BlobStream, Frame, FrameStream, Held, Listing, OfferVerdict, ScanPage,
+        SlotQuery, Summaries, Verified, Version, plain_frames, plain_frames_batch, verify_stream,
     },
     types::key::ActionKey,
 };
@@ -145,6 +145,12 @@ pub trait Peers: Send + Sync + 'static {
     /// Lists a node's blobs in some slots, omitting the parts in which the caller holds the same
     /// blobs. As with [`Self::summaries`], the node only responds once it has reached `epoch`.
     async fn list(&self, to: NodeId, epoch: Epoch, slots: &[SlotQuery]) -> Result<Listing, Error>;
+
+    /// Lists a page of a node's small blobs in disk order. A node that cannot returns no blobs.
+    #[doc(hidden)]
+    async fn scan(&self, _to: NodeId, _slots: &SlotSet, _position: u64) -> Result<ScanPage, Error> {
+        Ok(ScanPage::default())
+    }
 
     /// Offers blobs that this node holds to an owner, and returns its verdict on each. The owner
     /// later fetches the blobs that it wants.

@@ -1,6 +1,6 @@
 //! Server side of repair (summaries, lists and offers), and of the check-ins of starting nodes.
 //!
-//! Every response about this node's blobs goes through the epoch fence (`epoch_fence`), so that no
+//! Every response that a handoff relies on goes through the epoch fence (`epoch_fence`), so that no
 //! write under an older epoch can be acknowledged after it.
 
 use weir_core::{
@@ -52,7 +52,20 @@ impl PeerService {
         })
     }
 
-    pub(super) async fn list_slots(&self, request: ListRequest) -> Result<Listing, Error> {
+    pub(super) async fn list_slots(
+        &self,
+        request: ListRequest,
+    ) -> Result<Vec<ListResponse>, Error> {
+        // No handoff relies on a scan, so it needs no epoch fence.
+        if let Some(position) = request.scan_position {
+            let slots = unpack_slots(&request.scan_slots)?;
+            let page = self.local.scan(&slots, position).await?;
+            return Ok(vec![ListResponse {
+                held: pack_held(&page.blobs),
+                next_scan_position: page.next,
+                ..ListResponse::default()
+            }]);
+        }
         if request.slots.len() > LIST_SLOTS {
             let count = request.slots.len();
             return Err(Error::Invalid(format!(
@@ -60,7 +73,7 @@ impl PeerService {
             )));
         }
         let queries: Result<Vec<_>, _> = request.slots.iter().map(slot_query_of).collect();
-        self.store(request.epoch).list(&queries?).await
+        Ok(pages_of(&self.store(request.epoch).list(&queries?).await?))
     }
 
     pub(super) async fn idle_times(
@@ -94,11 +107,12 @@ impl PeerService {
 }
 
 /// Splits a listing into one or more messages of bounded size.
-pub(super) fn pages_of(listing: &Listing) -> Vec<ListResponse> {
+fn pages_of(listing: &Listing) -> Vec<ListResponse> {
     let (first, rest) = listing.blobs.split_at(listing.blobs.len().min(PAGE_BLOBS));
     let first = ListResponse {
         held: pack_held(first),
         summaries: pack_each(&listing.summaries),
+        next_scan_position: None,
     };
     let rest = rest.chunks(PAGE_BLOBS).map(|blobs| ListResponse {
         held: pack_held(blobs),

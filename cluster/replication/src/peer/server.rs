@@ -47,9 +47,7 @@ use super::{
         frame::{frame_fields, frame_of, frames_of},
         report::report_message,
     },
-    heartbeats, identity,
-    repair_service::pages_of,
-    results,
+    heartbeats, identity, results,
 };
 
 /// Maximum number of blob bytes in a batch that is read or decompressed. Senders use a quarter of
@@ -431,8 +429,7 @@ impl peer_server::Peer for PeerService {
         request: Request<ListRequest>,
     ) -> Result<Response<Self::ListStream>, Status> {
         let listed = self.list_slots(self.authorize(request)?).await;
-        let listing = listed.map_err(|error| status_of(&error))?;
-        let pages = pages_of(&listing);
+        let pages = listed.map_err(|error| status_of(&error))?;
         Ok(Response::new(stream::iter(pages).map(Ok).boxed()))
     }
 

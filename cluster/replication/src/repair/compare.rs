@@ -16,8 +16,10 @@ use weir_core::{
 use weir_state::placement::view::View;
 
 use super::{
-    fetch::Fetcher,
+    fetch::{Fetcher, Outcome},
+    peer_summaries::PeerSummaries,
     plan::{self, Comparison, Wanted},
+    refill,
     worker::{Round, Worker},
 };
 
@@ -53,26 +55,47 @@ impl BatchLists {
 }
 
 impl Worker {
-    /// Compares this node's slots in batches, and fetches the missing blobs. Stops early if the
-    /// local store fails or a new epoch begins.
+    /// Fetches the missing blobs of this node's slots, those with the fewest live owners first.
+    /// Stops early if the local store fails or a new epoch begins.
     pub(super) async fn compare_and_fetch(
         &mut self,
         view: &Arc<View>,
-        plan: Vec<Comparison>,
+        others: &PeerSummaries,
+        mut plan: Vec<Comparison>,
         round: &mut Round,
     ) {
         round.unsettled = plan.len();
-        for batch in plan::batches(plan, Comparison::entries) {
-            if self.is_superseded(view) {
-                round.superseded = true;
-                break;
+        let fetched = async {
+            for slots in plan.chunk_by_mut(|one, next| one.live_owners == next.live_owners) {
+                if refill::is_worthwhile(slots, others) {
+                    self.refill(view, slots, round).await?;
+                }
+                for batch in plan::batches(slots.to_vec(), Comparison::entries) {
+                    if self.is_superseded(view) {
+                        round.superseded = true;
+                        return Ok(());
+                    }
+                    self.compare_and_fetch_batch(view, &batch, round).await?;
+                }
             }
-            if let Err(error) = self.compare_and_fetch_batch(view, &batch, round).await {
-                round.trouble(|| error.to_string());
-                break;
-            }
+            Ok::<_, Error>(())
+        };
+        if let Err(error) = fetched.await {
+            round.trouble(|| error.to_string());
         }
         self.progress.fetching_stopped();
+    }
+
+    /// Fetches blobs that were just listed.
+    pub(super) async fn fetch(&self, mut missing: Vec<Wanted>) -> Outcome {
+        // A retention pass may mark the source's copy after it was listed, and end before it is
+        // fetched. So a marked blob gets the mark of the next pass.
+        let pass = self.consensus.state().borrow().retention.next_pass();
+        for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
+            wanted.blob.pass = wanted.blob.pass.max(pass);
+        }
+        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
+        fetcher.run(missing).await
     }
 
     /// Removes the deferred slots that differ only by uploads in progress from the round's count.
@@ -197,20 +220,13 @@ impl Worker {
         batch: &[Comparison],
         round: &mut Round,
     ) -> Result<(), Error> {
-        let (lists, mut missing) = self.list_batch(view, batch).await?;
-        // A retention pass may mark the source's copy after it was listed, and end before it is
-        // fetched. So a marked blob gets the mark of the next pass.
-        let pass = self.consensus.state().borrow().retention.next_pass();
-        for wanted in missing.iter_mut().filter(|it| it.blob.pass > 0) {
-            wanted.blob.pass = wanted.blob.pass.max(pass);
-        }
+        let (lists, missing) = self.list_batch(view, batch).await?;
         let listed = batch.iter().filter(|slot| lists.has_all_of(slot));
         self.progress.listed(
             listed.map(|comparison| comparison.lacking).sum(),
             missing.iter().map(|wanted| wanted.blob.digest.size),
         );
-        let fetcher = Fetcher::new(&*self.local, &*self.peers, &self.throttle, &self.progress);
-        let outcome = fetcher.run(missing).await;
+        let outcome = self.fetch(missing).await;
         round.moved += outcome.adopted.len() as u64;
         for (comparison, is_compared) in self.record_batch(batch, &lists, &outcome.adopted) {
             if is_compared {

@@ -33,7 +33,7 @@ use super::{
 use crate::peer::Peers;
 
 /// Maximum number of messages of small blobs that are fetched concurrently.
-const BATCH_WORKERS: usize = 4;
+pub(super) const BATCH_WORKERS: usize = 4;
 /// Maximum number of large blobs that are fetched concurrently.
 const STREAM_WORKERS: usize = 2;
 
@@ -41,6 +41,7 @@ const STREAM_WORKERS: usize = 2;
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) adopted: Vec<Held>,
+    pub(super) failed_sources: BTreeSet<NodeId>,
     /// The error of the local store that ended the run.
     pub(super) store_error: Option<Error>,
     /// Size of the last large blob with a lease or a retention mark that did not fit, and the
@@ -102,7 +103,10 @@ impl<'a> Fetcher<'a> {
         let streams = (0..STREAM_WORKERS).map(|_| self.work(true));
         let batches = (0..BATCH_WORKERS).map(|_| self.work(false));
         join_all(streams.chain(batches)).await;
-        self.outcome.into_inner()
+        Outcome {
+            failed_sources: self.queue.into_inner().failed,
+            ..self.outcome.into_inner()
+        }
     }
 
     async fn work(&self, streams: bool) {

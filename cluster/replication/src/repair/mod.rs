@@ -43,6 +43,7 @@ mod owner_notifier;
 pub mod peer_summaries;
 pub mod plan;
 mod progress;
+mod refill;
 pub mod surplus;
 #[cfg(test)]
 mod tests;

@@ -39,7 +39,7 @@ pub struct Comparison {
     /// Number of blobs that this node is missing, estimated from the blob counts.
     pub lacking: u64,
     /// Number of owners that respond and hold at least one blob of the slot.
-    live_owners: usize,
+    pub(super) live_owners: usize,
     /// Total number of entries in the lists to compare.
     entries: u64,
 }
@@ -186,6 +186,19 @@ pub struct Wanted {
     pub sources: Vec<NodeId>,
 }
 
+impl Wanted {
+    /// Adds a member's copy. The new copy gets the most recent use, the longest lease and the
+    /// latest mark of all known copies.
+    pub(super) fn add_copy(&mut self, member: NodeId, copy: &Held) {
+        self.blob.idle_seconds = self.blob.idle_seconds.min(copy.idle_seconds);
+        self.blob.lease_seconds = self.blob.lease_seconds.max(copy.lease_seconds);
+        self.blob.pass = self.blob.pass.max(copy.pass);
+        if !self.sources.contains(&member) {
+            self.sources.push(member);
+        }
+    }
+}
+
 /// Result of comparing lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MissingBlobs {
@@ -219,14 +232,7 @@ pub fn compare_lists(
                 blob: *blob,
                 sources: Vec::new(),
             });
-            // The new copy gets the most recent use, the longest lease and the latest mark of all
-            // known copies.
-            wanted.blob.idle_seconds = wanted.blob.idle_seconds.min(blob.idle_seconds);
-            wanted.blob.lease_seconds = wanted.blob.lease_seconds.max(blob.lease_seconds);
-            wanted.blob.pass = wanted.blob.pass.max(blob.pass);
-            if !wanted.sources.contains(member) {
-                wanted.sources.push(*member);
-            }
+            wanted.add_copy(*member, blob);
         }
     }
     let mut found = MissingBlobs::default();

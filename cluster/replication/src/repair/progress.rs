@@ -38,6 +38,14 @@ struct Inner {
     observed: (u64, u64),
 }
 
+/// The missing blobs at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Backlog {
+    unlisted: u64,
+    listed_blobs: u64,
+    listed_bytes: u64,
+}
+
 impl Progress {
     pub(super) fn report(&self) -> RepairReport {
         let mut inner = self.inner.lock();
@@ -101,6 +109,23 @@ impl Progress {
             report.lacking_blobs += 1;
             report.lacking_bytes = report.lacking_bytes.saturating_add(size);
         }
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        let inner = self.inner.lock();
+        Backlog {
+            unlisted: inner.unlisted,
+            listed_blobs: inner.report.lacking_blobs,
+            listed_bytes: inner.report.lacking_bytes,
+        }
+    }
+
+    /// Returns to an earlier backlog, of whose estimate `fetched` blobs have arrived since.
+    pub(super) fn restore_backlog(&self, earlier: Backlog, fetched: u64) {
+        let mut inner = self.inner.lock();
+        inner.unlisted = earlier.unlisted.saturating_sub(fetched);
+        inner.report.lacking_blobs = earlier.listed_blobs;
+        inner.report.lacking_bytes = earlier.listed_bytes;
     }
 
     /// Records the sizes of blobs that were listed.

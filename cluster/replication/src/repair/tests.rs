@@ -9,6 +9,7 @@ mod crashes;
 mod frames;
 mod full_stores;
 mod model;
+mod refill;
 mod soak;
 mod traffic;
 mod troubles;

@@ -221,7 +221,8 @@ impl Worker {
             backlog::missing_blobs(&plan)
         };
         self.report_backlog(&view, &own, missing);
-        self.compare_and_fetch(&view, plan, &mut round).await;
+        self.compare_and_fetch(&view, &others, plan, &mut round)
+            .await;
         // Without a list from every member, the round cannot be settled in any case.
         if round.trouble.is_none() && !round.superseded {
             self.await_uploads(&view, deferred, &mut round).await;

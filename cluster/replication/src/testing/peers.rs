@@ -11,7 +11,7 @@ use weir_core::{
     BlobHash, Digest, Epoch, Error, Keyspace, NodeId, SlotSet,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Lease, Listing,
-        OfferVerdict, Put, SlotQuery, Summaries, Upload, Verified, Version, plain_frames,
+        OfferVerdict, Put, ScanPage, SlotQuery, Summaries, Upload, Verified, Version, plain_frames,
     },
     report::Report,
     testing::MemoryStore,
@@ -428,6 +428,13 @@ impl Peers for FaultyPeers {
         let response = held_bytes(&listing.blobs) + pack_each(&listing.summaries).len();
         self.count_bytes(request, response);
         self.respond(to, listing)
+    }
+
+    async fn scan(&self, to: NodeId, slots: &SlotSet, position: u64) -> Result<ScanPage, Error> {
+        let node = self.call(to, Verb::List, Epoch::default()).await?;
+        let page = node.store.scan(slots, position).await?;
+        self.count_bytes(pack_slots(slots).len(), held_bytes(&page.blobs));
+        self.respond(to, page)
     }
 
     async fn offer(

@@ -21,12 +21,12 @@ use weir_core::{
     Digest, Error, Keyspace, Slot,
     blob::{
         BlobStore, BlobStream, ByteRange, Frame, FrameStream, Held, Inventory, Put,
-        SMALL_BLOB_BYTES, Summaries, Verified, VerifySteps, Version, put_verified,
+        SMALL_BLOB_BYTES, ScanPage, Summaries, Verified, VerifySteps, Version, put_verified,
     },
     types::{ids::SLOTS, key::ActionKey},
 };
 
-use super::LocalStore;
+use super::{LocalStore, scan};
 use crate::{
     blocking::blocking,
     clock::Clock,
@@ -69,6 +69,13 @@ impl Inventory for LocalStore {
         }
         let (index, clock) = (self.index.clone(), self.clock.clone());
         blocking(move || list(&index, &clock, &wanted)).await
+    }
+
+    async fn scan(&self, slots: &weir_core::SlotSet, position: u64) -> Result<ScanPage, Error> {
+        let (index, segments) = (self.index.clone(), self.segments.clone());
+        let (slots, now) = (slots.clone(), self.clock.now());
+        let page = move || scan::page(&index, &segments, &slots, position, now);
+        self.reader.pool.run(Lane::Background, page).await
     }
 
     async fn idle(&self, digests: &[Digest]) -> Result<Vec<Option<u32>>, Error> {

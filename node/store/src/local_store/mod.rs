@@ -3,6 +3,7 @@
 mod blob_store;
 mod inventory;
 mod open;
+mod scan;
 
 use std::{
     collections::{BTreeSet, HashMap},

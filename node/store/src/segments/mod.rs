@@ -170,6 +170,13 @@ impl Segments {
         later.next().map(|(_, segment)| segment.clone())
     }
 
+    /// Returns the last segment whose number is at most `number`.
+    pub(crate) fn at_or_before(&self, number: u32) -> Option<Arc<Segment>> {
+        let held = self.read();
+        let last = held.range(..=number).next_back();
+        last.map(|(_, segment)| segment.clone())
+    }
+
     pub(crate) fn insert(&self, segment: Arc<Segment>, file: Arc<dyn DiskFile>) {
         self.open.insert(&segment, file);
         self.skip_to(segment.number.saturating_add(1));

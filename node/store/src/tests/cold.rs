@@ -5,13 +5,14 @@ use std::{
     path::Path,
     sync::{Arc, mpsc},
     task::Poll,
+    thread,
     time::Duration,
 };
 
 use futures::{FutureExt, future::poll_fn};
 use weir_core::{
-    Digest,
-    blob::{BlobStore, Verified},
+    Digest, Slot, SlotSet,
+    blob::{BlobStore, Inventory, Verified},
     disk::Disk,
     progress,
     testing::{SimDisk, sample},
@@ -154,4 +155,28 @@ async fn a_start_does_not_read_the_segments_that_its_checkpoint_covers() {
     disk.remove(Path::new(checkpoint::PATH)).unwrap();
     let reopened = LocalStore::open(small(), Arc::new(disk));
     assert!(matches!(reopened, Err(OpenError::Unknown(_))));
+}
+
+#[tokio::test]
+async fn a_scan_lists_the_requested_slots_newest_segment_first_and_each_in_order() {
+    let cold = Cold::new(10, 0).await;
+    let queue = cold.store.queue.clone();
+    thread::spawn(move || queue.seal()).join().unwrap().unwrap();
+    // The active segment has no table of contents, and more blobs than fit on a page.
+    let blob = |number: u32| Verified::of(number.to_be_bytes().to_vec().into());
+    let newer = Vec::from_iter((0..9_000).map(blob));
+    let mut expected = Vec::from_iter(newer.iter().map(Verified::digest));
+    expected.extend(&cold.blobs);
+    cold.store.put_batch(newer).await;
+    let slots: SlotSet = Slot::all().skip(500).collect();
+    expected.retain(|digest| slots.contains(digest.slot()));
+
+    let (mut listed, mut next) = (Vec::new(), Some(0));
+    while let Some(position) = next {
+        let page = cold.store.scan(&slots, position).await.unwrap();
+        assert!(page.blobs.len() <= 8_192 && page.next.is_none_or(|next| next > position));
+        listed.extend(page.blobs.iter().map(|blob| blob.digest));
+        next = page.next;
+    }
+    assert!(listed == expected);
 }

@@ -229,6 +229,7 @@ fn inventories_stay_as_they_are() {
     let list = ListRequest {
         epoch: 4,
         slots: vec![asked],
+        ..ListRequest::default()
     };
     check(&list, &[b"\x08\x04\x12\x05\x08\x05\x12\x01p"]);
     let held = Held {
@@ -244,7 +245,19 @@ fn inventories_stay_as_they_are() {
     let listed = ListResponse {
         held: Some(held.clone()),
         summaries: bytes("x"),
+        next_scan_position: None,
     };
+    let scan = ListRequest {
+        scan_position: Some(0),
+        scan_slots: bytes("s"),
+        ..ListRequest::default()
+    };
+    check(&scan, &[b"\x18\0\x22\x01s"]);
+    let page = ListResponse {
+        next_scan_position: Some(7),
+        ..ListResponse::default()
+    };
+    check(&page, &[b"\x18\x07"]);
     check(&listed, &[b"\x0a", packed, b"\x12\x01x"]);
     let offer = OfferRequest {
         epoch: 4,

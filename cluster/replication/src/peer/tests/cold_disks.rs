@@ -4,7 +4,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, poll_fn},
 };
-use weir_core::progress;
+use weir_core::{Slot, SlotSet, blob::Inventory, progress};
 
 use super::*;
 
@@ -36,4 +36,21 @@ async fn a_caller_sees_the_progress_of_a_busy_peer_and_gets_the_same_bytes() {
     busy.set_busy(Duration::from_millis(120));
     assert_eq!(remote.get_batch(&blobs).await.remove(0).unwrap(), bytes);
     assert_eq!(read().await.unwrap(), bytes);
+}
+
+#[tokio::test]
+async fn the_pages_of_a_scan_arrive_in_their_order() {
+    let (nodes, _states) = start().await;
+    let (source, slots) = (&nodes[&2].store, SlotSet::from_iter(Slot::all().step_by(2)));
+    let blobs = (0..600).map(|seed| Verified::of(sample(seed, 10)));
+    source.put_batch(blobs.collect()).await;
+    for (position, next) in [(0, Some(1)), (1, None)] {
+        let page = nodes[&1]
+            .peers
+            .scan(NodeId(2), &slots, position)
+            .await
+            .unwrap();
+        assert!(page.blobs.len() > 5 && page.next == next);
+        assert_eq!(page, source.scan(&slots, position).await.unwrap());
+    }
 }
