@@ -6,7 +6,7 @@
 //! - Over any period longer than `BURST`, the rate does not exceed the configured one.
 //! - While clients are being served, each piece of work is followed by a pause of [`TRANQUILITY`]
 //!   times its duration. That leaves the disk and the network to the clients for most of the time,
-//!   whatever their speed.
+//!   whatever their speed. Under a light load, only a part of the duration counts.
 
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ pub const TRANQUILITY: u32 = 2;
 const WHILE_BUSY: DutyCycle = DutyCycle::new(TRANQUILITY as f64, Duration::from_secs(5));
 /// Time after a client request during which the node counts as busy.
 pub const BUSY_FOR: Duration = Duration::from_secs(1);
+/// Number of client requests per second from which repair takes its full pause.
+const FULL_LOAD: f64 = 50.0;
 /// Maximum idle time that is credited against the rate limit.
 const BURST: Duration = Duration::from_secs(1);
 
@@ -28,17 +30,29 @@ pub struct Budget {
     requests: u64,
     /// Time until which the node counts as busy with clients.
     busy_until: Duration,
+    /// Client requests per second, as a moving average that was updated at `measured_at`.
+    request_rate: f64,
+    measured_at: Duration,
 }
 
 impl Budget {
     /// Returns `true` while clients are being served. `requests` is the total number of their
     /// requests so far.
     pub fn is_busy(&mut self, now: Duration, requests: u64) -> bool {
+        let seconds = now.saturating_sub(self.measured_at).as_secs_f64();
+        let added = requests.saturating_sub(self.requests) as f64;
+        self.request_rate = (self.request_rate + added) / (1.0 + seconds);
+        self.measured_at = now;
         if requests != self.requests {
             self.requests = requests;
             self.busy_until = now + BUSY_FOR;
         }
         now < self.busy_until
+    }
+
+    /// Returns the client load at the last call of [`Self::is_busy`], from 0 to 1.
+    pub(super) fn load(&self) -> f64 {
+        (self.request_rate / FULL_LOAD).min(1.0)
     }
 
     /// Returns the pause after work on `bytes` bytes that took `took`. A rate of 0 means no limit.
@@ -77,6 +91,18 @@ mod tests {
             now - begun
         );
         assert!(now - begun <= least + MS(100), "{:?}", now - begun);
+    }
+
+    #[test]
+    fn the_load_follows_the_rate_of_requests() {
+        let (mut budget, mut now, mut requests) = (Budget::default(), MS(0), 0);
+        for (per_second, percent) in [(2, 4.0), (1_000, 100.0), (20, 40.0), (0, 0.0)] {
+            for _ in 0..40 {
+                (now, requests) = (now + MS(500), requests + per_second / 2);
+                budget.is_busy(now, requests);
+            }
+            assert_eq!((budget.load() * 100.0).round(), percent);
+        }
     }
 
     #[test]

@@ -52,6 +52,7 @@ impl Throttle {
             let mut budget = self.budget.lock();
             let now = self.started.elapsed();
             let busy = budget.is_busy(now, self.foreground.requests());
+            let took = took.mul_f64(budget.load());
             budget.pause(now, rate, bytes, took, busy)
         };
         if !pause.is_zero() {
