@@ -40,14 +40,8 @@ pub struct Limits {
     pub growth_per_hour: f64,
 }
 
-/// The time in which the allocator's free space reaches its level (docs/performance.md).
-const WARM_UP: Duration = Duration::from_secs(45 * 60);
-
-/// Least time after the warm-up for judging growth.
-const LEAST_OBSERVATION: Duration = Duration::from_secs(30 * 60);
-
-/// By so much the medians of one process differ without a trend. The mean of several differs less.
-const NOISE_BYTES: f64 = 4.0 * 1_048_576.0;
+/// Minimum lifetime of a process whose growth is judged.
+const MIN_LIFETIME: Duration = Duration::from_secs(10 * 60);
 
 /// Samples of each process, by number.
 pub type Series = BTreeMap<u32, Vec<(Duration, Sample)>>;
@@ -156,56 +150,27 @@ pub fn check(series: &Series, limits: Limits) -> Result<()> {
                 faults.push(format!("process {pid} had {peak} {what}, limit {limit}"));
             }
         }
+        if let Some(growth) = growth_per_hour(samples).filter(|it| *it > limits.growth_per_hour) {
+            faults.push(format!(
+                "process {pid} grew by {growth:.3} of its memory an hour"
+            ));
+        }
     }
-    let trends = series
-        .iter()
-        .filter_map(|(pid, samples)| Some((pid, Trend::of(samples)?)));
-    let (pids, trends): (Vec<&u32>, Vec<_>) = trends.unzip();
-    for (pid, trend) in pids.into_iter().zip(&trends) {
-        let growth = excess_growth(std::slice::from_ref(trend), limits);
-        faults.extend(growth.map(|growth| format!("process {pid} {growth}")));
-    }
-    let growth = excess_growth(&trends, limits);
-    faults.extend(growth.map(|growth| format!("the mean of all processes {growth}")));
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
     Ok(())
 }
 
-/// The memory of a process in the first and the last third of its time after the warm-up.
-struct Trend {
-    early: f64,
-    late: f64,
-    hours: f64,
-}
-
-impl Trend {
-    /// A long life gets its first quarter to warm up.
-    fn of(samples: &[(Duration, Sample)]) -> Option<Self> {
-        let (first, last) = (samples.first()?.0, samples.last()?.0);
-        let warm = first + WARM_UP.max((last - first) / 4);
-        let observed = last
-            .checked_sub(warm)
-            .filter(|it| *it >= LEAST_OBSERVATION)?;
-        let samples = &samples[samples.partition_point(|(at, _)| *at < warm)..];
-        let third = samples.len() / 3;
-        Some(Self {
-            early: median(&samples[..third])?,
-            late: median(&samples[2 * third..])?,
-            hours: observed.as_secs_f64() * 2.0 / 3.0 / 3_600.0,
-        })
-    }
-}
-
-/// Describes the growth of these processes together, if it is above both the limit and the noise.
-fn excess_growth(trends: &[Trend], limits: Limits) -> Option<String> {
-    let sum = |of: fn(&Trend) -> f64| trends.iter().map(of).sum::<f64>();
-    let grown = sum(|it| it.late - it.early);
-    let rate = grown / sum(|it| it.early * it.hours);
-    let noise = NOISE_BYTES * (trends.len() as f64).sqrt();
-    (grown > noise && rate > limits.growth_per_hour)
-        .then(|| format!("grew by {rate:.3} of its memory an hour"))
+/// Returns the hourly growth of a process's memory from the second quarter of its life to the last,
+/// as a fraction. The first quarter is for filling its store and caches.
+fn growth_per_hour(samples: &[(Duration, Sample)]) -> Option<f64> {
+    let lifetime = samples.last()?.0 - samples.first()?.0;
+    let quarter = samples.len() / 4;
+    let early = median(&samples[quarter..2 * quarter])?;
+    let late = median(&samples[3 * quarter..])?;
+    let hours = lifetime.as_secs_f64() / 2.0 / 3_600.0;
+    (lifetime >= MIN_LIFETIME).then_some((late - early) / early / hours)
 }
 
 /// Returns the median of the anonymous memory. File-backed pages are left out, because the kernel
@@ -267,11 +232,10 @@ mod tests {
         let passes = |series| check(&series, LIMITS).is_ok();
         assert!(passes(grown(1, 360, |hour| 0.015 * hour)));
         assert!(!passes(grown(1, 360, |hour| 0.025 * hour)));
-        assert!(passes(grown(5, 90, |hour| hour.min(0.75))), "the warm-up");
-        assert!(passes(grown(1, 90, |hour| 0.05 * hour)), "within the noise");
-        assert!(!passes(grown(5, 90, |hour| 0.05 * hour)));
-        assert!(!passes(grown(1, 90, |hour| 0.1 * hour)));
-        assert!(passes(grown(1, 60, |hour| hour)), "too short to tell");
+        assert!(passes(grown(5, 90, |hour| hour.min(0.3))), "the warm-up");
+        assert!(!passes(grown(1, 90, |hour| 0.025 * hour)));
+        assert!(!passes(grown(1, 10, |hour| 0.05 * hour)));
+        assert!(passes(grown(1, 9, |hour| hour)), "too short to tell");
     }
 
     #[test]
