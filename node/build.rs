@@ -1,4 +1,4 @@
-//! Builds the allocator, mimalloc, without large pages (docs/adr/0015).
+//! Builds the allocator, mimalloc, with smaller pages (docs/adr/0015 and 0048).
 //!
 //! `libmimalloc-sys` has no feature for this, and `cargo install --git` ignores C flags in
 //! `.cargo/config.toml`. So its sources are compiled once more here. The linker takes this object
@@ -10,7 +10,18 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let include = env::var_os("DEP_MIMALLOC_INCLUDE_DIR").expect("set by libmimalloc-sys");
     let include = PathBuf::from(include);
-    cc::Build::new()
+    let mut build = cc::Build::new();
+    // Kernels for other processors may have pages of 64 KiB, and could not release part of one.
+    if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
+        build
+            .define("MI_ARENA_SLICE_SHIFT", "14")
+            // With slices of 16 KiB, an arena must be below 1 GiB, and all hold about 10 GiB. So
+            // the tables of a large index bypass them. Both sizes are in KiB.
+            .define("MI_BCHUNK_BITS_SHIFT", "9")
+            .define("MI_DEFAULT_ARENA_RESERVE", "(768*1024)")
+            .define("MI_DEFAULT_ARENA_MAX_OBJECT_SIZE", "(32*1024)");
+    }
+    build
         .file(include.join("../src/static.c"))
         .include(&include)
         .define("MI_ENABLE_LARGE_PAGES", "0")

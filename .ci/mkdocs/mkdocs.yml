@@ -132,3 +132,4 @@ nav:
     - adr/0045-acme-recovery.md
     - adr/0046-apply-and-revoked-tokens.md
     - adr/0047-operators-on-the-client-port.md
+    - adr/0048-mimalloc-with-smaller-slices.md
