@@ -133,3 +133,4 @@ nav:
     - adr/0046-apply-and-revoked-tokens.md
     - adr/0047-operators-on-the-client-port.md
     - adr/0048-mimalloc-with-smaller-slices.md
+    - adr/0049-slow-volumes.md
