@@ -214,7 +214,7 @@ impl<P: Piece> Reader<P> {
                         continue;
                     };
                     tracing::debug!(%node, digest = ?self.digest, "slow response: trying another node");
-                                        in_flight.push(node);
+                    in_flight.push(node);
                     calls.push(Box::pin(self.open_on(node, &hedge)));
                 }
             }
