@@ -15,8 +15,9 @@ fn main() {
     if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
         build
             .define("MI_ARENA_SLICE_SHIFT", "14")
-            // With slices of 16 KiB, an arena must be below 1 GiB, and all hold about 10 GiB. So
-            // the tables of a large index bypass them. Both sizes are in KiB.
+            // With slices of 16 KiB, each arena must be smaller than 1 GiB, so all arenas together
+            // hold about 10 GiB. Blocks above 32 MiB, such as the tables of a large index, are
+            // allocated outside the arenas so that they do not fill them. Both sizes are in KiB.
             .define("MI_BCHUNK_BITS_SHIFT", "9")
             .define("MI_DEFAULT_ARENA_RESERVE", "(768*1024)")
             .define("MI_DEFAULT_ARENA_MAX_OBJECT_SIZE", "(32*1024)");
