@@ -31,6 +31,11 @@ const LIMIT: Duration = Duration::from_secs(600);
 
 /// Starts a relay to a port of a node. Returns its URL, and its count of bytes in both directions.
 fn counting_relay(node: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
+    delaying_relay(node, Duration::ZERO)
+}
+
+/// Like [`counting_relay`], but delays each piece of data.
+fn delaying_relay(node: SocketAddr, delay: Duration) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}", listener.local_addr()?);
     let relayed = Arc::new(AtomicUsize::new(0));
@@ -38,22 +43,26 @@ fn counting_relay(node: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
     thread::spawn(move || -> Result<()> {
         loop {
             let (client, server) = (listener.accept()?.0, TcpStream::connect(node)?);
+            client.set_nodelay(true)?;
+            server.set_nodelay(true)?;
             forward(
                 client.try_clone()?,
                 server.try_clone()?,
                 Arc::clone(&counter),
+                delay,
             );
-            forward(server, client, Arc::clone(&counter));
+            forward(server, client, Arc::clone(&counter), delay);
         }
     });
     Ok((url, relayed))
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>, delay: Duration) {
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             bytes.fetch_add(len, Ordering::SeqCst);
+            thread::sleep(delay);
             if to.write_all(&buffer[..len]).is_err() {
                 break;
             }
@@ -63,7 +72,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, bytes: Arc<AtomicUsize>) {
 }
 
 #[test]
-fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip() {
+fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip_and_from_far_away() {
     Trial::run("bst2-gzip", LIMIT, |trial| {
         let bst = BuildStream::install(trial, Release::Two)?;
         let text = (0..60_000).map(|line| format!("line {line} of a long build log\n"));
@@ -79,7 +88,7 @@ fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip() {
             format!("listen.client_extra=[\"{plain}\", \"{gzip}\"]"),
             format!("listen.gzip_ports=[{}]", gzip.port()),
         ]);
-        let fleet = Fleet::on_loopback(trial, options)?;
+        let mut fleet = Fleet::on_loopback(trial, options)?;
         let remotes = Remotes::artifacts(&fleet.node(0).client);
         let builder = Machine::new(trial, &bst, "builder", &remotes)?;
         builder
@@ -87,16 +96,25 @@ fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip() {
             .insist_none_failed("Push")?;
         let built = builder.checkout(&project, "log.bst")?;
 
-        let pull = |name: &str, port: SocketAddr| -> Result<usize> {
-            let (url, downloaded) = counting_relay(port)?;
+        let pull = |name: &str, port: SocketAddr, delay_ms| -> Result<usize> {
+            let (url, downloaded) = delaying_relay(port, Duration::from_millis(delay_ms))?;
             let reader = Machine::new(trial, &bst, name, &Remotes::artifacts(&url))?;
             reader.pull(&project, "log.bst", Deps::None)?;
             tree::same(&built, &reader.checkout(&project, "log.bst")?)?;
             Ok(downloaded.load(Ordering::SeqCst))
         };
-        let (plain, gzip) = (pull("plain", plain)?, pull("gzip", gzip)?);
+        let (far, gzip) = (pull("far", plain, 15)?, pull("gzip", gzip, 0)?);
+        fleet.configure("api.compression=false".into());
+        fleet.stop(0)?;
+        fleet.start_all(&[0])?;
+        fleet.wait_members()?;
+        let plain = pull("plain", plain, 15)?;
         ensure!(plain > 1_400_000, "{plain} bytes without gzip");
         ensure!(gzip < plain / 4, "{gzip} bytes with gzip, {plain} without");
+        ensure!(
+            far < plain / 4,
+            "{far} bytes from far away, {plain} without gzip"
+        );
         Ok(())
     });
 }

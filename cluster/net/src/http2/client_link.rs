@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
-use super::WindowBudget;
+use super::{LinkSpeed, WindowBudget};
 
 /// Size of each buffer of a lean (low-memory) connection. It equals one TLS record, and the
 /// smallest frame size limit that HTTP/2 allows.
@@ -39,6 +39,9 @@ pub struct SocketProgress {
     is_blocked: AtomicBool,
     /// Number of times the socket accepted bytes again after being blocked.
     resumptions: AtomicU64,
+    /// The speed of the connection, or `None` if it is not measured.
+    #[doc(hidden)]
+    pub speed: Option<Arc<LinkSpeed>>,
 }
 
 impl ClientLink {
@@ -63,6 +66,7 @@ impl SocketProgress {
 pub(super) struct WriteWatch {
     pub(super) link: ClientLink,
     deadline: Option<Pin<Box<Sleep>>>,
+    blocked_since: Option<Instant>,
 }
 
 impl WriteWatch {
@@ -70,6 +74,7 @@ impl WriteWatch {
         Self {
             link,
             deadline: None,
+            blocked_since: None,
         }
     }
 
@@ -79,7 +84,11 @@ impl WriteWatch {
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let socket = &self.link.socket;
-        if written.is_ready() {
+        if let Poll::Ready(result) = &written {
+            let blocked = self.blocked_since.take().map(|since| since.elapsed());
+            if let (Some(speed), Ok(bytes)) = (&socket.speed, result) {
+                speed.record_write(*bytes, blocked.unwrap_or_default());
+            }
             if socket.is_blocked() {
                 socket.is_blocked.store(false, Relaxed);
                 socket.resumptions.fetch_add(1, Relaxed);
@@ -88,6 +97,7 @@ impl WriteWatch {
             return written;
         }
         socket.is_blocked.store(true, Relaxed);
+        self.blocked_since.get_or_insert_with(Instant::now);
         let Some(stall) = self.link.stall else {
             return Poll::Pending;
         };

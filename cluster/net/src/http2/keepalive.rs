@@ -1,11 +1,16 @@
 //! Keepalive pings, which detect a dead remote end and measure the round-trip time.
 
-use std::{pin::Pin, sync::atomic::Ordering::Relaxed, task::Context, time::Duration};
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::Context,
+    time::Duration,
+};
 
 use h2::{Ping, PingPong};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Http2Settings, receiving::Receiving};
+use super::{Http2Settings, LinkSpeed, receiving::Receiving};
 
 /// Error for a connection whose remote end did not respond to a ping in time.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +26,7 @@ pub(super) struct Keepalive {
     is_due: bool,
     interval: Duration,
     timeout: Duration,
+    speed: Option<Arc<LinkSpeed>>,
 }
 
 impl Keepalive {
@@ -34,7 +40,13 @@ impl Keepalive {
             is_due: true,
             interval: settings.ping_interval,
             timeout: settings.ping_timeout,
+            speed: None,
         }
+    }
+
+    /// Reports round trips to `speed`, and pings without a pause until that knows the distance.
+    pub(super) fn measuring(self, speed: Option<Arc<LinkSpeed>>) -> Self {
+        Self { speed, ..self }
     }
 
     /// Sends pings when they are due, and fails if one times out. Must be called after every poll
@@ -49,6 +61,10 @@ impl Keepalive {
                 && self.pings.poll_pong(context).is_ready()
             {
                 receiving.record_round_trip(sent.elapsed());
+                if let Some(speed) = &self.speed {
+                    speed.record_ping(sent.elapsed());
+                    self.is_due = speed.needs_ping();
+                }
                 self.sent = None;
                 self.timer.as_mut().reset(Instant::now() + self.interval);
             }

@@ -15,6 +15,7 @@ mod client;
 mod client_link;
 mod incoming;
 mod keepalive;
+mod link_speed;
 mod outgoing;
 mod prefixes;
 mod receiving;
@@ -32,6 +33,7 @@ use std::time::Duration;
 pub use self::{
     client::Client,
     client_link::{ClientLink, SocketProgress},
+    link_speed::LinkSpeed,
     prefixes::prefixes_apart,
     server::serve_client,
     socket::prepare_for_client,

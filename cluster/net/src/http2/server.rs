@@ -71,7 +71,8 @@ pub async fn serve_client(
         .handshake(BatchedWrites::new(stream).for_client(&link, &receiving));
     let mut connection = timeout(PREFACE_TIMEOUT, handshake).await??;
     let (mut unread, link) = (Unread::new(&link, &receiving), Arc::new(link));
-    let mut keepalive = Keepalive::new(settings, connection.ping_pong());
+    let mut keepalive =
+        Keepalive::new(settings, connection.ping_pong()).measuring(link.socket.speed.clone());
     let mut tuner = Tuner::new(settings);
     let mut stop = pin!(stop.fuse());
     poll_fn(|context| {

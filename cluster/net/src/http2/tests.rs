@@ -1,6 +1,6 @@
 //! A client and a server on a link with a delay, in simulated time.
 
-use std::{future::pending, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::join_all, stream};
@@ -285,4 +285,21 @@ async fn bytes_that_no_request_takes_stay_within_their_budget_and_arrive_in_the_
     };
     let (_, held) = tokio::join!(uploads, held);
     assert!((BUDGET / 4..BUDGET).contains(&held), "{held}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_knows_after_a_few_round_trips_whether_its_client_is_distant() {
+    for ((client, server), is_distant) in [(link(), true), (duplex(MIB), false)] {
+        let (speed, mut socket) = (Arc::<LinkSpeed>::default(), SocketProgress::default());
+        socket.speed = Some(speed.clone());
+        let link = ClientLink {
+            socket: socket.into(),
+            ..ClientLink::default()
+        };
+        let settings = settings(None);
+        let _client = Client::start(client, &settings).await.unwrap();
+        let serving = serve_client(server, &settings, link, |it| respond(it).boxed(), pending());
+        assert!(timeout(5 * ROUND_TRIP, serving).await.is_err());
+        assert_eq!(speed.may_be_slow(), is_distant);
+    }
 }

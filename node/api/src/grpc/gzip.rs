@@ -1,4 +1,4 @@
-//! gzip for the response messages of reads, on listeners that offer it (`listen.gzip_ports`).
+//! gzip for the response messages of reads, on slow links and on the ports in `listen.gzip_ports`.
 //!
 //! gRPC flags each message as compressed or not. A message is sent uncompressed if it is small, if
 //! it does not shrink, or if no thread or memory is free. The obvious alternative, tonic's gzip,
@@ -18,7 +18,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tonic::{Status, body::Body};
 use weir_core::blob;
 use weir_server::listen::{
-    GzipOffered,
+    GzipOffered, SlowLink,
     admission::{Limits, compressors::Compressors, memory_budget::Share, response::hold_permit},
     caller::Connection,
 };
@@ -48,12 +48,20 @@ const SAMPLE_BYTES: usize = 4 << 10;
 pub(super) struct Gzip {
     compressors: Compressors,
     memory: Share,
+    /// The link whose speed decides for each message, or `None` on a port that always compresses.
+    link: Option<SlowLink>,
 }
 
 impl Gzip {
-    /// Returns a compressor if the listener offers gzip and the client accepts it.
+    /// Returns a compressor if the port or the link calls for gzip, and the client accepts it.
     pub(super) fn negotiate(request: &Request<Body>, limits: &Limits) -> Option<Self> {
-        request.extensions().get::<GzipOffered>()?;
+        let (compressors, link) = match request.extensions().get::<GzipOffered>() {
+            Some(_) => (&limits.compressors, None),
+            None => {
+                let link = request.extensions().get::<SlowLink>()?;
+                (limits.spare_compressors.as_ref()?, Some(link))
+            }
+        };
         let values = request.headers().get_all("grpc-accept-encoding");
         let values = values.into_iter().filter_map(|value| value.to_str().ok());
         let mut names = values.flat_map(|value| value.split(','));
@@ -62,7 +70,8 @@ impl Gzip {
             .get::<Connection>()
             .and_then(|it| it.call.as_ref());
         names.any(|name| name.trim() == "gzip").then(|| Self {
-            compressors: limits.compressors.clone(),
+            compressors: compressors.clone(),
+            link: link.cloned(),
             memory: limits.responses.share(call),
         })
     }
@@ -90,7 +99,8 @@ impl Gzip {
     /// Returns the compressed message with its prefix, or `None` if the message should be sent
     /// uncompressed.
     async fn compress(&self, pieces: &[Bytes], len: usize) -> Option<Bytes> {
-        if !(MIN_BYTES..=MAX_BYTES).contains(&len) {
+        let is_wanted = self.link.as_ref().is_none_or(|it| it.0.record_message(len));
+        if !is_wanted || !(MIN_BYTES..=MAX_BYTES).contains(&len) {
             return None;
         }
         let mut permit = self.memory.try_reserve((len + ENCODER_BYTES) as u64)?;
@@ -238,6 +248,7 @@ mod tests {
         Gzip {
             compressors: Compressors::new(threads),
             memory: limits.responses.for_the_node(),
+            link: None,
         }
     }
 
@@ -267,6 +278,24 @@ mod tests {
         assert_eq!(send(gzip(&limits, 1), &messages, 999).await, [false]);
         drop(all_memory);
         assert_eq!(send(gzip(&limits, 1), &messages, 999).await, [true]);
+    }
+
+    #[tokio::test]
+    async fn a_slow_link_gets_gzip_until_it_is_fast_unless_compression_is_off() {
+        let (link, mut config) = (SlowLink::default(), ApiConfig::default());
+        let request = Request::builder().header("grpc-accept-encoding", "gzip");
+        let request = request.extension(link.clone()).body(Body::empty()).unwrap();
+        let negotiate = |config: &ApiConfig| Gzip::negotiate(&request, &Limits::new(config));
+        let messages = [compressible(1, 20_000)];
+        assert_eq!(
+            send(negotiate(&config).unwrap(), &messages, 999).await,
+            [true]
+        );
+        let gzip = negotiate(&config).unwrap();
+        link.0.record_message(usize::MAX);
+        assert_eq!(send(gzip, &messages, 999).await, [false]);
+        config.compression = false;
+        assert!(negotiate(&config).is_none());
     }
 
     #[test]

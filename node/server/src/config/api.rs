@@ -90,7 +90,7 @@ pub struct ApiConfig {
     /// as soon as it is announced. Downloads cost little, since stored frames are sent as they are,
     /// but uploads have to be decompressed. Use the same value on all nodes, since a client queries
     /// the capabilities of only one. Compressed requests are served even if compression is not
-    /// announced.
+    /// announced. It also enables gzip for downloads over slow links.
     pub compression: bool,
     /// Maximum number of blobs in the closure of one ref, at most 1,500,000. A push with more is
     /// rejected. A fetch that checks the closure reads 40 bytes for each blob.

@@ -14,7 +14,7 @@ use weir_auth::{
     access::Identity,
     tls::{CertificateNames, Revocation, acme::CHALLENGE_PROTOCOL},
 };
-use weir_net::http2::{self, ClientLink, TLS_BUFFER_BYTES, WindowBudget};
+use weir_net::http2::{self, ClientLink, SocketProgress, TLS_BUFFER_BYTES, WindowBudget};
 
 use super::{
     accept::Accepted,
@@ -192,11 +192,13 @@ impl Handshake {
     }
 
     fn link(&self, slot: &ConnectionSlot) -> ClientLink {
+        let mut socket = SocketProgress::default();
+        socket.speed = (self.port == Port::Client).then(Arc::default);
         ClientLink {
             stall: self.stall,
             is_lean: slot.is_lean(),
             unread: self.unread.clone(),
-            socket: Arc::default(),
+            socket: Arc::new(socket),
         }
     }
 

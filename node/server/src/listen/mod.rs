@@ -49,5 +49,5 @@ pub mod via;
 mod wrong_protocol;
 
 pub use connections::{ConnectionCounts, ConnectionLimits};
-pub use port::{GzipOffered, Port, PortSettings};
+pub use port::{GzipOffered, Port, PortSettings, SlowLink};
 pub use server::{Listener, RunningServer};

@@ -3,7 +3,9 @@
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use weir_auth::tls::{NodeTls, Tls, TlsConfig};
-use weir_net::http2::{BETWEEN_NODES, Http2Settings, WIDEST_WINDOW, WINDOW_MAX, WindowBudget};
+use weir_net::http2::{
+    BETWEEN_NODES, Http2Settings, LinkSpeed, WIDEST_WINDOW, WINDOW_MAX, WindowBudget,
+};
 
 use super::{connections::ConnectionLimits, proxies::Proxies};
 use crate::config::{ApiConfig, DEFAULT_CONNECTIONS, ShutdownConfig, TrustedProxy};
@@ -60,6 +62,10 @@ pub(super) enum PortTls {
 /// A request extension that marks requests on a listener that offers gzip for gRPC responses.
 #[derive(Clone, Copy)]
 pub struct GzipOffered;
+
+/// A request extension that marks requests on a distant or narrow connection.
+#[derive(Clone, Default)]
+pub struct SlowLink(pub Arc<LinkSpeed>);
 
 /// The address, protocols, TLS configuration and limits of one port.
 #[derive(Clone)]

@@ -14,7 +14,7 @@ use weir_core::clock::system_now;
 use weir_net::http2::{self, Http2Settings};
 
 use super::{
-    Port,
+    Port, SlowLink,
     accept::{Accepted, first_request_deadline},
     connections::Connections,
     deadline::with_deadline,
@@ -50,6 +50,7 @@ impl Protocols {
 
     async fn detect_and_serve(&self, mut stream: Box<Accepted>) -> Result<(), BoxError> {
         let (connection, link) = (stream.connection().clone(), stream.link.clone());
+        let speed = link.socket.speed.clone();
         let respond = |mut request: Request<Body>| {
             let mut connection = connection.clone();
             if connection.port == Port::Peer {
@@ -57,6 +58,9 @@ impl Protocols {
             }
             self.proxies.resolve(&mut connection, request.headers());
             request.extensions_mut().insert(connection);
+            if let Some(speed) = speed.as_ref().filter(|speed| speed.may_be_slow()) {
+                request.extensions_mut().insert(SlowLink(Arc::clone(speed)));
+            }
             after_request_end(request, |request| with_deadline(request, &self.respond))
         };
         // Use a child token, because otherwise all connections would contend for one mutex.

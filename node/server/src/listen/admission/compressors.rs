@@ -27,6 +27,10 @@ impl Compressors {
         Self(Arc::new(Semaphore::new(threads)))
     }
 
+    pub(super) fn on_half_the_cores() -> Self {
+        Self::new(Self::default().0.available_permits().div_ceil(2))
+    }
+
     /// Runs `work` on a blocking thread. Returns `None` if no thread becomes free in time.
     pub async fn run<T: Send + 'static>(
         &self,

@@ -66,6 +66,8 @@ pub struct Limits {
     callers: Callers,
     usage: Usage,
     pub compressors: Compressors,
+    /// The threads that compress for slow links unasked, or `None` if compression is turned off.
+    pub spare_compressors: Option<Compressors>,
     pub max_result_bytes: u64,
     stall: Duration,
 }
@@ -107,6 +109,7 @@ impl Limits {
             callers,
             usage: Usage::default(),
             compressors: Compressors::default(),
+            spare_compressors: config.compression.then(Compressors::on_half_the_cores),
             max_result_bytes: config.max_result_bytes,
             stall: config.stall(),
         })
