@@ -29,8 +29,10 @@ const MAX_GAP_BYTES: u64 = 32 << 10;
 /// Maximum length of a run, unless it is a single record.
 const MAX_RUN_BYTES: u64 = 1 << 20;
 
-/// Length above which the kernel would split a read into requests that it submits one by one.
-const PREFETCH_BYTES: u64 = 128 << 10;
+/// The disk is asked for whole blocks of this size. The directories and small files of an artifact
+/// lie together but are requested level by level, so later requests find them cached. A cloud volume
+/// transfers a block in the time that any request takes, so a scattered read costs it no more.
+const BLOCK_BYTES: u64 = 32 << 10;
 
 /// Time that a thread waits for the disk before the batch returns it to the pool. It is not zero,
 /// because some file systems cannot tell that bytes are cached, and then return them at once.
@@ -99,9 +101,12 @@ impl Reader {
         waited: &mut Duration,
     ) -> Option<Bytes> {
         let (started, len) = (Instant::now(), range.end - range.start);
-        if len > PREFETCH_BYTES {
-            file.prefetch(range.start, len);
-        }
+        // This also submits all parts of a long read at once, and not one by one.
+        let first_block = range.start - range.start % BLOCK_BYTES;
+        file.prefetch(
+            first_block,
+            range.end.next_multiple_of(BLOCK_BYTES) - first_block,
+        );
         self.buffers.read(len as usize, |bytes| {
             if file.read_cached(bytes, range.start) {
                 return true;

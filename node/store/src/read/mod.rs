@@ -197,7 +197,7 @@ impl Reader {
         }
         let lane = match &wanted[..] {
             [] => return results,
-            [only] => Lane::of_blob(only.digest.size),
+            [only] if lane == Lane::Bulk => Lane::of_blob(only.digest.size),
             _ => lane,
         };
         let positions = Vec::from_iter(wanted.iter().map(|blob| blob.position));
