@@ -2,7 +2,7 @@
 //!
 //! Raft runs on dedicated threads, so that blob traffic cannot delay a heartbeat.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, thread, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{
@@ -143,8 +143,11 @@ impl RaftConsensus {
         setup: Setup,
         mut log: LogStore,
     ) -> Result<Arc<Self>, StartError> {
+        // Raft's tasks mostly run one after another. Without spare cores, waking a second thread
+        // for each of them costs more than it gains.
+        let has_spare_cores = thread::available_parallelism().is_ok_and(|cores| cores.get() > 4);
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
+            .worker_threads(if has_spare_cores { 2 } else { 1 })
             .thread_name("weir-raft")
             .enable_all()
             .build()
