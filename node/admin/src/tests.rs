@@ -535,6 +535,10 @@ async fn what_is_left_to_move_says_how_long_it_takes() {
         "blobs have moved: 3.0 GiB left, about 31s (not done: n1, n2, n3)"
     );
     assert_eq!(lacking.what, "n1 is missing 7 blobs that it owns");
+    assert_eq!(
+        lacking.until,
+        "it has fetched them: 3.0 GiB left, about 30s at 100.0 MiB/s"
+    );
 }
 
 #[tokio::test]

@@ -367,7 +367,8 @@ fn missing_blobs(reports: &MemberReports, id: NodeId) -> Option<Degraded> {
     };
     let mut until = format!("{first}it has fetched them: {} left", bytes_text(bytes));
     if let Some(seconds) = bytes.checked_div(repair.bytes_per_second) {
-        until += &format!(", about {}", duration_text(seconds));
+        let rate = bytes_text(repair.bytes_per_second);
+        until += &format!(", about {} at {rate}/s", duration_text(seconds));
     }
     if !repair.trouble.is_empty() {
         until += &format!(" (trouble: {})", repair.trouble);
