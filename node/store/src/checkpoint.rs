@@ -1,12 +1,12 @@
 //! Writes checkpoints of the index, in the [format](crate::layout::checkpoint) that recovery reads.
 //!
 //! Space for a second checkpoint is reserved ([`Volume::refresh_limit`]), so a full store can still
-//! write one.
+//! write one. Uploads and evictions continue while it is written.
 
-use std::{io, path::Path, sync::Arc};
+use std::{collections::HashSet, io, path::Path, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
-use weir_core::Error;
+use weir_core::{Error, disk::DiskFile};
 
 use crate::{
     clock::Clock,
@@ -14,18 +14,21 @@ use crate::{
     index::{Index, Shard},
     layout::{
         Location,
-        checkpoint::{Head, PATH, SHARDS, SectionWriter},
+        checkpoint::{Head, INCREMENT_PATH, PATH, Reader, SHARDS, SectionWriter},
     },
     leases::Leases,
     segments::queue::Queue,
     volume::Volume,
 };
 
-/// The number of bytes written between syncs of a checkpoint. A single sync of gigabytes would look
-/// like a disk stall.
-const SYNC_BYTES: u64 = 16 << 20;
+/// The number of bytes written between syncs of a checkpoint. The sync of an upload waits behind at
+/// most this many.
+const SYNC_BYTES: usize = 4 << 20;
 
-/// Writes checkpoints of the index, one at a time.
+/// Decides from its location whether a small blob is listed.
+type Filter<'a> = &'a mut dyn FnMut(Location) -> bool;
+
+/// Writes checkpoints of the index, one at a time. All methods block.
 pub(crate) struct Checkpointer {
     volume: Arc<Volume>,
     clock: Arc<Clock>,
@@ -57,73 +60,136 @@ impl Checkpointer {
         self.writing.lock()
     }
 
-    /// Writes a checkpoint of everything that the appender has made durable. Blocks.
-    pub(crate) fn write_current(&self, queue: &Queue) {
+    /// Writes a checkpoint of a store that is in use, and gives up if the store is closed.
+    /// Evictions hold `moving` while they move blobs to a new segment.
+    pub(crate) fn write_current(&self, queue: &Queue, moving: &Mutex<()>) -> Result<(), Error> {
         let _writing = self.writing.lock();
-        // The cause of a failure was logged where it occurred.
-        let Ok(position) = queue.durable_position() else {
-            return;
+        self.volume.check_root()?;
+        // The checkpoint may omit a blob that moves after this point. Its new record then has every
+        // lease from before this point, and the journal has its mark and all later leases.
+        let (position, leases) = {
+            let _no_moves = moving.lock();
+            (queue.durable_position()?, self.leases.begin_checkpoint()?)
         };
-        if let Err(error) = self.write(position) {
-            tracing::warn!(%error, "cannot write a checkpoint of the index");
-        }
+        self.replace(PATH, |file| {
+            let head = self.head(leases.number, position);
+            let may_continue = || self.volume.check_writable();
+            self.write_sections(file, &head, &mut |it| it < position, &may_continue)?;
+            // With `os` durability, the new record of an omitted blob may not be on disk yet.
+            queue.durable_position().map(drop)
+        })?;
+        self.leases.end_checkpoint(&leases)
     }
 
-    /// Replaces the checkpoint, and returns the new checkpoint's number. All records before
-    /// `position` must be durable and in the index.
-    pub(crate) fn write(&self, position: Location) -> Result<u64, Error> {
-        let volume = &self.volume;
-        volume.check_root()?;
+    /// Writes a checkpoint of a store that is not in use, and returns its number. All records must
+    /// be durable and lie before `end`.
+    pub(crate) fn write(&self, end: Location) -> Result<u64, Error> {
+        self.volume.check_root()?;
         let leases = self.leases.begin_checkpoint()?;
-        let temporary = Path::new(TEMP_DIR).join(PATH);
-        let now = self.clock.now();
-        let head = Head {
-            version: self.index.checkpoint_version(),
-            number: leases.number,
-            time: now,
-            position,
-            lease_floor: self.index.lease_floor(now),
-            sections: SHARDS as u32,
-        };
-        match volume.disk.remove(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(volume.fence("cannot remove a file", &error));
-            }
-            _ => {}
-        }
-        let written = self.write_file(&temporary, &head).and_then(|()| {
-            let disk = &*volume.disk;
-            disk.rename(&temporary, Path::new(PATH))?;
-            disk.sync_dir(Path::new(TEMP_DIR))?;
-            disk.sync_dir(Path::new(""))
-        });
-        if let Err(error) = written {
-            // Best effort: the temporary file would otherwise use scarce space until the next
-            // checkpoint.
-            let _ = volume.disk.remove(&temporary);
-            return Err(volume.failed("cannot write a checkpoint", &error));
-        }
+        let head = self.head(leases.number, end);
+        self.replace(PATH, |file| {
+            self.write_sections(file, &head, &mut |_| true, &|| Ok(()))
+        })?;
         self.leases.end_checkpoint(&leases)?;
         Ok(head.number)
     }
 
-    fn write_file(&self, path: &Path, head: &Head) -> io::Result<()> {
-        let file = self.volume.disk.create(path)?;
-        file.allocate(self.index.checkpoint_len())?;
+    /// Like [`Self::write`], but writes only an increment if a whole checkpoint would be larger
+    /// than a segment.
+    pub(crate) fn write_at_shutdown(&self, end: Location) -> Result<u64, Error> {
+        let is_large = self.index.checkpoint_len() > self.leases.segment_bytes;
+        match Reader::open(&*self.volume.disk) {
+            Ok(Some(base)) if is_large && self.leases.is_complete() => {
+                self.write_increment(&base.head, end)
+            }
+            _ => self.write(end),
+        }
+    }
+
+    fn write_increment(&self, base: &Head, end: Location) -> Result<u64, Error> {
+        self.volume.check_root()?;
+        self.leases.write_queued();
+        let head = self.head(base.number.wrapping_add(1), end);
+        let segments = self.index.counts().segments();
+        let mut unlisted: HashSet<u32> = segments.iter().map(|it| it.number).collect();
+        let mut is_listed = |location: Location| {
+            let is_first = !unlisted.is_empty() && unlisted.remove(&location.segment);
+            is_first || location >= base.position
+        };
+        self.replace(INCREMENT_PATH, |file| {
+            self.write_sections(file, &head, &mut is_listed, &|| Ok(()))
+        })?;
+        Ok(head.number)
+    }
+
+    fn head(&self, number: u64, position: Location) -> Head {
+        let now = self.clock.now();
+        Head {
+            version: self.index.checkpoint_version(),
+            number,
+            time: now,
+            position,
+            lease_floor: self.index.lease_floor(now),
+            sections: SHARDS as u32,
+        }
+    }
+
+    /// Durably replaces the file `name` with a new one that `write` fills and syncs.
+    fn replace(
+        &self,
+        name: &str,
+        write: impl FnOnce(&dyn DiskFile) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (disk, temporary) = (&*self.volume.disk, Path::new(TEMP_DIR).join(name));
+        match disk.remove(&temporary) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(self.volume.fence("cannot remove a file", &error));
+            }
+            _ => {}
+        }
+        let file = self.check(disk.create(&temporary))?;
+        let written = write(&*file).and_then(|()| {
+            self.check(disk.rename(&temporary, Path::new(name)))?;
+            self.check(disk.sync_dir(Path::new(TEMP_DIR)))?;
+            self.check(disk.sync_dir(Path::new("")))
+        });
+        if written.is_err() {
+            // Best effort: the temporary file would otherwise use scarce space until the next
+            // checkpoint.
+            let _ = disk.remove(&temporary);
+        }
+        written
+    }
+
+    fn write_sections(
+        &self,
+        file: &dyn DiskFile,
+        head: &Head,
+        is_listed: Filter<'_>,
+        may_continue: &dyn Fn() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.check(file.allocate(self.index.checkpoint_len()))?;
         let header = head.encode();
-        file.write_at(&header, 0)?;
+        self.check(file.write_at(&header, 0))?;
         let (mut at, mut synced) = (header.len() as u64, 0);
-        each_section(&self.index, head, |section| {
-            file.write_at(section, at)?;
-            at += section.len() as u64;
-            if at - synced >= SYNC_BYTES {
-                file.sync()?;
-                synced = at;
+        each_section(&self.index, head, is_listed, |section| {
+            for piece in section.chunks(SYNC_BYTES) {
+                may_continue()?;
+                self.check(file.write_at(piece, at))?;
+                at += piece.len() as u64;
+                if at - synced >= SYNC_BYTES as u64 {
+                    self.check(file.sync())?;
+                    synced = at;
+                }
             }
             Ok(())
         })?;
-        file.set_len(at)?;
-        file.sync()
+        self.check(file.set_len(at).and_then(|()| file.sync()))
+    }
+
+    /// Reports a failed disk operation to the volume.
+    fn check<T>(&self, outcome: io::Result<T>) -> Result<T, Error> {
+        outcome.map_err(|error| self.volume.failed("cannot write a checkpoint", &error))
     }
 }
 
@@ -132,21 +198,22 @@ impl Checkpointer {
 fn each_section(
     index: &Index,
     head: &Head,
-    mut write: impl FnMut(&[u8]) -> io::Result<()>,
-) -> io::Result<()> {
+    is_listed: Filter<'_>,
+    mut write: impl FnMut(&[u8]) -> Result<(), Error>,
+) -> Result<(), Error> {
     (0..SHARDS).try_for_each(|number| {
         let mut section = Vec::new();
         index.visit_shards(1 << number, |shard| {
-            section = encode_section(number, shard, head);
+            section = encode_section(number, shard, head, is_listed);
         });
         write(&section)
     })
 }
 
-fn encode_section(number: usize, shard: &Shard, head: &Head) -> Vec<u8> {
+fn encode_section(number: usize, shard: &Shard, head: &Head, is_listed: Filter<'_>) -> Vec<u8> {
     let mut section = SectionWriter::new(head, shard.small.len(), shard.large.len());
     for entry in shard.small.iter() {
-        if entry.extent.location < head.position {
+        if is_listed(entry.extent.location) {
             section.add_small(&entry.key, entry.extent, entry.lease_state.load());
         }
     }
@@ -173,7 +240,7 @@ mod tests {
             sections.push(section.to_vec());
             Ok(())
         };
-        each_section(index, head, collect).unwrap();
+        each_section(index, head, &mut |_| true, collect).unwrap();
         sections.swap_remove(number)
     }
 
@@ -283,7 +350,7 @@ mod tests {
             bytes += section.len();
             Ok(())
         };
-        each_section(&index, &head, write).unwrap();
+        each_section(&index, &head, &mut |_| true, write).unwrap();
         assert_eq!(bytes, SHARDS * 20 + 1_000 * 56);
     }
 }

@@ -1,15 +1,18 @@
 //! The marker file `stopped`, which shows that the store was closed cleanly and has not been opened
 //! since.
 //!
-//! While the marker exists, the checkpoint that it names lists exactly the segments and files that
-//! must be present. After a crash, a missing one may simply have been evicted. The file has the
-//! same format as the [lease marker](crate::leases::marker).
+//! While the marker exists, the checkpoint or increment that it names lists exactly the segments
+//! and files that must be present. After a crash, a missing one may simply have been evicted. The
+//! file has the same format as the [lease marker](crate::leases::marker).
 
-use std::io;
+use std::{io, path::Path};
 
 use weir_core::disk::Disk;
 
-use crate::leases::marker;
+use crate::{
+    layout::checkpoint::{Head, INCREMENT_PATH, Reader},
+    leases::marker,
+};
 
 const PATH: &str = "stopped";
 
@@ -23,7 +26,24 @@ pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
     marker::read_at(disk, PATH)
 }
 
-/// Removes the marker durably. Call this before the store deletes anything.
+/// Opens the increment that was added to the checkpoint `base` at shutdown, if there is one.
+///
+/// An increment is valid only with the marker. Releases that know no increments remove the marker
+/// too, before they change the store.
+pub(crate) fn increment(disk: &dyn Disk, base: &Head) -> io::Result<Option<Reader>> {
+    let number = base.number.wrapping_add(1);
+    if read(disk)? != Some(number) {
+        return Ok(None);
+    }
+    let reader = Reader::open_at(disk, INCREMENT_PATH)?;
+    Ok(reader.filter(|reader| reader.head.number == number))
+}
+
+/// Removes the marker durably, and any increment. Call this before the store deletes anything.
 pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
-    marker::remove_at(disk, PATH)
+    marker::remove_at(disk, PATH)?;
+    match disk.remove(Path::new(INCREMENT_PATH)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }

@@ -79,8 +79,8 @@ impl MaintenanceQueue {
         receiver.await.map_err(|_| closed())?
     }
 
-    /// Rewrites a sealed segment on the maintenance thread, where it cannot race with an eviction
-    /// or a checkpoint. Blocks until the old segment is deleted.
+    /// Rewrites a sealed segment on the maintenance thread, where it cannot race with an eviction.
+    /// Blocks until the old segment is deleted.
     pub(crate) fn rewrite_segment(&self, number: u32) -> Result<(), Error> {
         let (response, receiver) = oneshot::channel();
         {

@@ -25,7 +25,7 @@ use crate::{
     index::{Index, SmallEntry},
     layout::{
         FileExtent, Location, SmallKey,
-        checkpoint::{self, Head},
+        checkpoint::{self, Head, Section},
         prefix_of,
         scan::{ScanItem, Scanned, Verify, is_unwritten, scan},
         segment::{self, SEGMENT_HEADER},
@@ -141,7 +141,17 @@ impl Recovery<'_> {
         let mut findings = Findings::default();
         self.sweep_uploads()?;
         let found = self.find_segments()?;
-        let head = self.load_checkpoint(&found, &mut findings)?;
+        let lens: HashMap<u32, u64> = found.clone().into_iter().collect();
+        let base = self.load_checkpoint(&lens, &mut findings)?;
+        let increment = match &base {
+            Some(base) => self.load_increment(base, &lens, &mut findings)?,
+            None => None,
+        };
+        if increment.is_some() {
+            // Otherwise the increments of a node that restarts often would keep growing.
+            journal.request_checkpoint();
+        }
+        let head = increment.or(base);
         let newest = found.keys().next_back().copied();
         // Formats change over time, so the first and the last of the segments that the checkpoint
         // covers stand for those between them.
@@ -161,7 +171,7 @@ impl Recovery<'_> {
             self.index.restore_lease_of(&key.digest(), lease_state);
         }
         self.recover_files(&mut findings)?;
-        let number = head.as_ref().map(|head| head.number);
+        let number = base.map(|base| base.number);
         let restored = journal.open(self.volume, self.index, segment_bytes, number)?;
         findings.time = findings.time.max(restored.time);
         if self.index.counts().totals().0 == 0 || !findings.untrusted.is_empty() {
@@ -235,20 +245,11 @@ impl Recovery<'_> {
     /// must be scanned.
     fn load_checkpoint(
         &self,
-        found: &BTreeMap<u32, u64>,
+        lens: &HashMap<u32, u64>,
         findings: &mut Findings,
     ) -> Result<Option<Head>, OpenError> {
-        let Some(mut reader) = checkpoint::Reader::open(&*self.volume.disk)
-            .map_err(OpenError::io("cannot read the checkpoint"))?
-        else {
-            return Ok(None);
-        };
-        let lens: HashMap<u32, u64> = found.clone().into_iter().collect();
-        for _ in 0..reader.head.sections {
-            let Some(section) = reader.section()? else {
-                tracing::error!("the checkpoint is damaged; reading all segments instead");
-                return Ok(None);
-            };
+        let reader = checkpoint::Reader::open(&*self.volume.disk);
+        self.load(reader, findings, |section, findings| {
             // Entries of segments that were evicted or rewritten since then are skipped.
             let held = section.small().filter(|(key, extent, lease_state)| {
                 let len = lens.get(&extent.location.segment);
@@ -260,9 +261,47 @@ impl Recovery<'_> {
             let held =
                 held.map(|(key, extent, lease_state)| SmallEntry::new(key, extent, lease_state));
             self.index.fill(section.shard, section.small_len(), held);
+        })
+    }
+
+    /// Adds the increment of a clean stop to the index, as a scan of its segments would, and
+    /// returns its header.
+    fn load_increment(
+        &self,
+        base: &Head,
+        lens: &HashMap<u32, u64>,
+        findings: &mut Findings,
+    ) -> Result<Option<Head>, OpenError> {
+        let reader = clean_stop::increment(&*self.volume.disk, base);
+        self.load(reader, findings, |section, _| {
+            for (key, extent, lease_state) in section.small() {
+                let len = lens.get(&extent.location.segment);
+                if extent.location >= base.position && len >= Some(&extent.range().end) {
+                    self.index.put_small(key.digest(), extent, lease_state);
+                }
+            }
+        })
+    }
+
+    /// Reads a checkpoint or an increment, and returns its header unless it is absent or damaged.
+    fn load(
+        &self,
+        reader: io::Result<Option<checkpoint::Reader>>,
+        findings: &mut Findings,
+        add_small_blobs: impl Fn(&Section, &mut Findings),
+    ) -> Result<Option<Head>, OpenError> {
+        let Some(mut reader) = reader.map_err(OpenError::io("cannot read the checkpoint"))? else {
+            return Ok(None);
+        };
+        let is_intact = reader.visit(|section| {
+            add_small_blobs(&section, findings);
             for (digest, extent, lease_state) in section.large() {
                 findings.large.insert(digest, (extent, lease_state));
             }
+        })?;
+        if !is_intact {
+            tracing::error!("the checkpoint is damaged; reading its segments instead");
+            return Ok(None);
         }
         findings.time = reader.head.time;
         // Segment numbers up to the checkpoint's position have been used, even if that segment no

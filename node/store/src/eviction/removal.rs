@@ -53,7 +53,8 @@ pub(crate) struct Remover {
     /// Records which action results were evicted.
     pub(crate) results: ResultEvents,
     /// This lock is held while a segment is emptied and removed, to exclude the compressor, which
-    /// does the same. Its holders wait for the appender, which never takes it.
+    /// does the same, and the start of a checkpoint. Its holders wait for the appender, which never
+    /// takes it.
     pub(crate) emptying: Mutex<()>,
 }
 

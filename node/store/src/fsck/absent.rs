@@ -16,6 +16,17 @@ pub(super) struct Absent {
 }
 
 impl Absent {
+    /// Completes the counts of an increment, which lists only one blob of each older segment.
+    pub(super) fn with_counts_of(mut self, base: &Self) -> Self {
+        for (number, blobs) in &mut self.segments {
+            *blobs = base
+                .segments
+                .get(number)
+                .map_or(*blobs, |it| *it.max(blobs));
+        }
+        self
+    }
+
     /// Adds the missing segments and files to the report. They count as damage only after a clean
     /// stop. After a crash, they may have been evicted since the checkpoint was written.
     pub(super) fn report(self, stopped_cleanly: bool, report: &mut FsckReport) {

@@ -224,37 +224,48 @@ fn check_checkpoint(
         .iter()
         .filter_map(|name| segments::number_of(name))
         .collect();
-    let (mut listed, mut absent) = (Records::new(), Absent::default());
+    let mut listed = Records::new();
     let mut large = HashSet::new();
     for first in 0..=u8::MAX {
         for name in names(disk, &files::directory(first))? {
             large.extend(files::digest_of(&name)?);
         }
     }
-    for _ in 0..reader.head.sections {
-        let Some(section) = reader.section()? else {
-            report.damage("the checkpoint is damaged".into());
-            return Ok(held(intact.iter()));
-        };
-        for (key, extent, _) in section.small() {
-            let (digest, place) = (key.digest(), extent.location);
-            if intact.get(&place) == Some(&digest) {
-                listed.insert(place, digest);
-            } else if segments.contains(&place.segment) {
-                report.damage(format!(
-                    "checkpoint: blob {digest} is not at segment {} offset {}",
-                    place.segment,
-                    place.byte_offset()
-                ));
-            } else {
-                *absent.segments.entry(place.segment).or_default() += 1;
+    let mut check = |reader: &mut checkpoint::Reader| -> Result<_, OpenError> {
+        let mut absent = Absent::default();
+        let is_intact = reader.visit(|section| {
+            for (key, extent, _) in section.small() {
+                let (digest, place) = (key.digest(), extent.location);
+                if intact.get(&place) == Some(&digest) {
+                    listed.insert(place, digest);
+                } else if segments.contains(&place.segment) {
+                    report.damage(format!(
+                        "checkpoint: blob {digest} is not at segment {} offset {}",
+                        place.segment,
+                        place.byte_offset()
+                    ));
+                } else {
+                    *absent.segments.entry(place.segment).or_default() += 1;
+                }
             }
-        }
-        let files = section.large().map(|(digest, ..)| digest);
-        absent
-            .files
-            .extend(files.filter(|digest| !large.contains(digest)));
+            let files = section.large().map(|(digest, ..)| digest);
+            absent
+                .files
+                .extend(files.filter(|digest| !large.contains(digest)));
+        })?;
+        Ok(is_intact.then_some(absent))
+    };
+    let mut absent = check(&mut reader)?;
+    let increment = clean_stop::increment(disk, &reader.head);
+    if let Some(increment) = increment.map_err(OpenError::io("cannot read the checkpoint"))? {
+        reader = increment;
+        let both = absent.zip(check(&mut reader)?);
+        absent = both.map(|(of_base, of_increment)| of_increment.with_counts_of(&of_base));
     }
+    let Some(absent) = absent else {
+        report.damage("the checkpoint is damaged".into());
+        return Ok(held(intact.iter()));
+    };
     let stopped = clean_stop::read(disk).map_err(OpenError::io("cannot read the stop marker"))?;
     absent.report(stopped == Some(reader.head.number), report);
     report.checkpoint = true;

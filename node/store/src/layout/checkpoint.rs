@@ -21,8 +21,12 @@
 //! other kinds of blobs may have different entries.
 //!
 //! Leases that are extended later are in a journal of their own: see `leases`.
+//!
+//! A large store writes an increment when it is closed, which spares the next start that scan. It
+//! has the same format and the next number. It lists the small blobs from the checkpoint's position
+//! on, all large blobs, and one blob of each older segment, so that a missing segment is noticed.
 
-use std::{io, path::Path};
+use std::{io, path::Path, sync::mpsc, thread};
 
 use weir_core::{
     Digest, Keyspace,
@@ -37,6 +41,7 @@ use super::{
 use crate::{error::UnknownFormat, lease_state::LeaseState};
 
 pub(crate) const PATH: &str = "index.checkpoint";
+pub(crate) const INCREMENT_PATH: &str = "index.increment";
 
 /// The number of index shards, and of sections in a checkpoint. It is large enough that two threads
 /// seldom need the same shard. Each shard holds the blobs of 256 consecutive slots.
@@ -49,6 +54,8 @@ const SECTION_HEADER: usize = 20;
 const LARGE_SIZE: u64 = (1 << 56) - 1;
 /// The size in bytes of the longest entry in any version.
 const ENTRY_MAX: usize = 64;
+/// The number of bytes after a section that the disk reads while the section is being checked.
+const READ_AHEAD_BYTES: u64 = 4 << 20;
 
 /// The format version of a checkpoint. Version 2 assigned shards by the first bits of the hash,
 /// version 3 made checkpoint numbers ascending, and version 4 added the keyspace to each section.
@@ -128,7 +135,12 @@ pub(crate) struct Reader {
 impl Reader {
     /// Opens the checkpoint. Returns `None` if there is none or its header is damaged.
     pub(crate) fn open(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        let file = match disk.open(Path::new(PATH)) {
+        Self::open_at(disk, PATH)
+    }
+
+    /// Like [`Self::open`], for any file in this format.
+    pub(crate) fn open_at(disk: &dyn Disk, path: &str) -> io::Result<Option<Self>> {
+        let file = match disk.open(Path::new(path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -146,6 +158,24 @@ impl Reader {
             at: HEADER as u64,
             len,
         }))
+    }
+
+    /// Calls `visit` with each section, while another thread reads the next. Returns `false` at the
+    /// first damaged section.
+    pub(crate) fn visit(&mut self, mut visit: impl FnMut(Section)) -> Result<bool, UnknownFormat> {
+        let (sender, sections) = mpsc::sync_channel(0);
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                (0..self.head.sections).all(|_| sender.send(self.section()).is_ok())
+            });
+            for section in sections {
+                match section? {
+                    Some(section) => visit(section),
+                    None => return Ok(false),
+                }
+            }
+            Ok(true)
+        })
     }
 
     /// Reads the next section. Returns `None` if it is damaged.
@@ -178,6 +208,7 @@ impl Reader {
         if len > self.len.checked_sub(self.at)? {
             return None;
         }
+        self.file.prefetch(self.at, len + READ_AHEAD_BYTES);
         let entries = read_exact_at(&*self.file, len as usize, self.at).ok()?;
         self.at += len;
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..16]), &entries);

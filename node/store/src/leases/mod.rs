@@ -77,9 +77,8 @@ pub(crate) struct JournalState {
     /// Renewals caused by reads that have not been written yet. The blocking mutex is held only to
     /// add or take entries.
     queued: Mutex<Vec<Renewal>>,
-    /// `true` if renewals caused by reads did not fit into the queue since the last checkpoint
-    /// started. The next checkpoint saves them.
-    overflowed: AtomicBool,
+    /// `true` if a checkpoint has been requested since the last one started.
+    is_checkpoint_requested: AtomicBool,
     /// The number of bytes written to the journal since the last checkpoint.
     written: AtomicU64,
     /// The sequence number of the last checkpoint.
@@ -108,7 +107,7 @@ impl JournalState {
         Self {
             journal: Mutex::new(None),
             queued: Mutex::new(Vec::new()),
-            overflowed: AtomicBool::new(false),
+            is_checkpoint_requested: AtomicBool::new(false),
             written: AtomicU64::new(0),
             checkpoint: AtomicU64::new(0),
             marked: Mutex::new(false),
@@ -116,6 +115,10 @@ impl JournalState {
             time: AtomicU32::new(0),
             last_end: AtomicU32::new(0),
         }
+    }
+
+    pub(crate) fn request_checkpoint(&self) {
+        self.is_checkpoint_requested.store(true, Relaxed);
     }
 
     /// Opens the journal and replays it into the index. `checkpoint` is the number of the

@@ -33,12 +33,17 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
+    /// Returns `true` if the last checkpoint and the journal together hold every confirmed lease.
+    pub(crate) fn is_complete(&self) -> bool {
+        *self.state.marked()
+    }
+
     /// Returns `true` if a checkpoint should be written now, either so that leases survive a crash
     /// or because the journal has grown beyond `max_bytes` bytes. It then returns `false` for a while,
     /// in case there is no space for a checkpoint.
     pub(crate) fn checkpoint_due(&self, now: u32, max_bytes: u64) -> bool {
-        let wanted = !*self.state.marked()
-            || self.state.overflowed.load(Relaxed)
+        let wanted = !self.is_complete()
+            || self.state.is_checkpoint_requested.load(Relaxed)
             || self.state.written.load(Relaxed) > max_bytes;
         let wanted = wanted && now >= self.state.next_try.load(Relaxed);
         if wanted {
@@ -103,7 +108,8 @@ impl Leases {
     /// guarantee a lease. If a later request needs the guarantee first, it writes the lease itself.
     pub(crate) fn queue(&self, renewals: &[Renewal]) {
         if !renewals.is_empty() && !self.try_queue(renewals) {
-            self.state.overflowed.store(true, Relaxed);
+            // The queue is full, so only a checkpoint can save these.
+            self.state.request_checkpoint();
         }
     }
 
@@ -244,7 +250,7 @@ impl Leases {
     /// renewals are written to the returned journal file or a newer one.
     pub(crate) fn begin_checkpoint(&self) -> Result<PendingCheckpoint, Error> {
         let volume = &self.volume;
-        self.state.overflowed.store(false, Relaxed);
+        self.state.is_checkpoint_requested.store(false, Relaxed);
         if self.state.journal.lock().is_none() {
             clear(&*volume.disk)
                 .map_err(|error| volume.failed("cannot clear the lease journal", &error))?;

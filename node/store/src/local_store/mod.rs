@@ -171,7 +171,7 @@ impl LocalStore {
         let position = Location::at(self.segments.next(), 0);
         // No file that the checkpoint lists may be removed after it.
         self.names.wait_for_changes();
-        match self.checkpointer.write(position) {
+        match self.checkpointer.write_at_shutdown(position) {
             Ok(number) => {
                 if let Err(error) = clean_stop::write(&*self.volume.disk, number) {
                     tracing::warn!(%error, "cannot mark the store as stopped cleanly");

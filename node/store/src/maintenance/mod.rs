@@ -1,11 +1,14 @@
 //! Maintenance thread: frees space for waiting writes, removes empty segments, rewrites those with
-//! purged blobs, writes checkpoints, and periodically checks that the volume is still mounted.
+//! purged blobs, starts checkpoints, and periodically checks that the volume is still mounted.
 
 mod evictor;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
 
 use weir_core::background::Task;
 
@@ -30,8 +33,8 @@ const CHECKPOINT_SEGMENTS: u64 = 8;
 /// checkpoints are at most a fifth of all writes.
 const CHECKPOINT_SHARE: u64 = 4;
 
-/// The growth of the lease journal, in bytes, that triggers a checkpoint. If the checkpoint is
-/// larger, its size is the threshold instead.
+/// The growth of the lease journal, in bytes, that triggers a checkpoint. If a quarter of the
+/// checkpoint is larger, that is the threshold instead. Opening the store replays the journal.
 const LEASE_BYTES: u64 = 16 << 20;
 
 /// State of the maintenance thread.
@@ -54,6 +57,7 @@ impl Maintenance {
     /// Runs the maintenance loop until the request queue is stopped.
     pub(crate) fn run(mut self) {
         let (task, mut written_at) = (Task::new("eviction"), 0);
+        let mut checkpoint: Option<JoinHandle<()>> = None;
         while let Some(waiting) = self.requests.take() {
             let run = task.begin();
             // This fences the volume if its directory is gone, which the steps below then notice.
@@ -87,12 +91,34 @@ impl Maintenance {
                 if std::mem::replace(&mut written_at, now) < now {
                     self.leases.write_queued();
                 }
-                if self.is_checkpoint_due() {
-                    self.checkpointer.write_current(&self.queue);
+                let is_writing = checkpoint.as_ref().is_some_and(|it| !it.is_finished());
+                if !is_writing && self.is_checkpoint_due() {
+                    checkpoint = self.start_checkpoint();
                 }
             }
             run.end(self.volume.fenced());
         }
+        // The checkpoint gives up, because the store is closed. A panic was reported already.
+        let _ = checkpoint.map(JoinHandle::join);
+    }
+
+    /// Writes a checkpoint on a new thread, because uploads may be waiting for this one.
+    fn start_checkpoint(&self) -> Option<JoinHandle<()>> {
+        let (checkpointer, queue) = (self.checkpointer.clone(), self.queue.clone());
+        let (remover, volume) = (self.remover.clone(), self.volume.clone());
+        let write = move || {
+            if let Err(error) = checkpointer.write_current(&queue, &remover.emptying)
+                && !volume.is_closed()
+            {
+                tracing::warn!(%error, "cannot write a checkpoint of the index");
+            }
+        };
+        let started = thread::Builder::new()
+            .name("store-index".into())
+            .spawn(write);
+        started
+            .inspect_err(|error| tracing::warn!(%error, "cannot start a checkpoint of the index"))
+            .ok()
     }
 
     fn remove_emptied(&self) {
@@ -114,7 +140,7 @@ impl Maintenance {
         let len = self.index.checkpoint_len();
         let segments = match self
             .leases
-            .checkpoint_due(self.clock.now(), len.max(LEASE_BYTES))
+            .checkpoint_due(self.clock.now(), LEASE_BYTES.max(len / 4))
         {
             true => 0,
             false => CHECKPOINT_SEGMENTS.max(len * CHECKPOINT_SHARE / self.segment_bytes),

@@ -12,6 +12,7 @@ use weir_core::{
 
 use super::{Capacity, LocalStore, StoreConfig, eviction::policy::Demand};
 
+mod checkpoints;
 mod cold;
 mod compressed_uploads;
 mod compression;
@@ -56,9 +57,12 @@ impl LocalStore {
     }
 
     pub(super) fn write_checkpoint(&self) {
-        let (checkpointer, queue) = (self.checkpointer.clone(), self.queue.clone());
-        let writing = std::thread::spawn(move || checkpointer.write_current(&queue));
-        writing.join().unwrap();
+        let write = || {
+            self.checkpointer
+                .write_current(&self.queue, &self.remover.emptying)
+        };
+        // Some tests make the disk fail.
+        let _ = std::thread::scope(|scope| scope.spawn(write).join().unwrap());
     }
 }
 
