@@ -95,6 +95,12 @@ pub trait Inventory: BlobStore {
         false
     }
 
+    /// Returns `true` if the volume is so slow that compressing an upload first would save time.
+    #[doc(hidden)]
+    fn writes_slowly(&self) -> bool {
+        false
+    }
+
     /// Returns the summaries of all slots.
     fn summaries(&self) -> Summaries;
 

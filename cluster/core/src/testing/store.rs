@@ -320,6 +320,10 @@ impl Inventory for MemoryStore {
         self.content.lock().keeps_frames
     }
 
+    fn writes_slowly(&self) -> bool {
+        !self.content.lock().read_time.is_zero()
+    }
+
     fn summaries(&self) -> Summaries {
         let mut summaries = Summaries::empty(self.version());
         for digest in self.content.lock().blobs.keys() {

@@ -1,9 +1,9 @@
 //! Compresses uploads on the gateway, once for all owners. The owners decompress and hash the
 //! frames to verify them, and then store them as received.
 //!
-//! A gateway leaves compression to the stores' background compressors if it is the only node, where
-//! there is no duplicate work to save, or if its threads are busy. With `compress_between_zones` it
-//! waits for a thread instead.
+//! A gateway leaves compression to the stores' background compressors if its threads are busy. With
+//! `compress_between_zones` it waits for a thread instead. A lone node has no duplicate work to
+//! save, so it compresses only batches and chunks, and only while its volume is slow.
 
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
@@ -36,7 +36,10 @@ pub(super) fn is_on(gateway: &GatewayState, view: &View) -> bool {
     let state = view.state();
     let is_useful = || gateway.local.compresses() && gateway.compressors.available_permits() > 0;
     state.version >= ClusterVersion::COMPRESSION
-        && (state.settings.compress_between_zones || is_useful())
+        && match view.is_alone() {
+            true => gateway.local.writes_slowly() && is_useful(),
+            false => state.settings.compress_between_zones || is_useful(),
+        }
 }
 
 /// Attaches compressed frames to each of the small blobs that is compressible.
@@ -86,4 +89,30 @@ async fn run<T: Send + 'static>(
     });
     let interrupted = |error| Error::Internal(format!("compressing: {error}"));
     compressed.await.map_err(interrupted)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use weir_core::{NodeId, blob::BlobStore, testing::frames::compressible};
+    use weir_state::Settings;
+
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lone_node_compresses_uploads_only_for_a_slow_volume() {
+        for is_slow in [false, true] {
+            let cluster = TestCluster::new(1, Settings::default());
+            let (node, store) = (cluster.node(NodeId(1)), &cluster.stores[&NodeId(1)]);
+            store.keep_frames(true);
+            store.set_busy(Duration::from_millis(is_slow.into()));
+            let blob = Verified::of(compressible(1, 5_000));
+            let digest = blob.digest();
+            assert!(node.replicated.put_batch(vec![blob]).await[0].is_ok());
+            let frames = store.get_frames_batch(&[digest]).await.remove(0).unwrap();
+            assert_eq!(frames[0].is_compressed(), is_slow);
+        }
+    }
 }

@@ -56,15 +56,15 @@ pub(super) async fn put_batch(
     lease: Lease,
 ) -> Vec<Result<(), Error>> {
     let view = gateway.ready_view().await;
-    if view.is_alone() {
-        return gateway.local.put_leased(blobs, lease).await;
-    }
     let count = blobs.len();
     if compression::is_on(gateway, &view) {
         blobs = match compression::compress_blobs(gateway, blobs).await {
             Ok(blobs) => blobs,
             Err(error) => return vec![Err(error); count],
         };
+    }
+    if view.is_alone() {
+        return gateway.local.put_leased(blobs, lease).await;
     }
     let (decided, response) = oneshot::channel();
     let (_waiting, caller) = watch::channel(());

@@ -56,6 +56,10 @@ impl Inventory for LocalStore {
         self.compressor.control.is_enabled()
     }
 
+    fn writes_slowly(&self) -> bool {
+        self.write_speed.is_slow()
+    }
+
     fn summaries(&self) -> Summaries {
         self.index.counts().summaries()
     }

@@ -42,7 +42,7 @@ use crate::{
     segments::{Segments, queue::Queue},
     statistics::Statistics,
     volume::Volume,
-    write::{large::LargeWriter, small::SmallWriter},
+    write::{large::LargeWriter, small::SmallWriter, speed::WriteSpeed},
 };
 
 /// The space savings and the remaining work of compression in a store.
@@ -80,6 +80,7 @@ pub struct LocalStore {
     pub(crate) eraser: Arc<Eraser>,
     pub(crate) scrub: Arc<Scrub>,
     pub(crate) compressor: Arc<Compressor>,
+    write_speed: Arc<WriteSpeed>,
     /// The background threads, starting with the maintenance thread. The blocking mutex is held
     /// only to take the handles.
     threads: Mutex<Vec<JoinHandle<()>>>,

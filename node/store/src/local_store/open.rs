@@ -128,6 +128,7 @@ impl LocalStore {
             segments: segments.clone(),
             quarantine: quarantine.clone(),
             reader: reader.clone(),
+            control: control.clone(),
         }));
 
         let candidates = Arc::new(CandidateList::new(index.clone(), segments.clone()));
@@ -271,6 +272,7 @@ impl LocalStore {
             eraser,
             scrub,
             compressor,
+            write_speed: Arc::default(),
             threads: Mutex::default(),
         }
     }
@@ -309,6 +311,7 @@ impl LocalStore {
             index: self.index.clone(),
             statistics: self.statistics.clone(),
             leases: self.leases.clone(),
+            speed: self.write_speed.clone(),
         };
         let (commit, pipeline) = committer.pipeline();
         let appender = Appender {

@@ -156,6 +156,11 @@ impl ReadPool {
         queue.max_threads - queue.busy_threads
     }
 
+    /// Returns `true` if no lane is reading.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.queues.iter().all(|it| it.lock().busy_threads == 0)
+    }
+
     /// Pauses a background read that has used the disk for `used`, if a client is reading. Blocks.
     pub(super) fn yield_to_clients(&self, used: Duration) {
         let is_in_use = |lane: Lane| self.queues[lane as usize].lock().busy_threads > 0;

@@ -182,6 +182,7 @@ impl Scrub {
             took: began.elapsed(),
             bytes,
             total_bytes: self.replicas.volume.used(),
+            is_alone: pass.was_alone(),
         };
         throttle::pause(step, interval.filter(|_| !pass.is_on_demand()))
     }

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     clock::Clock,
+    compressor_control::CompressorControl,
     index::{Index, shard_of},
     layout::{Extent, checkpoint::SHARDS, record},
     quarantine::{Defect, Quarantine},
@@ -40,6 +41,8 @@ pub(crate) struct Replicas {
     pub(crate) segments: Arc<Segments>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) reader: Arc<Reader>,
+    /// Counts the uploads and reads that the scrub yields to.
+    pub(crate) control: Arc<CompressorControl>,
 }
 
 /// The position and state of the current scrub pass. See the [module](self).
@@ -55,6 +58,8 @@ pub(super) struct Pass<'a> {
     saved: Instant,
     /// `true` if the state differs from what was saved.
     dirty: bool,
+    /// The load counters of the store after the previous step.
+    loads: [u64; 2],
 }
 
 struct Records {
@@ -73,7 +78,14 @@ impl<'a> Pass<'a> {
             file: None,
             saved: Instant::now(),
             dirty: false,
+            loads: [0; 2],
         }
+    }
+
+    /// Returns `true` if no request has arrived since the previous call, and none is still reading.
+    pub(super) fn was_alone(&mut self) -> bool {
+        let loads = self.replicas.control.loads();
+        std::mem::replace(&mut self.loads, loads) == loads && self.replicas.reader.pool.is_idle()
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -253,6 +265,7 @@ impl<'a> Pass<'a> {
         };
         let file = &*file;
         file.uncache(start, end - start);
+        file.prefetch(start, end - start);
         // If the span is unreadable, each record is read separately below, so a bad block affects
         // only the records in it.
         let span = read_exact_at(file, (end - start) as usize, start);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weir_core::throttle::DutyCycle;
 
-/// The duty cycle that limits the scrub to a fifth of one core and of the disk's time.
+/// Limits the scrub to a fifth of one core and of the disk's time while the store serves requests.
 const CYCLE: DutyCycle = DutyCycle::new(4.0, Duration::from_secs(10));
 
 /// Minimum scrub rate, even if the interval would allow a lower one. Otherwise a restart could lose
@@ -22,12 +22,17 @@ pub(super) struct Step {
     pub(super) bytes: u64,
     /// The total number of bytes in the whole pass.
     pub(super) total_bytes: u64,
+    /// `true` if the store has had no request since the previous step.
+    pub(super) is_alone: bool,
 }
 
 /// Returns how long to pause after a step. `interval` is the time that the pass is spread over, or
 /// `None` for a pass on demand.
 pub(super) fn pause(step: Step, interval: Option<Duration>) -> Duration {
-    let min_pause = CYCLE.pause(step.took);
+    let min_pause = match step.is_alone {
+        true => Duration::ZERO,
+        false => CYCLE.pause(step.took),
+    };
     let Some(interval) = interval else {
         return min_pause;
     };
@@ -49,11 +54,23 @@ mod tests {
             took: Duration::from_millis(took_ms),
             bytes,
             total_bytes,
+            is_alone: false,
         }
     }
 
     #[test]
-    fn a_pass_is_spread_and_never_takes_all_of_a_disk() {
+    fn a_pass_that_is_in_a_hurry_takes_all_of_an_idle_disk() {
+        let alone = Step {
+            is_alone: true,
+            ..step(10, MIB, 16 << 40)
+        };
+        assert_eq!(pause(alone, None), Duration::ZERO);
+        assert_eq!(pause(alone, Some(DAY)), Duration::ZERO);
+        assert!(pause(alone, Some(14 * DAY)) > alone.took);
+    }
+
+    #[test]
+    fn a_pass_is_spread_and_never_takes_all_of_a_busy_disk() {
         let tib = 1 << 40;
         for (step, interval, expected_ms) in [
             // A pass on demand still obeys the duty cycle.

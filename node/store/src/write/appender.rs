@@ -170,7 +170,7 @@ impl Appender {
                 return Ok(Some(written));
             }
             self.pipeline.drain();
-            self.committer.sync(&written.active)?;
+            self.committer.sync(&written)?;
             self.committer
                 .publish(written, |job, bytes| durable.push((job, bytes)));
             items = later;

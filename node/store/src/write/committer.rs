@@ -8,10 +8,12 @@
 use std::{
     collections::{HashSet, VecDeque},
     sync::{Arc, mpsc},
+    time::Instant,
 };
 
 use weir_core::{Digest, Error, disk::DiskFile};
 
+use super::speed::WriteSpeed;
 use crate::{
     clock::Clock,
     config::Durability,
@@ -70,6 +72,7 @@ pub(crate) struct Committer {
     pub(crate) index: Arc<Index>,
     pub(crate) statistics: Arc<Statistics>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) speed: Arc<WriteSpeed>,
 }
 
 impl Committer {
@@ -83,8 +86,9 @@ impl Committer {
                 // All pending groups are in the same segment, so one sync covers them.
                 let written = groups
                     .iter()
+                    .rev()
                     .find_map(|it| it.written.as_ref().ok()?.as_ref());
-                let synced = written.map_or(Ok(()), |it| this.sync(&it.active));
+                let synced = written.map_or(Ok(()), |it| this.sync(it));
                 for group in groups.drain(..) {
                     // `finish` responds to all jobs, because a pipelined group contains only puts.
                     let _ = this.finish(group, synced.clone());
@@ -107,19 +111,22 @@ impl Committer {
     /// records and still need a response.
     pub(super) fn commit(&self, group: Group) -> (Result<(), Error>, Vec<Job>) {
         let synced = match &group.written {
-            Ok(Some(written)) => self.sync(&written.active),
+            Ok(Some(written)) => self.sync(written),
             _ => Ok(()),
         };
         self.finish(group, synced)
     }
 
-    pub(super) fn sync(&self, active: &ActiveSegment) -> Result<(), Error> {
+    pub(super) fn sync(&self, Written { active, end, .. }: &Written) -> Result<(), Error> {
         // After a failed sync the next would succeed, although the pages are lost.
         if let Some(reason) = self.volume.fenced() {
             return Err(Error::Fenced(reason.to_owned()));
         }
         if self.durability == Durability::Fsync {
+            let started = Instant::now();
             let synced = active.file.sync();
+            self.speed
+                .record(end.saturating_sub(active.segment.end()), started.elapsed());
             synced.map_err(|error| self.volume.fence("cannot sync a segment", &error))?;
         }
         Ok(())

@@ -6,3 +6,4 @@ pub(crate) mod committer;
 pub(crate) mod file;
 pub(crate) mod large;
 pub(crate) mod small;
+pub(crate) mod speed;
