@@ -10,7 +10,7 @@ use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 use tonic::Code;
 use weir_chaos_tests::{
-    faults::rig::VolumeSpec,
+    faults::rig::{FileSystem, VolumeSpec},
     harness::{
         fleet::{Fleet, Options, row},
         support::{in_a_testbed, sample},
@@ -96,8 +96,28 @@ fn a_full_volume_refuses_uploads_and_takes_them_again_when_there_is_room() {
 #[test]
 fn a_volume_that_cannot_reserve_room_does_the_same() {
     let mut options = nodes(1);
-    options.volume.extents = false;
+    options.volume.file_system = FileSystem::Ext4WithoutExtents;
     in_a_testbed("volume-full-nfs", LIMIT, options, refuses_while_it_is_full);
+}
+
+#[test]
+fn a_full_xfs_rejects_uploads_until_it_has_space_again() {
+    let mut options = nodes(1);
+    options.volume.file_system = FileSystem::Xfs;
+    in_a_testbed("volume-full-xfs", LIMIT, options, refuses_while_it_is_full);
+}
+
+/// On btrfs, even overwriting and truncating a file need space.
+#[test]
+fn a_full_btrfs_rejects_uploads_until_it_has_space_again() {
+    let mut options = nodes(1);
+    options.volume.file_system = FileSystem::Btrfs;
+    in_a_testbed(
+        "volume-full-btrfs",
+        LIMIT,
+        options,
+        refuses_while_it_is_full,
+    );
 }
 
 fn refuses_while_it_is_full(fleet: &mut Fleet) -> Result<()> {

@@ -43,7 +43,7 @@ pub use event_log::EventLog;
 pub use namespace::Namespace;
 pub use switch::{Link, Switch};
 pub use testbed::Testbed;
-pub use volume::{Backing, Volume, VolumeSpec};
+pub use volume::{Backing, FileSystem, Volume, VolumeSpec};
 
 /// Checks that this machine can have testbeds; the error says in one line why not.
 /// Tried once in a process, for real.

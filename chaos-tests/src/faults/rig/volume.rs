@@ -1,6 +1,7 @@
-//! A node's volume: an ext4 file system in a file, with the faults that one can have.
+//! A node's volume: a file system in a file, with the faults that one can have.
 
 mod disk;
+mod file_system;
 mod files;
 mod freeze;
 
@@ -15,7 +16,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-pub use self::freeze::Frozen;
+pub use self::{file_system::FileSystem, freeze::Frozen};
 use super::{
     faultdisk::{FaultDisk, Order},
     ioctl,
@@ -44,8 +45,7 @@ pub struct VolumeSpec {
     pub bytes: u64,
     /// Greatest number of files.
     pub inodes: u64,
-    /// `false` if no room can be reserved for a file, as on NFS.
-    pub extents: bool,
+    pub file_system: FileSystem,
     /// The device below it.
     pub backing: Backing,
 }
@@ -55,13 +55,13 @@ impl Default for VolumeSpec {
         VolumeSpec {
             bytes: 512 << 20,
             inodes: 16_384,
-            extents: true,
+            file_system: FileSystem::Ext4,
             backing: Backing::File,
         }
     }
 }
 
-/// An ext4 file system in a file, mounted where only the namespaces of its testbed
+/// A file system in a file, mounted where only the namespaces of its testbed
 /// see it. Unmounted when dropped, whoever uses it.
 pub struct Volume {
     namespace: Arc<Namespace>,
@@ -82,6 +82,7 @@ impl Volume {
         name: &str,
         spec: VolumeSpec,
     ) -> Result<Volume> {
+        spec.file_system.require()?;
         let mount = dir.join(name);
         fs::create_dir(&mount)?;
         let mut volume = Volume {
@@ -218,17 +219,9 @@ impl Volume {
         self.insist_unmounted()?;
         File::create(&self.image)?.set_len(self.spec.bytes)?;
         self.is_aborted.set(false);
-        let inodes = self.spec.inodes.to_string();
-        // No blocks are kept for root: everybody is root here.
-        let words = ["-q", "-F", "-m", "0", "-N", &inodes];
-        let features: &[&str] = match self.spec.extents {
-            true => &[],
-            false => &["-O", "^extents,^64bit"],
-        };
-        let more = ["-E", "lazy_itable_init=1,nodiscard", text(&self.image)?];
-        self.namespace
-            .command("mkfs.ext4", &[&words[..], features, &more].concat())
-            .map(drop)
+        let (program, options) = self.spec.file_system.mkfs(self.spec.inodes);
+        let words = Vec::from_iter(options.split(' ').chain([text(&self.image)?]));
+        self.namespace.command(program, &words).map(drop)
     }
 
     /// Copies the image; it must not be mounted.
@@ -268,14 +261,17 @@ impl Volume {
         disk.map_or_else(|| self.image.clone(), FaultDisk::file)
     }
 
-    fn wait_released(&self) -> Result<()> {
+    /// Returns the name of the loop device, which is empty if there is none.
+    fn loop_device(&self) -> Result<String> {
         let device = self.device();
-        let device = text(&device)?;
-        until(format!("{device} to be let go of"), RELEASE_LIMIT, || {
-            let users = self
-                .namespace
-                .command("losetup", &["-n", "-O", "NAME", "-j", device])?;
-            Ok(users.trim().is_empty().then_some(()))
+        let words = ["-n", "-O", "NAME", "-j", text(&device)?];
+        Ok(self.namespace.command("losetup", &words)?.trim().into())
+    }
+
+    fn wait_released(&self) -> Result<()> {
+        let what = format!("{} to be let go of", self.device().display());
+        until(what, RELEASE_LIMIT, || {
+            Ok(self.loop_device()?.is_empty().then_some(()))
         })
     }
 }

@@ -1,6 +1,6 @@
 //! State of a faulty disk: a file with the durable bytes, a cache over it, and rules.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path, thread};
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path, thread, time::Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use rand::{SeedableRng, rngs::SmallRng};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     cache::{Cache, Keep, Write},
+    model::{Device, DeviceUsage, Model},
     rules::{Access, Failure, Rules, Slow},
 };
 
@@ -29,6 +30,8 @@ pub enum Order {
     Fail(Failure),
     /// Delays until they are lifted.
     Slow(Slow),
+    /// The timing of a device until it is lifted. Its usage is counted from zero.
+    Model(Device),
     /// End of all failures and delays.
     Lift,
     /// Inversion of one durable byte.
@@ -51,6 +54,8 @@ pub struct DiskStatus {
     /// Bytes that the last cut found, and what it left of them.
     pub cut_bytes: u64,
     pub kept_bytes: u64,
+    /// The work of the modelled device, if there is one.
+    pub usage: DeviceUsage,
 }
 
 /// A disk. After a cut every access gives EIO, so that a file system that
@@ -68,6 +73,7 @@ struct State {
     size: u64,
     cache: Cache,
     rules: Rules,
+    model: Option<Model>,
     is_dead: bool,
     told: DiskStatus,
 }
@@ -152,7 +158,11 @@ impl Disk {
             }
             Order::Fail(failure) => state.rules.fail(failure.clone()),
             Order::Slow(slow) => state.rules.slow(slow.clone()),
-            Order::Lift => state.rules.lift(),
+            Order::Model(device) => state.model = Some(Model::new(*device, Instant::now())),
+            Order::Lift => {
+                state.rules.lift();
+                state.model = None;
+            }
             Order::Flip { offset } => {
                 let mut byte = [0];
                 self.file.read_exact_at(&mut byte, *offset)?;
@@ -162,7 +172,14 @@ impl Disk {
         }
         state.told.refused = state.rules.refused();
         state.told.unsynced_bytes = state.cache.bytes() as u64;
+        state.told.usage = state.model.as_ref().map(|it| it.usage).unwrap_or_default();
         Ok(state.told)
+    }
+
+    /// Passes a read or write to the modelled device, if any, and returns when it completes there.
+    pub(super) fn schedule(&self, offset: u64, bytes: u64) -> Option<Instant> {
+        let mut state = self.state.lock();
+        Some(state.model.as_mut()?.submit(Instant::now(), offset, bytes))
     }
 
     /// Applies the rules to an access: waits, then fails it or lets it pass.

@@ -9,15 +9,16 @@ use std::{
     ffi::OsStr,
     io::{self, BufRead, Write},
     path::Path,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
+    sync::{Arc, mpsc},
+    thread,
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyWrite, Request, Session, WriteFlags,
+    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyWrite, Request, Session, WriteFlags,
 };
 
 use super::disk::{Disk, DiskStatus, Order};
@@ -30,13 +31,16 @@ const TTL: Duration = Duration::ZERO;
 
 const FILE: INodeNo = INodeNo(2);
 
+/// Maximum number of requests in progress, if the loop device uses direct I/O.
+const QUEUE_DEPTH: u16 = 256;
+
 /// Serves `image` as a disk at `mount`; executes commands, one a line of JSON, answers
 /// each with a line, and ends with its input.
 pub fn serve(image: &Path, mount: &Path) -> Result<()> {
     let disk = Arc::new(Disk::open(image).with_context(|| format!("{}", image.display()))?);
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("weir-faultdisk".into())];
-    let session = Session::new(OneFile(disk.clone()), mount, &config)?;
+    let session = Session::new(OneFile::new(disk.clone()), mount, &config)?;
     let _serving = session.spawn()?;
     let mut output = io::stdout().lock();
     // The first line says that it is mounted.
@@ -54,13 +58,39 @@ fn say(output: &mut impl Write, told: &io::Result<DiskStatus>) -> Result<()> {
     Ok(output.flush()?)
 }
 
-struct OneFile(Arc<Disk>);
+/// A reply, and the time at which to send it.
+type Delayed = (Instant, Box<dyn FnOnce() + Send>);
+
+struct OneFile {
+    disk: Arc<Disk>,
+    delayed: mpsc::Sender<Delayed>,
+}
 
 impl OneFile {
+    fn new(disk: Arc<Disk>) -> Self {
+        let (delayed, replies) = mpsc::channel::<Delayed>();
+        thread::spawn(move || {
+            for (due, reply) in replies {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                reply();
+            }
+        });
+        Self { disk, delayed }
+    }
+
+    /// Sends a reply when it is due, without delaying the next request.
+    fn reply_at(&self, due: Option<Instant>, reply: impl FnOnce() + Send + 'static) {
+        match due {
+            // The receiving thread outlives this sender.
+            Some(due) => drop(self.delayed.send((due, Box::new(reply)))),
+            None => reply(),
+        }
+    }
+
     fn attributes(&self, inode: INodeNo) -> Option<FileAttr> {
         let (kind, perm, size) = match inode {
             INodeNo::ROOT => (FileType::Directory, 0o700, 0),
-            FILE => (FileType::RegularFile, 0o600, self.0.size()),
+            FILE => (FileType::RegularFile, 0o600, self.disk.size()),
             _ => return None,
         };
         Some(FileAttr {
@@ -84,6 +114,13 @@ impl OneFile {
 }
 
 impl Filesystem for OneFile {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // A kernel that rejects these sends fewer requests at a time.
+        let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        let _ = config.set_max_background(QUEUE_DEPTH);
+        Ok(())
+    }
+
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let is_there = parent == INodeNo::ROOT && name == NAME;
         match self.attributes(FILE).filter(|_| is_there) {
@@ -115,8 +152,9 @@ impl Filesystem for OneFile {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.0.read(offset, size as usize) {
-            Ok(bytes) => reply.data(&bytes),
+        let due = self.disk.schedule(offset, size.into());
+        match self.disk.read(offset, size as usize) {
+            Ok(bytes) => self.reply_at(due, move || reply.data(&bytes)),
             Err(error) => reply.error(error.into()),
         }
     }
@@ -133,8 +171,10 @@ impl Filesystem for OneFile {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.0.write(offset, data) {
-            Ok(()) => reply.written(data.len() as u32),
+        let size = data.len() as u32;
+        let due = self.disk.schedule(offset, size.into());
+        match self.disk.write(offset, data) {
+            Ok(()) => self.reply_at(due, move || reply.written(size)),
             Err(error) => reply.error(error.into()),
         }
     }
@@ -145,7 +185,7 @@ impl Filesystem for OneFile {
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        match self.0.sync() {
+        match self.disk.sync() {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error.into()),
         }

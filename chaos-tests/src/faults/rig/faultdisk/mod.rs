@@ -4,6 +4,7 @@
 //!  ext4 ── loop device ── the file of a FUSE file system ── Disk (a process)
 //!                          flushes of ext4 are its FSYNC     ├── Cache  writes since the last sync
 //!                                                            ├── Rules  what fails, what is slow
+//!                                                            ├── Model  when a real device would respond
 //!                                                            └── image  what is durable
 //! ```
 //!
@@ -17,6 +18,7 @@
 mod cache;
 mod disk;
 mod fuse;
+mod model;
 mod rules;
 
 use std::{
@@ -37,6 +39,7 @@ pub use self::{
     cache::{BLOCK_BYTES, Keep},
     disk::{Disk, DiskStatus, Order},
     fuse::serve,
+    model::{Device, DeviceUsage},
     rules::{Access, Failure, Slow},
 };
 

@@ -7,7 +7,7 @@ use rustix::fs::{Advice, fadvise};
 
 use super::{Volume, text};
 use crate::faults::rig::{
-    faultdisk::{Access, DiskStatus, Failure, FaultDisk, Keep, Order, Slow},
+    faultdisk::{Access, Device, DiskStatus, Failure, FaultDisk, Keep, Order, Slow},
     ioctl,
 };
 
@@ -46,6 +46,14 @@ impl Volume {
     /// The disk is this slow, until [`lift`](Self::lift).
     pub fn slow(&self, slow: Slow) -> Result<()> {
         self.disk()?.order(&Order::Slow(slow)).map(drop)
+    }
+
+    /// Gives the disk the timing of `device` until [`lift`](Self::lift), and resets its usage.
+    pub fn model(&self, device: Device) -> Result<()> {
+        // Without direct I/O, a loop device passes on one request at a time.
+        let words = ["--direct-io=on", &self.loop_device()?];
+        self.namespace.command("losetup", &words)?;
+        self.disk()?.order(&Order::Model(device)).map(drop)
     }
 
     /// Failures and delays of the disk end. A file system that met one of a
