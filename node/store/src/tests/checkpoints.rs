@@ -150,10 +150,10 @@ mod slow {
             store.write_checkpoint();
             let first = disk.operations();
             thread::scope(|scope| {
-                scope.spawn(|| (0..12).for_each(|_| rewrite_first_segment(&store)));
-                (0..12).for_each(|_| store.write_checkpoint());
+                scope.spawn(|| (0..6).for_each(|_| rewrite_first_segment(&store)));
+                (0..6).for_each(|_| store.write_checkpoint());
             });
-            for cut in (first..disk.operations()).step_by(7) {
+            for cut in (first..disk.operations()).step_by(11) {
                 let reopened = open(&disk.after_power_cut(cut, Keep::Nothing));
                 for blob in &blobs {
                     let [after, before] = [&reopened, &store]

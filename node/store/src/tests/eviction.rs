@@ -317,13 +317,24 @@ mod slow {
         assert!(matches!(rejected, Error::Exhausted(_)), "{rejected}");
         let stored = store.report().blobs;
         assert!(stored > 10_000, "only {stored} fit");
-        // Write a second checkpoint while the previous one exists.
+        // Write a second checkpoint while the previous one exists, and then an increment.
+        let head = |path| {
+            checkpoint::Reader::open_at(&disk, path)
+                .unwrap()
+                .unwrap()
+                .head
+        };
         store.write_checkpoint();
+        let first = head(checkpoint::PATH);
+        store.write_checkpoint();
+        assert!(head(checkpoint::PATH).number > first.number);
         store.close();
-        let written = checkpoint::Reader::open(&disk).unwrap().unwrap();
-        assert_eq!(written.head.position.segment, store.segments.next());
+        let end = head(checkpoint::INCREMENT_PATH).position;
+        assert_eq!(end.segment, store.segments.next());
 
         let store = LocalStore::open(config(), Arc::new(disk.clone())).unwrap();
+        // Otherwise it would begin a checkpoint of its own.
+        store.maintenance.stop();
         assert_eq!(store.report().blobs, stored);
         disk.set_capacity(0);
         store.write_checkpoint();
