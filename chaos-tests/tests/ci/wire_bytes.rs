@@ -103,6 +103,8 @@ fn buildstream_pulls_fewer_bytes_from_a_port_with_gzip_and_from_far_away() {
             tree::same(&built, &reader.checkout(&project, "log.bst")?)?;
             Ok(downloaded.load(Ordering::SeqCst))
         };
+        let near = pull("near", plain, 0)?;
+        ensure!(near > 1_400_000, "{near} bytes from nearby");
         let (far, gzip) = (pull("far", plain, 15)?, pull("gzip", gzip, 0)?);
         fleet.configure("api.compression=false".into());
         fleet.stop(0)?;
