@@ -75,7 +75,8 @@ impl Checkpointer {
             let head = self.head(leases.number, position);
             let may_continue = || self.volume.check_writable();
             self.write_sections(file, &head, &mut |it| it < position, &may_continue)?;
-            // With `os` durability, the new record of an omitted blob may not be on disk yet.
+            // The checkpoint omits blobs that have moved meanwhile. This call syncs their new
+            // records, which a store with `os` durability has not done yet.
             queue.durable_position().map(drop)
         })?;
         self.leases.end_checkpoint(&leases)

@@ -28,8 +28,8 @@ pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<u64>> {
 
 /// Opens the increment that was added to the checkpoint `base` at shutdown, if there is one.
 ///
-/// An increment is valid only with the marker. Releases that know no increments remove the marker
-/// too, before they change the store.
+/// An increment is valid only with the marker. Releases 1.1.0 and 1.2.0 know no increments, but
+/// they too remove the marker before they change the store.
 pub(crate) fn increment(disk: &dyn Disk, base: &Head) -> io::Result<Option<Reader>> {
     let number = base.number.wrapping_add(1);
     if read(disk)? != Some(number) {

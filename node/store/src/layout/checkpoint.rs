@@ -179,7 +179,7 @@ impl Reader {
     }
 
     /// Reads the next section. Returns `None` if it is damaged.
-    pub(crate) fn section(&mut self) -> Result<Option<Section>, UnknownFormat> {
+    fn section(&mut self) -> Result<Option<Section>, UnknownFormat> {
         let Some((header, mut small)) = self.intact_section() else {
             return Ok(None);
         };

@@ -31,7 +31,7 @@ const MAX_RUN_BYTES: u64 = 1 << 20;
 
 /// The disk is asked for whole blocks of this size. The directories and small files of an artifact
 /// lie together but are requested level by level, so later requests find them cached. A cloud volume
-/// transfers a block in the time that any request takes, so a scattered read costs it no more.
+/// transfers a block in the time that any request takes, so reading less would save nothing.
 const BLOCK_BYTES: u64 = 32 << 10;
 
 /// Time that a thread waits for the disk before the batch returns it to the pool. It is not zero,
